@@ -95,7 +95,7 @@ COMMANDS = {name: command for group in GROUPS.values() for name, command in grou
 
 
 class UserError(click.ClickException):
-    """Bad input: one line that names the value and the remedy. Exit status 2."""
+    """Raised for bad input, with one line that names the value and the remedy. The exit status is 2."""
 
     exit_code = BAD_INPUT
 
@@ -154,7 +154,7 @@ class Commands(click.Group):
         standalone_mode: bool = True,
         **extra: Any,
     ) -> NoReturn:
-        """As click's, with errors in one line and no usage before them. Ends in SystemExit."""
+        """Run the command line as click does, but print an error as one line. Always raises SystemExit."""
         if threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, _as_ctrl_c)
         _import_shadowed()
@@ -183,7 +183,7 @@ class Commands(click.Group):
 
 
 def _end_on_full_disk(error: OSError) -> NoReturn:
-    """A failed write to an open file does not say which file it was."""
+    """Say that the disk is full, and exit. The error names no file if that file was open already."""
     target = error.filename or "its output"
     with contextlib.suppress(OSError):
         click.echo(f"fthsdp: cannot write {target}: {error.strerror}; make room, and run it again", err=True)
@@ -212,7 +212,7 @@ def _as_ctrl_c(number: int, frame: FrameType | None) -> None:
 
 
 def one_line(text: str) -> str:
-    """``text`` without line breaks, and with control characters escaped."""
+    """Return ``text`` without line breaks, and with control characters escaped."""
     return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in " ".join(text.split()))
 
 

@@ -63,8 +63,8 @@ def fault_tolerant(trainer_class: type[T], **options: Any) -> type[T]:
 
 
 class _Replica(transformers.Trainer):  # type: ignore[misc]
-    """Runs callbacks in the hooks of an update, which a replica that catches up runs too. Evaluations and
-    exports follow in the next step's body, at one replica."""
+    """Makes a transformers Trainer one replica of a job. Callbacks run in an update's hooks, so a replica
+    that catches up runs them too. Evaluations and exports follow in the next step's body, at one replica."""
 
     job_options: ClassVar[dict[str, Any]]
     _writes = True  # whether this replica writes and reports

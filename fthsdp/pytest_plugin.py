@@ -89,5 +89,5 @@ def _is_suite_base(cls: type) -> bool:
 
 
 def _load_suites_plugin(config: pytest.Config) -> None:
-    """pytest ignores this if the plugin is loaded already, or blocked by ``-p no:conformance.plugin``."""
+    """Load the suites' plugin, unless it is loaded already or blocked by ``-p no:conformance.plugin``."""
     config.pluginmanager.import_plugin(SUITES_PLUGIN)

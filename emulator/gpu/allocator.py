@@ -82,7 +82,7 @@ class Statistic:
 
 
 class Allocator:
-    """Hands out one GPU's memory. It calls ``synchronize`` before it releases segments, as cudaFree does.
+    """Hands out one GPU's memory. It calls ``synchronize`` before it releases any, as cudaFree does.
 
     ``expandable`` may change only until the first allocation.
     """

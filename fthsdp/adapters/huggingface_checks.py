@@ -100,7 +100,7 @@ def not_the_jobs(checkpoint: str) -> ConfigError:
 
 @contextmanager
 def in_words_of_callbacks() -> Iterator[None]:
-    """Reword the remedy of a ConfigError from this block."""
+    """Reword a ConfigError from this block, so that its remedy names transformers' own settings."""
     try:
         yield
     except ConfigError as error:

@@ -38,7 +38,8 @@ class Schedule:
         self.weight = torch.zeros((), device="cuda")
 
     def run(self, step: Step, options: Mapping[str, Any]) -> list[Any]:
-        """Return the result of the schedule, which also gets the arguments in ``options``."""
+        """Run Megatron's schedule on the microbatches of ``step``, with ``options``, and return its
+        result."""
         # The job seeds torch as it hands a microbatch out, but a pipeline runs the microbatch much later.
         batches, self._seeds = zip(*((batch, torch.initial_seed()) for batch in step), strict=True)
         for chunk in self._chunks:
@@ -59,7 +60,7 @@ class Schedule:
         return results
 
     def _group_size(self, microbatches: int) -> int:
-        """Return a group size with which an interleaved schedule also takes an absent replica's work."""
+        """Return a group size that an interleaved schedule accepts, also with an absent replica's work."""
         stages = parallel_state.get_pipeline_model_parallel_world_size()
         # Megatron refuses a last group that has fewer microbatches than there are stages.
         sizes = range(self._config.microbatch_group_size_per_vp_stage, microbatches)

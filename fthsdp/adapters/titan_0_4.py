@@ -23,7 +23,7 @@ from .versions import check_method, needs
 
 
 class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
-    """``config`` is torchtitan's; ``options`` are more arguments of ``Trainer``. Raises ConfigError."""
+    """Runs torchtitan's trainer as a replica. ``options`` go to fthsdp's ``Trainer``. Raises ConfigError."""
 
     @needs("torchtitan")
     def __init__(self, config: Any, /, **options: Any) -> None:

@@ -38,7 +38,7 @@ def refuse(package: str, missing: str) -> NoReturn:
 
 @contextmanager
 def needs(package: str) -> Iterator[None]:
-    """Refuse ``package`` if an adapter's own line in this block or function misses one of its names."""
+    """Raise ConfigError if the adapter's code in this block uses a name that ``package`` lacks."""
     try:
         yield
     except (ImportError, AttributeError) as error:

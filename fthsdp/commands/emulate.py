@@ -22,7 +22,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Option(NamedTuple):
-    """An option of the same name as a field of RunSettings, from which come its default and choices."""
+    """Describes a command-line option. The field of RunSettings with its name gives default and choices."""
 
     name: str
     type: Any
@@ -193,7 +193,7 @@ def _run(settings: RunSettings, run_dir: Path | None, serve: str | None, as_json
 
 @contextmanager
 def _progress(settings: RunSettings, serve: str | None, quiet: bool) -> Iterator[Any]:
-    """The run's progress display. Raises ConfigError if the ``serve`` address cannot be bound."""
+    """Yield the run's progress display. Raises ConfigError if the ``serve`` address cannot be bound."""
     from emulator.runs.progress import progress
 
     if serve is None:
@@ -250,7 +250,7 @@ def _complain(outcome: Any, settings: RunSettings, path: Path) -> None:
 
 
 def _hints(found: dict[str, Any], settings: RunSettings) -> Iterator[str]:
-    """Warnings about a run that is valid but may not be what the user intended."""
+    """Yield warnings about a run that is valid but may not be what the user intended."""
     virtual = found["virtual_seconds"]
     if not found["complete"]:
         at = f"step {found['step_reached']} of {settings.steps}"

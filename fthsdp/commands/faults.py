@@ -92,7 +92,7 @@ def print_schema() -> int:
 
 
 def _reached(campaign: Path) -> dict[str, int] | None:
-    """How often each point was reached; None if no campaign has recorded that. Raises UserError."""
+    """Return how often a campaign reached each point, or None if it has no record. Raises UserError."""
     path = campaign / "report.json"
     try:
         content = path.read_bytes()

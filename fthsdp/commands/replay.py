@@ -28,7 +28,7 @@ Sums = dict[str, list[Any]]  # replica or "job" -> [entries, sum of their hashes
 
 
 class Folded(msgspec.Struct):
-    """For a folded run: (round, explicitly unfolded positions) each time that ranks were regrouped."""
+    """Lists each regrouping of a folded run, as its round and the positions that were explicitly unfolded."""
 
     seats: list[tuple[int, list[int]]]
 
@@ -45,7 +45,7 @@ class Recorded(msgspec.Struct):
 
 
 class Compared(msgspec.Struct):
-    """``difference``: lines for a person, empty when the traces are the same."""
+    """Holds how a replay compares with its run. ``difference`` explains in lines how the traces differ."""
 
     same: bool
     recorded: str
@@ -81,7 +81,7 @@ def replay(run_dir: Path, as_json: bool, quiet: bool) -> int:
 
 
 def _again(folder: RunDir, quiet: bool) -> Compared | None:
-    """None when interrupted."""
+    """Replay the run in ``folder`` and compare the two traces. Returns None if it is interrupted."""
     settings = folder.settings()
     if settings.clock == "wall":
         raise ConfigError(
@@ -125,7 +125,7 @@ def _recorded(folder: RunDir) -> Recorded:
 
 
 def _differing(recorded: Recorded, sums: Sums) -> list[str]:
-    """The replicas (or "job") whose entries differ, in order."""
+    """Return the replicas whose log entries differ, in order, and then "job" if its entries do."""
     names = sorted({*recorded.trace_sums, *sums}, key=lambda n: (n == "job", len(n), n))
     return [n for n in names if list(recorded.trace_sums.get(n, ())) != sums.get(n, [])]
 
@@ -144,7 +144,7 @@ def _explain(differing: list[str], recorded: Recorded, sums: Sums, old: Path, ne
 
 
 def _first_event(old: Path, new: Path) -> Iterator[str]:
-    """The first entries that differ; nothing where the recorded log is gone or damaged."""
+    """Yield lines that show the first entry in which two logs differ, or why they cannot be compared."""
     try:
         for number, (before, after) in enumerate(zip_longest(LogReader(old), LogReader(new)), 1):
             if before != after:

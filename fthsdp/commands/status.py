@@ -176,5 +176,6 @@ def _table(rows: text.Rows) -> Table:
 
 
 def _cells(*values: object) -> list[Text]:
-    """Literal text: rich would parse "[batch, seq]" as markup, and a terminal would interpret escapes."""
+    """Return values as literal table cells, so that rich reads no markup and a terminal no escapes in
+    them."""
     return [Text(plain(str(value))) for value in values]

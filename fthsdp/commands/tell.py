@@ -33,7 +33,7 @@ Examples:
 
 
 class Word(NamedTuple):
-    """What an order takes: the numbers of steps that it accepts, how they are written, and its options."""
+    """Describes the arguments of an order: how many step numbers it takes, their usage, and its options."""
 
     steps: tuple[int, ...] = (0,)
     usage: str = ""

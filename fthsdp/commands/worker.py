@@ -57,7 +57,7 @@ def worker(config: Path, run_dir: Path | None, as_json: bool, quiet: bool) -> in
 
 
 def _settings(config: Path) -> tuple[RunSettings, Meeting]:
-    """Raises ConfigError."""
+    """Read the job's settings from ``config``, and this worker's place from torchrun. Raises ConfigError."""
     from emulator.workers.wire import Meeting
 
     missing = [name for name in NEEDED if not os.environ.get(name, "")]
@@ -108,7 +108,7 @@ def _another(settings: RunSettings, meeting: Meeting) -> int:
 
 
 def main() -> None:
-    """Errors in one line; exit status as for all commands."""
+    """Run a worker. Errors take one line, and the exit status is as for all commands."""
     try:
         sys.exit(worker.main(standalone_mode=False))
     except click.ClickException as error:

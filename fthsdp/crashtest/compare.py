@@ -131,7 +131,7 @@ class Comparison:
         return self._tolerance_of(part, name) > max(DROWNED, self._tolerance)
 
     def _comparable(self, part: str, expected: View, view: View) -> tuple[dict[str, Whole], dict[str, Whole]]:
-        """Return their tensors of a part and mine, without those that may rightly differ."""
+        """Return a part's tensors in ``expected`` and in ``view``, without those that may rightly differ."""
         theirs = expected.tensors(part)
         mine = {self._translated(name): whole for name, whole in view.tensors(part).items()}
         if part in ("weights", "gradients") or (part == "optimizer" and not self._other_script):

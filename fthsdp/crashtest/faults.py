@@ -264,7 +264,7 @@ class Menu:
         return list(drawn)
 
     def _case(self, draw: random.Random, kind: str) -> Case:
-        """A case begins with ``kind``. One in three has a second event, at a later step."""
+        """Draw a case that begins with a fault of ``kind``. One in three has a second event, later on."""
         # Before its first checkpoint a Trainer's job only begins anew, which shows less than a restore.
         restores = kind in RECOVERING and kind != "crash" and self._saves and draw.randrange(4)
         case = self._event(draw, kind, min(self._saves[0], self._onsets[-1][0]) if restores else 0)
@@ -412,5 +412,5 @@ def _writers(run: Run) -> dict[int, int]:
 
 
 def _common(runs: Sequence[Run], key: Callable[[Record], Any]) -> set[Any]:
-    """Return the keys that records of all ``runs`` have. A false key leaves its record out."""
+    """Return the values of ``key`` that occur among the records of every run. False values do not count."""
     return set.intersection(*(set(filter(None, map(key, run.records))) for run in runs))

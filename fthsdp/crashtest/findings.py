@@ -49,7 +49,7 @@ PARTS: Final = {
 
 
 class Difference(NamedTuple):
-    """One tensor or value that differs. ``is_value``: the text shows the value itself."""
+    """Names a tensor or value that differs. ``is_value`` says that ``text`` shows the value itself."""
 
     name: str
     text: str
@@ -89,7 +89,7 @@ class Leeway:
     paths: frozenset[str] | None = None
 
     def skips(self, name: str) -> bool:
-        """Return whether a value is left out, as is one of an object that the undisturbed job lacks."""
+        """Return whether a value is not compared: it is unsteady, idle, or unknown to the undisturbed job."""
         is_unknown = self.paths is not None and " in " in name and name not in self.paths  # as "KEY in PATH"
         return is_unknown or name in self.unsteady or name in self.idle
 
@@ -151,7 +151,7 @@ def describe(
 def unmatched(
     theirs: dict[str, Whole], mine: dict[str, Whole], is_close: Callable[[str, Whole, Whole], bool]
 ) -> Iterator[tuple[str, Whole | None]]:
-    """Yield each of their objects' values that none of mine equals, with my value in its place.
+    """Yield the name of each value in ``theirs`` that none in ``mine`` equals, and its counterpart there.
 
     A script that has resumed has more variables, so an object of the same class under any path will do.
     """
@@ -174,7 +174,7 @@ def _owner(name: str) -> tuple[str, str]:
 
 
 def has_equal_bits(one: Whole | None, other: Whole | None) -> bool:
-    """A state that is missing equals one that is zero, since optimizers create theirs late."""
+    """Return whether two tensors are equal. A missing one counts as zero, as optimizers make state late."""
     if one is not None and other is not None and one.exact:
         return one.digests == other.digests
     one = one or ZERO

@@ -139,7 +139,8 @@ class Step:
 
     @cached_property
     def view(self) -> View:
-        """The first view that has all its ranks, or else the first."""
+        """The step as one replica saw it: the first that has the records of all its ranks, or else the
+        first."""
         return max(self.views.values(), key=lambda view: view.is_complete)
 
     def view_of(self, replica: int) -> View:
@@ -180,9 +181,11 @@ class Step:
 
 @dataclass
 class History:
-    """``steps`` lead to the final state. ``all_steps`` also has those that were lost, in the log's order.
+    """Holds the steps of one run.
 
-    trainer:  the settings of the job's Trainer, if it has one
+    steps:      those that lead to the final state
+    all_steps:  also those that were lost, in the log's order
+    trainer:    the settings of the job's Trainer, if it has one
     """
 
     steps: list[Step]
@@ -191,7 +194,7 @@ class History:
 
     @property
     def is_elastic(self) -> bool:
-        """Whether the job has no Trainer, and yet other replicas may train its steps in each run."""
+        """Whether the job is elastic without a Trainer, as with torchft: who trains a step varies by run."""
         return any(step.view.first.elastic for step in self.steps)
 
 

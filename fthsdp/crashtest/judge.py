@@ -100,7 +100,7 @@ def newest_save(run: Run) -> int:
 
 
 class Judge:
-    """Knows the undisturbed run of a job. ``tolerance``: None chooses one that fits the job."""
+    """Compares runs with a job's undisturbed run. Without a ``tolerance``, it chooses one for the job."""
 
     def __init__(self, undisturbed: Run, tolerance: float | None = None, allowed: Sequence[str] = ()) -> None:
         self.undisturbed = undisturbed
@@ -238,7 +238,7 @@ class Judge:
         return step not in _same_plans(run, history, self.expected.steps)
 
     def _may_reorder(self) -> bool:
-        """Two numbers have one sum. With more, replicas and DistributedDataParallel's buckets decide."""
+        """Return whether the order of additions may vary: with several replicas, or over two ranks of DDP."""
         trainer = self.expected.trainer
         return bool(trainer and trainer.replicas > 1) or self.expected.steps[0].view.first.world > 2
 
@@ -393,7 +393,7 @@ def _each_once(findings: Iterator[Finding]) -> Iterator[Finding]:
 
 
 def _not_finite(run: Run, history: History) -> Iterator[Finding]:
-    """A gradient that is not finite must never reach the weights."""
+    """Yield a finding if an injected gradient that is not finite has reached the weights."""
     spoilt = _first_onset(run, SPOILS_A_STEP)
     for step in (step for step in history.steps if step.place > spoilt):
         weights = step.view.tensors("weights")

@@ -30,7 +30,7 @@ def idle_generators(steps: Sequence[Step]) -> frozenset[str]:
 
 
 def unshared(steps: Sequence[Step]) -> Iterator[str]:
-    """Yield what belongs to one replica of an elastic job, such as a meter that the loop's body feeds."""
+    """Yield the names of values that are one replica's own, such as a meter that the loop's body feeds."""
     for step in steps:
         for view in step.views.values():
             parts = ("objects", "buffers") if view.first.elastic else ("objects",)

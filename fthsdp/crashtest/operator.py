@@ -76,7 +76,7 @@ class Operator:
         self._has_only_kills = True  # other faults may rightly cost the job a checkpoint
 
     def attend(self, present: Submission, job_folder: Path, command: list[str]) -> None:
-        """Turn to a new submission."""
+        """Direct all further orders and checks to the new submission ``present``."""
         self._command = command
         self._present = present
         self._job = job_folder
@@ -153,7 +153,7 @@ class Operator:
                 (self._folder / HOLD).unlink(missing_ok=True)
 
     def _carry_out(self, fault: TestFault) -> bool:
-        """Return whether it has acted. It cannot if the job ends first, for example."""
+        """Do the operator's part of a fault, and return whether it could. The job may end first."""
         if isinstance(fault, v.Order):
             return self._order(fault)
         if isinstance(fault, v.ScaleUp):
@@ -175,7 +175,7 @@ class Operator:
         self._present.checks.append("" if holds else problem)
 
     def _is_only_fault(self) -> bool:
-        """Another fault, or the end of the job, is a good reason for an order to fail."""
+        """Return whether the job runs and only one fault has struck. Otherwise an order may rightly fail."""
         return len(self._present.struck) == 1 and not self._ended.is_set()
 
     # -- commands ------------------------------------------------------------------------------
@@ -243,7 +243,7 @@ class Operator:
         return bool(self._foreign)
 
     def _run_second_job(self) -> bool:
-        """Run it without probes, until it or this job ends. Returns whether it has saved a checkpoint."""
+        """Run a second job in this job's checkpoint folder until either ends, and return whether it saved."""
         place = self._job / "checkpoints"
         second = self._folder / "second-job"
         self._run(
@@ -259,7 +259,7 @@ class Operator:
         return bool(saved)
 
     def _look_at_foreign_files(self) -> None:
-        """Check that they are still there, and take the second job away, whose steps are not to be judged."""
+        """Check that the job has kept others' files. Then remove the second job, which is not judged."""
         for file in self._foreign:
             self._check(file.exists(), f"the job has deleted {file}, which it did not write")
         self._foreign = []
@@ -302,14 +302,14 @@ class Operator:
         return given_up and self._tell("revive", "--replica", replica)
 
     def _correct_settings(self, replica: int) -> None:
-        """A replica with other settings must be refused for good, and is revived with the right ones."""
+        """Check that a replica with other settings is refused for good, and revive it with the right ones."""
         if self._bring_back(replica):
             self._check(True, "")
         elif self._is_seen_again(replica, Update) and len(self._present.struck) == 1:
             self._check(False, f"replica {replica} trains, although it has other settings than the job")
 
     def _check_hosts(self, status: dict[str, Any]) -> None:
-        """No host may be excluded unless a fault has broken it. A node's name has its process id."""
+        """Check that only hosts that a fault has broken are excluded. A node's name has its process id."""
         for host in status.get("hosts", ()):
             if host["excluded_by"] and host["node"]:
                 is_broken = services.bad_node_file(self._folder, host["node"].split("/")[1]).exists()

@@ -81,7 +81,7 @@ def _needed_by_plain_job(run: Run, history: History, step: Step, with_optimizer:
 
 
 def output_and_orders(run: Run, history: History) -> Iterator[str]:
-    """Check each thing that a Trainer's job must tell, or was told to do."""
+    """Check what a Trainer's job must print, and that it obeyed orders. Yield each problem, or "" if none."""
     output = run.output.read_text(errors="replace")
     for number, each in enumerate(run.submissions):
         yield from each.checks

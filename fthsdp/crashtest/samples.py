@@ -26,8 +26,8 @@ def has_trained_all_epochs(history: History) -> bool:
 
 
 def ledger_faults(run: Run, history: History) -> Iterator[Finding]:
-    """Each stream must be trained from its beginning, without an overlap, and with no gap but those that an
-    operator has ordered."""
+    """Yield a finding wherever a stream's samples are repeated, skipped without an operator's order, or
+    trained against one."""
     ordered, in_force = _skipped_places(run, history)
     cursors: dict[int, int] = {}
     for number, (stream, start, count) in _ranges(history):
@@ -60,7 +60,7 @@ def _skipped_places(run: Run, history: History) -> tuple[set[tuple[int, int]], s
 
 
 def other_content(history: History, expected: History) -> Iterator[Finding]:
-    """A share of the ledger must have the content that it had in the undisturbed job, if that trained it."""
+    """Yield a finding for each range of the ledger whose samples differ from the undisturbed job's there."""
     assert history.trainer is not None
     known = {ranges: batches for step in expected.steps for ranges, batches in step.shares.items()}
     for step in history.steps:
@@ -74,7 +74,7 @@ def other_content(history: History, expected: History) -> Iterator[Finding]:
 
 
 def other_epochs(history: History, expected: History) -> Iterator[Finding]:
-    """Two runs that have trained all their epochs must have trained the same samples."""
+    """Yield a finding if two runs have both trained all their epochs, but not the same samples."""
     for each in (history, expected):
         if not (has_trained_all_epochs(each) and all(step.batches for step in each.steps)):
             return
@@ -90,7 +90,7 @@ def repeats_samples(history: History) -> bool:
 
 
 def repeated_after_restart(history: History) -> Iterator[Finding]:
-    """A restarted process must not train what an earlier one has. This serves jobs without a ledger."""
+    """Yield a finding if a restarted process repeats an earlier one's samples, in a job without a ledger."""
     trained_by: dict[int, str] = {}
     repeated: dict[int, Counter[int]] = {}
     for step in history.steps:

@@ -224,7 +224,8 @@ class Scheduler:
         return stack.enter_context(contextlib.closing(started))
 
     def _settings_of(self, number: int) -> ProbeSettings:
-        """A job that can resume gets other seeds, as a script without seeds would have after a restart."""
+        """Return a submission's probe settings. One that can resume gets new seeds, as an unseeded job
+        does."""
         newest = self._newest_checkpoint()
         if newest is None:
             return dataclasses.replace(self._settings, submission=number)
@@ -280,7 +281,7 @@ class Scheduler:
         return (complete[-1].files(run.folder)[0], complete[-1].step) if complete else None
 
     def _environment(self) -> dict[str, str]:
-        """Each submission gets a new token, as in the examples for Slurm and Ray."""
+        """Return a submission's variables. Each gets a new token, as in the examples for Slurm and Ray."""
         own = {name: value for name, value in os.environ.items() if not name.startswith("FTHSDP_")}
         kept = {name: os.environ[name] for name in KEPT_VARIABLES if name in os.environ}
         return {
@@ -325,7 +326,7 @@ class Scheduler:
         return following
 
     def _delete_parent_job(self) -> None:
-        """A job that began with another's checkpoint must outlive it, once it has a checkpoint of its own."""
+        """Delete the job whose checkpoint this one began with, once this one has its own and must go on."""
         if self._parent_job is not None and recorded_checkpoints(self._job_folder):
             shutil.rmtree(self._parent_job, ignore_errors=True)
             self._parent_job = None
@@ -340,7 +341,7 @@ class Scheduler:
         return saves(self._run.records, self._saves_optimizer)
 
     def _repair_if_noticed(self, running_s: float) -> None:
-        """A Trainer waits for a checkpoint that it cannot read, so the file is restored after a while."""
+        """Restore a damaged checkpoint after a while, since a Trainer waits for one that it cannot read."""
         marker = self._run.folder / READ_FAILED
         if self._damage is not None and self._launched and (marker.exists() or running_s > UNNOTICED_S):
             self._stopping.wait(REPAIR_S)

@@ -37,7 +37,7 @@ LONGEST_STALL = "longest stall"
 
 
 class Lever(msgspec.Struct, frozen=True):
-    """A possible improvement. ``gain``: the share of time that it would add, derived from the losses."""
+    """Names a possible improvement. ``gain`` is the share of time that it would add, judged by the losses."""
 
     what: str
     gain: float
@@ -174,8 +174,8 @@ def _effective(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
 
 
 def _left_by_failures(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
-    """Training time at the job's failure rate. If no failure occurred, each is assumed to cost one replica a
-    restart, and at worst all replicas."""
+    """Return the share of time that trains at the job's failure rate. If no failure struck in the runs, each
+    is assumed to cost one replica a restart, and at worst all replicas."""
     struck = [_struck(job, run) for run in runs]
     lost = [max(0.0, 1 - run.effective - run.lost.get(SHRUNK, 0.0)) * run.seconds for run in runs]
     if not sum(struck) or not sum(lost):
@@ -185,7 +185,7 @@ def _left_by_failures(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
 
 
 def _lost(job: PlannedJob, runs: Sequence[SeedResult], effective: Spread) -> dict[str, float]:
-    """Lost shares by phase. With the training time they add up to 1."""
+    """Return the share of time that is lost to each cause. With the training time they add up to 1."""
     struck, names, gap = sum(_struck(job, run) for run in runs), runs[0].lost, mtbf_seconds(job)
     shrunk = {SHRUNK: fmean(run.lost[SHRUNK] for run in runs)} if job.shrinks else {}
     if not struck:
@@ -301,7 +301,7 @@ def _effective_check(
 
 
 def _training_time_text(job: PlannedJob, effective: Spread, runs: Sequence[SeedResult]) -> str:
-    """The training time, and what it rests on."""
+    """Say what share of the time trains, and on how many failures that figure rests."""
     struck, hours = sum(len(run.history.strikes) for run in runs), sum(run.seconds for run in runs) / 3600
     if not struck:
         rare = f"one comes in {mtbf_seconds(job) / 3600:,.0f}"
@@ -339,7 +339,7 @@ def _stall_remedy(job: PlannedJob, seconds: float) -> str:
 
 
 def _levers(lost: dict[str, float]) -> list[Lever]:
-    """The gain from halving each cause. Losses are proportional as long as failures do not overlap."""
+    """Return the gain from halving each loss. Losses are proportional as long as failures do not overlap."""
     found = [
         Lever("half as many failures", (sum(lost.values()) - lost.get(MAINTENANCE, 0.0)) / 2),
         Lever("restarts that take half as long", lost[AWAY] / 2),

@@ -23,7 +23,7 @@ TAIL_DEVIATIONS = 10
 
 
 def long_term_losses(job: PlannedJob) -> dict[str, float]:
-    """Return the share of the remaining training time that each of these losses takes, if it takes any."""
+    """Return the shares of training time lost to rollbacks, missing spares and maintenance, unless 0."""
     losses = {
         ROLLBACKS: _rollback_share(job),
         NO_SPARE: 0.0 if job.layout.spare_hosts is None else waiting_share(job, job.layout.spare_hosts),
@@ -103,7 +103,7 @@ def steps_per_rollback(job: PlannedJob) -> float:
 
 
 def _rollback_share(job: PlannedJob) -> float:
-    """An outage costs the steps since the last checkpoint and the time to read it. Its restarts are counted
-    with those of all other failures."""
+    """Return the share of time that outages cost: the steps since the last checkpoint, and reading it. Their
+    restarts are counted with those of all other failures."""
     seconds = steps_per_rollback(job) * job.model.step_seconds + storage_seconds(job)
     return outages_in_plan(job) * seconds / (86_400 * job.plan.days)

@@ -37,7 +37,7 @@ SPARE = 1.25  # margin of a suggested timeout over its minimum
 
 
 class Check(msgspec.Struct, frozen=True, kw_only=True):
-    """One check: ``used`` of ``limit``, in ``unit``. ``mend``: the nearest setting that passes."""
+    """Holds one check: the job uses ``used`` of ``limit``. ``mend`` names the nearest setting that passes."""
 
     name: str
     ok: bool
@@ -49,7 +49,7 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def capacity(job: PlannedJob) -> list[Check]:
-    """All checks, in the order of the report."""
+    """Return the checks of whether the job fits its machines, in the order of the report."""
     found = [each(job) for each in (gpu_memory, host_memory, network, catch_up, store, storage, timeouts)]
     if not (tapped := tap(job)).ok:
         found.append(tapped)
@@ -70,7 +70,7 @@ def gpu_memory(job: PlannedJob, suggest: bool = True) -> Check:
 
 
 def host_memory(job: PlannedJob, suggest: bool = True) -> Check:
-    """Memory of a host: states that wait to be fetched."""
+    """Check that a host has the memory for the states and sums that it keeps for returning replicas."""
     used, limit = host_bytes(job) / GIB, job.accept.memory_share * job.cluster.host_memory_gib
     there = job.cluster.host_memory_gib
     why = f"states and sums kept for replicas that return take {used:,.0f} GiB of a host's {there:,.0f}"
@@ -95,7 +95,7 @@ def network(job: PlannedJob, suggest: bool = True) -> Check:
 
 
 def catch_up(job: PlannedJob, suggest: bool = True) -> Check:
-    """A fetch must end within the steps that may be held, or it begins again for ever."""
+    """Check that a fetch ends within the steps that may be held. Otherwise it begins again for ever."""
     used, limit = held_steps(job), job.runtime.window
     fetches = f"a returning replica fetches for {fetch_seconds(job):,.1f} s"
     why = f"{fetches} and must hold {used} steps; it may hold {limit}"
@@ -124,7 +124,7 @@ def _catch_up_remedy(job: PlannedJob) -> str:
 
 
 def store(job: PlannedJob, suggest: bool = True) -> Check:
-    """Writes to the consensus store: each leader that is ready asks for the commit, and renews its lease."""
+    """Check that the consensus store can take each leader's commits and renewals of its lease."""
     lease = job.runtime.timeouts.get("lease", Timeouts().lease)
     used = job.layout.replicas * (1 / job.model.step_seconds + RENEWALS / lease)
     limit = BUSY * job.cluster.store_writes_per_second
@@ -161,8 +161,8 @@ def storage(job: PlannedJob) -> Check:
 
 
 def spare_hosts(job: PlannedJob) -> Check:
-    """Spare hosts against the hosts in repair at a time. Emulated runs that start with no broken host are too
-    short to show a shortage."""
+    """Check that there are spares for the hosts in repair at a time. Emulated runs that start with no broken
+    host are too short to show a shortage."""
     assert job.layout.spare_hosts is not None, "without a number there is always one"
     used, limit = spares_needed(job), job.layout.spare_hosts
     why = f"up to {used:,} hosts are in repair at a time, and {limit:,} stand by"
@@ -176,8 +176,8 @@ def spare_hosts(job: PlannedJob) -> Check:
 
 
 def _absorbed_hosts(job: PlannedJob) -> int:
-    """Broken hosts that replicas can do without. Each may lose half of its GPUs; since failures are not
-    spread evenly, a quarter is counted."""
+    """Return how many broken hosts shrinking makes up for. A replica may lose half of its GPUs, but failures
+    are not spread evenly, so a quarter is counted."""
     each = max(job.cluster.gpus_per_host, job.shrink.domain_gpus)
     return job.layout.replicas * job.ranks_per_replica // (4 * each) if job.shrinks else 0
 
@@ -195,7 +195,7 @@ def _larger_replicas(job: PlannedJob, check: Callable[[PlannedJob, bool], Check]
 
 
 def _divisors_below(replicas: int, gpus: int) -> Iterable[int]:
-    """Numbers of replicas that divide the GPUs, nearest first. One replica would survive nothing."""
+    """Yield smaller numbers of replicas that divide the GPUs, nearest first, but not 1: it cannot survive."""
     return (number for number in range(replicas - 1, 1, -1) if gpus % number == 0)
 
 

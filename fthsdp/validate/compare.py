@@ -31,8 +31,8 @@ OURS = "this runtime"
 
 
 class System(msgspec.Struct, frozen=True):
-    """Shares of the time, adding up to 1: training, stalls of all replicas, and absent replicas. ``source``:
-    the origin of the assumed cost of a failure."""
+    """Divides one system's time into training, stalls of all replicas and absent replicas, which add up to 1.
+    ``source`` says where the assumed cost of a failure comes from."""
 
     name: str
     effective: float
@@ -42,8 +42,8 @@ class System(msgspec.Struct, frozen=True):
 
 
 class Part(msgspec.Struct, frozen=True):
-    """A part of the stall at one failure: seconds as published, and as emulated here. ``test``: what shows
-    it."""
+    """Compares the published and the emulated seconds of one part of a failure's stall, which ``test``
+    shows."""
 
     name: str
     published: float
@@ -76,15 +76,15 @@ _PARTS = (
 
 
 def synchronous_of(job: PlannedJob, gap: float) -> float:
-    """Share of the time that the same job trains if it goes back to its last checkpoint at every failure."""
+    """Return the share of time that the job would train if each failure sent it to its last checkpoint."""
     checkpoints = job.checkpoints
     interval = checkpoints.minutes_between and 60 * checkpoints.minutes_between
     return synchronous_share(gap, away_seconds(job), checkpoint_seconds(job), interval)
 
 
 def checkpoint_seconds(job: PlannedJob) -> float:
-    """A synchronous job's pause for a checkpoint: the job file's value, or else the longer of the default and
-    the time that the storage needs."""
+    """Return how long a synchronous job pauses for a checkpoint: the job file's value, or else the longer of
+    the default and the time that the storage needs."""
     said = job.checkpoints.pause_seconds
     return said if said is not None else max(CHECKPOINT_S, storage_seconds(job))
 
@@ -125,7 +125,7 @@ def with_absence(system: System, share: float) -> System:
 
 
 def parts(runs: Sequence[SeedResult]) -> list[Part]:
-    """Seconds that all replicas lose at one failure, part by part, on average over all that struck."""
+    """Return the mean seconds that all replicas lose at one failure, for each part of the stall."""
     struck = max(1, sum(len(run.history.strikes) for run in runs))
     found = []
     for name, published, phases, how, test in _PARTS:

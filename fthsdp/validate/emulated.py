@@ -39,7 +39,7 @@ ROOM_GIB = 64.0  # of a mock GPU beside the state: whether the real one has room
 
 
 def settings_of(job: PlannedJob, seed: int) -> RunSettings:
-    """The emulation of one seed. Raises ConfigError for settings that cannot run, as time-outs."""
+    """Return the settings that emulate one seed of a job. Raises ConfigError if they cannot run."""
     runtime = job.runtime
     state = sizes(job).state / GIB
     settings = RunSettings(
@@ -74,7 +74,8 @@ def settings_of(job: PlannedJob, seed: int) -> RunSettings:
 
 
 def _shrinking(job: PlannedJob, settings: RunSettings) -> RunSettings:
-    """A microbatch gets a sample for each GPU, so that a domain that is left out takes its part along."""
+    """Turn shrinking on. A microbatch gets one sample for each GPU, so a lost domain takes its share
+    along."""
     gpus, shrink = job.ranks_per_replica, job.shrink
     return replace(
         settings,
@@ -91,7 +92,7 @@ def _shrinking(job: PlannedJob, settings: RunSettings) -> RunSettings:
 
 
 def steps_of(job: PlannedJob) -> int:
-    """The number of steps that one run commits."""
+    """Return the number of steps that one emulated run commits."""
     return max(1, round(job.run.hours * 3600 / job.model.step_seconds))
 
 
@@ -112,7 +113,7 @@ def _last_bucket(job: PlannedJob) -> dict[str, Any]:
 
 
 def shape_of(job: PlannedJob) -> JobShape:
-    """The whole job, as faults see it."""
+    """Return the replicas, ranks and hosts of the whole job, which faults are drawn for."""
     return job.shape
 
 
@@ -126,8 +127,8 @@ def mtbf_seconds(job: PlannedJob) -> float:
 
 
 def away_seconds(job: PlannedJob) -> float:
-    """Downtime after a failure, of a replica or a whole synchronous job: the job file's value, or the
-    published time for the job's size.
+    """Return how long a replica, or a whole synchronous job, is down after a failure: the job file's value,
+    or the published time for the job's size.
 
     Published totals cover 16,384 GPUs and more. The default is at least the sum of host allocation,
     communicator setup and a first step.
@@ -253,8 +254,7 @@ def drawn_faults(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
 
 
 def moved(fault: AnyFault, ranks: int) -> AnyFault:
-    """``fault`` where only ``ranks`` of a replica are run: at rank 0 if it hits the leader, else at
-    another."""
+    """Return ``fault`` moved to one of the ``ranks`` that are emulated: rank 0 only if it hits the leader."""
     rank = getattr(fault, "rank", None)
     if rank is not None:
         return replace(fault, rank=(rank[0], _stand_in(rank[1], ranks)))

@@ -63,7 +63,7 @@ ZOOM_MS = (-15.0, 260.0)
 
 
 def systems(found: Answer) -> Figure:
-    """Stacked bars of the time shares of each compared system."""
+    """Draw the shares of time of each compared system, as stacked bars."""
     rows = found.systems
     kinds = (
         ("trains", "effective", "@train"),
@@ -89,7 +89,7 @@ def _inside(share: float) -> str:
 
 
 def waterfall(found: Answer) -> Figure:
-    """A waterfall from total time down to training time, by cause of loss."""
+    """Draw a waterfall chart from the total time down to the training time, by cause of loss."""
     assert found.effective is not None
     trains = 100 * found.effective.mean
     rows = [("all of the time", 0.0, 100.0, "24 h a day", "@train")]
@@ -120,7 +120,7 @@ def _a_day(share: float) -> str:
 
 
 def timeline(history: History) -> Figure:
-    """Each replica's states and faults over one run."""
+    """Draw each replica's states and faults over one run."""
     data = [
         {
             "type": "bar", "orientation": "h", "name": name, "marker": {"color": colour}, "width": ROW,
@@ -161,7 +161,7 @@ def _marks(name: str, symbol: str, strikes: list[Strike]) -> Figure:
 
 
 def around_a_failure(lanes: Lanes) -> Figure:
-    """Left: the steps around a failure. Right: the end of the first step after it, in milliseconds."""
+    """Draw the steps around a failure, and beside them the end of the next step, in milliseconds."""
     end = min((s.end for s in lanes.slices if s.phase == "compute" and s.end > 1.0), default=0.0)
     data = []
     for phase, (name, colour) in PHASES.items():
@@ -205,7 +205,7 @@ def _who(replica: int, fails: int) -> str:
 
 
 def durations(values: Sequence[float], what: str, colour: str) -> Figure:
-    """A histogram of durations, with at most ``MOST_BINS`` bins of a round width."""
+    """Draw a histogram of durations, with at most ``MOST_BINS`` bins of a round width."""
     width = next(size for size in BIN_SECONDS if max(values) / size <= MOST_BINS or size == BIN_SECONDS[-1])
     data = [{
         "type": "histogram", "x": list(values),
@@ -219,7 +219,7 @@ def durations(values: Sequence[float], what: str, colour: str) -> Figure:
 
 
 def gpu_loss(found: GpuLossEstimate) -> Figure:
-    """Training time over the failure rate, a line for each policy."""
+    """Draw the training time against the failure rate, with a line for each policy."""
     colours = {0: "@ink", 8: "@phase1", 64: "@phase2", 72: "@phase4"}
     data = [
         {
@@ -248,12 +248,12 @@ def _length(seconds: float) -> str:
 
 
 def _names() -> Figure:
-    """An axis of names, the first on top, with room for them."""
+    """Return the layout of an axis of names, with the first on top and room for all."""
     return {"autorange": "reversed", "automargin": True, "showgrid": False, "ticks": ""}
 
 
 def figure(data: Iterable[Figure], height: int, **layout: Any) -> Figure:
-    """A chart of ``height`` pixels, with its legend above."""
+    """Return a chart of ``data`` that is ``height`` pixels high, with its legend above."""
     legend = {"orientation": "h", "y": 1.0, "yanchor": "bottom", "x": 0, "traceorder": "normal"}
     margin = {"l": 10, "r": 16, "t": 10, "b": 40}
     return {"data": list(data), "layout": {"height": height, "legend": legend, "margin": margin, **layout}}

@@ -46,7 +46,7 @@ ZEROS_STEPS = 1.0  # in which a returning replica sends zeros, and does not trai
 
 
 class Policy(msgspec.Struct, frozen=True):
-    """``domain_gpus`` 0: restart. ``extra_power`` and ``by``: as in the job file's section ``shrink``."""
+    """Says how a replica shrinks, as the job file's ``shrink`` does. With ``domain_gpus`` 0 it restarts."""
 
     domain_gpus: int = 0
     extra_power: float = 0.0
@@ -63,7 +63,7 @@ class Policy(msgspec.Struct, frozen=True):
         return f"nonuniform, {self.domain_gpus} GPUs{power}"
 
     def settings(self, job: PlannedJob, spares: int, seed: int = 0) -> RunSettings:
-        """The emulation of ``job`` under this policy."""
+        """Return the settings that emulate ``job`` under this policy."""
         shrink = msgspec.structs.replace(
             job.shrink, by=self.by, domain_gpus=self.domain_gpus, extra_power=self.extra_power
         )
@@ -79,7 +79,7 @@ class Curve(Policy, frozen=True):
 
 
 class GpuLossEstimate(msgspec.Struct, frozen=True):
-    """The first curve is that of restarts; the last, that of restarts without a limit of ``spare_hosts``."""
+    """Holds a curve for each policy. The first is for restarts; the last, for those with unlimited spares."""
 
     failures_a_day: list[float]
     spare_hosts: int
@@ -87,7 +87,7 @@ class GpuLossEstimate(msgspec.Struct, frozen=True):
 
 
 def policies(job: PlannedJob) -> list[Policy]:
-    """The ways in which the job's replicas are large enough to shrink."""
+    """Return the policies of shrinking for which the job's replicas are large enough."""
     sizes, gpus = sorted({*DOMAIN_GPUS, job.shrink.domain_gpus}), job.ranks_per_replica
     powers = sorted({0.0, job.shrink.extra_power})
     left_out = [Policy(size, by="domain") for size in sizes if 2 * size <= gpus]
@@ -95,7 +95,7 @@ def policies(job: PlannedJob) -> list[Policy]:
 
 
 def at_rate(job: PlannedJob, rate: float) -> PlannedJob:
-    """``job`` with ``rate`` times as many failures, of the published causes."""
+    """Return ``job`` with ``rate`` times as many failures, drawn from the published causes."""
     minutes = mtbf_seconds(job) / rate / 60
     return changed(msgspec.structs.replace(job, recorded=()), "failures.mtbf_minutes", minutes)
 
@@ -125,7 +125,7 @@ def estimate(job: PlannedJob, stalled: float) -> GpuLossEstimate | None:
 
 
 class Model:
-    """The replicas of ``job`` under the policy of ``settings``, from one failure or repair to the next."""
+    """Follows a job's replicas under the policy of ``settings``, from one failure or repair to the next."""
 
     def __init__(self, job: PlannedJob, settings: RunSettings) -> None:
         self._shape = job.shape
@@ -144,7 +144,7 @@ class Model:
         self._speed = lru_cache(maxsize=1024)(self._job_speed)
 
     def trained_share(self, failures: Sequence[Interruption], begin_s: float, end_s: float) -> float:
-        """Samples trained in this period, as a share of those of an undisturbed job. Once for each model."""
+        """Return the samples trained in a period, as a share of an undisturbed job's. Call it only once."""
         self._events = sorted([(end_s, -1), *((f[0].at or 0.0, n) for n, f in enumerate(failures))])
         trained_s = before = 0.0
         while before < end_s:

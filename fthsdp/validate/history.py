@@ -39,7 +39,7 @@ class Stall(msgspec.Struct, frozen=True, array_like=True):
 
 
 class History(msgspec.Struct, frozen=True):
-    """One run, in virtual seconds.
+    """Holds the replicas' states, faults, stalls and catch-ups in one run. Times are virtual seconds.
 
     spans:      of each replica, one after the other, without gaps
     catch_ups:  how long each return took, from the new incarnation's registration until it trained
@@ -66,7 +66,7 @@ class Watcher:
         self._fell: set[int] = set()  # replicas that were down since they last trained
 
     def observe(self, entry: Entry) -> None:
-        """The next entry of the log."""
+        """Add the next entry of the log to the history."""
         self._timeline.observe(entry)
         kind, now = entry[0], entry[1]
         if kind == "head" and entry[8] is not None:
@@ -101,7 +101,7 @@ class Watcher:
             self._strikes.append(Strike(now, -1 if replica is None else replica, fault["cause"]))
 
     def finish(self) -> tuple[History, Stalls]:
-        """The history, and the lost time by phase."""
+        """Return the history, and the lost time by phase."""
         stalls = self._timeline.finish()
         now = self._timeline.now
         for replica, (state, since) in sorted(self._since.items()):
@@ -118,7 +118,7 @@ class Watcher:
 
 
 def watch(entries: Iterable[Entry], steps: int | None = None) -> tuple[History, Stalls]:
-    """The history of a whole log, of a run that was asked for ``steps``."""
+    """Return the history and the lost time in the whole log of a run that was asked for ``steps``."""
     watcher = Watcher(steps)
     for entry in entries:
         watcher.observe(entry)

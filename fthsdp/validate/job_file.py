@@ -170,13 +170,13 @@ def _with_log(job: PlannedJob, base: Path) -> PlannedJob:
 
 
 def check_job(job: PlannedJob, lines: Lines | None = None) -> None:
-    """Raises ConfigError for the first invalid value, prefixed with its line if ``lines`` has it."""
+    """Raise ConfigError for the job's first invalid value, prefixed with its line if ``lines`` has it."""
     for place, complaint in _complaints(job):
         raise _at(lines or {}, tuple(place.split(".")), complaint)
 
 
 def _at(lines: Lines, place: KeyPath, complaint: str) -> ConfigError:
-    """The error, prefixed with the line of the key or of its nearest parent in the file."""
+    """Return a ConfigError with ``complaint``, prefixed with the line of the key or of its nearest parent."""
     for end in range(len(place), 0, -1):
         if place[:end] in lines:
             line = lines[place[:end]]  # It is 0 for a value from the command line.
@@ -239,7 +239,7 @@ def _known_timeouts(values: dict[str, Any], place: KeyPath, lines: Lines) -> Non
 
 
 def _misfit(values: Any, message: str) -> tuple[KeyPath, str]:
-    """The key path of a msgspec error, and a readable message for it."""
+    """Return the path of the key that a msgspec error is about, and a readable message for it."""
     found = _PLACE.search(message)
     place = tuple(re.findall(r"\w+", found[1])) if found else ()
     what = message[: found.start()] if found else message
@@ -275,7 +275,7 @@ def _expected(what: str, place: KeyPath) -> str:
 
 
 def _choices(place: KeyPath) -> tuple[str, ...]:
-    """The allowed values at ``place``, if it is a Literal."""
+    """Return the values that the key at ``place`` allows if its type is a Literal, and else ()."""
     kind: Any = PlannedJob
     for key in place:
         kind = get_type_hints(kind).get(key) if hasattr(kind, "__struct_fields__") else None
@@ -283,7 +283,7 @@ def _choices(place: KeyPath) -> tuple[str, ...]:
 
 
 def _complaints(job: PlannedJob) -> Iterator[tuple[str, str]]:
-    """(place, what is wrong) of numbers out of range, and of settings that contradict each other."""
+    """Yield the key and a complaint for each number out of range, and each contradiction between settings."""
     for section in job.__struct_fields__:
         if isinstance(getattr(job, section), Section):
             yield from _out_of_range(section, getattr(job, section))

@@ -24,7 +24,8 @@ class Slice(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Lanes(msgspec.Struct, frozen=True):
-    """The surroundings of the failure of ``replica`` at ``at``; ``slices`` is empty where none failed."""
+    """Holds the replicas' phases around the failure of ``replica`` at ``at``; no ``slices`` if none
+    failed."""
 
     at: float = 0.0
     replica: int = -1
@@ -62,7 +63,7 @@ def lanes(trace: Path, history: History, step_seconds: float) -> Lanes:
 
 
 def _failure(history: History, step_seconds: float) -> tuple[float, int, str] | None:
-    """(time, replica, cause) of a failure, preferably one that overlaps no other."""
+    """Return the time, replica and cause of a failure, preferably of one that overlaps no other."""
     downs = [span for span in history.spans if span.state == DOWN]
     causes = {(strike.replica, strike.at): strike.cause for strike in history.strikes}
     struck = [(span.begin, span.replica) for span in downs if (span.replica, span.begin) in causes]

@@ -54,7 +54,7 @@ HELP = {
 
 
 def run_options(out: str) -> Callable[[F], F]:
-    """The options about runs. ``out``: folder where none is named."""
+    """Return a decorator that adds the options for emulated runs to a command. ``out`` is --out's default."""
     path, engines = click.Path(path_type=Path), click.Choice(ENGINES)
     every = (
         click.option("--from", "folders", type=path, multiple=True, metavar="FOLDER", help=HELP["from"]),
@@ -77,7 +77,7 @@ def run_options(out: str) -> Callable[[F], F]:
 
 
 def with_runs(job: PlannedJob, seeds: int | None, hours: float | None, jobs: int) -> PlannedJob:
-    """The job with --seeds and --hours applied. Raises UserError."""
+    """Return the job with --seeds and --hours applied. Raises UserError."""
     if not 1 <= jobs <= MOST_JOBS:
         raise UserError(f"--jobs {jobs} does not fit; write 1 to {MOST_JOBS}, as {os.cpu_count() or 1}")
     if seeds is not None and seeds < 1:

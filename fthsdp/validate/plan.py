@@ -25,7 +25,7 @@ SIZES = 3  # numbers of replicas that are shown to each side of the job's own
 
 
 class Bill(msgspec.Struct, frozen=True):
-    """What a plan takes with one system. The ``cost`` of GPUs and storage is null without a price."""
+    """Holds the days and money that training takes with one system. ``cost`` is null without a price."""
 
     system: str
     days: float
@@ -34,7 +34,7 @@ class Bill(msgspec.Struct, frozen=True):
 
 
 class Worse(msgspec.Struct, frozen=True):
-    """The training time under an assumption worse than the job file's; ``go``: it is still accepted."""
+    """Holds the training time under a worse assumption than the job's, and whether it is still a ``go``."""
 
     what: str
     effective: float
@@ -43,7 +43,7 @@ class Worse(msgspec.Struct, frozen=True):
 
 
 class Size(msgspec.Struct, frozen=True):
-    """The same GPUs in another number of replicas. ``lost``: share of them that one failure takes away."""
+    """Describes the job with another number of replicas. One failure takes the share ``lost`` of its GPUs."""
 
     replicas: int
     gpus_each: int
@@ -54,7 +54,7 @@ class Size(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """The planning figures.
+    """Holds the figures for planning a job: its duration, cost, spares and storage, and how they may vary.
 
     days:         of undisturbed training that the job needs; ``bills`` have the actual durations
     spare_hosts:  needed so that a replica rarely waits for a repair
@@ -104,7 +104,7 @@ def plan(
 
 
 def _paid_gpus(job: PlannedJob) -> int:
-    """GPUs of the cluster that no replica uses serve as spares before more are added."""
+    """Return how many GPUs are paid for. Those that no replica uses serve as spares before more are added."""
     used = job.layout.replicas * job.ranks_per_replica
     return max(job.cluster.gpus, used + spares_held(job) * job.cluster.gpus_per_host)
 
@@ -154,8 +154,8 @@ def _worse(
 
 
 def _sizes(job: PlannedJob, lost: Mapping[str, float]) -> Iterator[Size]:
-    """Other numbers of replicas, which divide the GPUs into whole hosts. More of them lose less at a failure,
-    and each GPU holds more of the model."""
+    """Yield estimates for other numbers of replicas that divide the GPUs into whole hosts. More replicas lose
+    less at a failure, but each GPU holds more of the model."""
     gpus, own = job.layout.replicas * job.ranks_per_replica, job.layout.replicas
     hosts = max(1, gpus // job.cluster.gpus_per_host)
     fit = [number for number in range(2, 257) if hosts % number == 0 or number == own]

@@ -32,7 +32,8 @@ COUNT = {
 
 
 class Kind(NamedTuple):
-    """A kind of quantity. ``units``: the size of each; ``bare``: the size assumed without a unit."""
+    """Describes a kind of quantity by the size of each of its ``units``. A number without one has
+    ``bare``."""
 
     name: str
     units: dict[str, float]
@@ -57,19 +58,19 @@ _AMOUNT = re.compile(r"([+-]?[\d.,_' ]*\d\.?(?:[eE][+-]?\d+)?)\s*([A-Za-z/%µ]*)
 
 
 def kind_of(key: str) -> Kind:
-    """What a key holds, by its name."""
+    """Return the kind of quantity that a key holds, judging by its name."""
     if key in SHARES:
         return _SHARE
     return next((kind for ending, kind in _BY_ENDING.items() if f"{ending}_" in f"_{key}_"), _COUNT)
 
 
 def full_name(key: str, keys: Iterable[str]) -> str:
-    """The one of ``keys`` that is ``key`` plus a unit, as "mtbf_minutes" for "mtbf"; "" for none."""
+    """Return the one of ``keys`` that is ``key`` plus a unit, as "mtbf_minutes" is for "mtbf", or ""."""
     return next((name for name in keys for ending in _BY_ENDING if name == key + ending), "")
 
 
 def amount(key: str, text: str) -> float | int | None:
-    """The number that ``text`` means at ``key``; None where it is no amount at all.
+    """Return the amount in ``text``, converted to the unit of ``key``, or None if it is no amount.
 
     Raises ConfigError, whose message has the remedy, for a unit that does not fit the key.
     """

@@ -22,7 +22,7 @@ from .terminal import basis, decision, headline
 
 
 class Tile(NamedTuple):
-    """A headline figure. ``key``: its path in summary.json."""
+    """Holds one headline figure of the report. ``key`` is its path in summary.json."""
 
     value: str
     what: str
@@ -39,8 +39,7 @@ def check_libraries() -> None:
 
 
 def page(found: Answer, history: History | None, lanes: Lanes, command: str) -> str:
-    """The report as HTML. ``history``, ``lanes``: of the run that is drawn; None where nothing was
-    emulated."""
+    """Return the report as HTML. It draws the run with ``history`` and ``lanes``, if one was emulated."""
     job = found.job
     return rendered(
         "page.html",
@@ -100,7 +99,7 @@ def _gap(seconds: float) -> str:
 
 
 def _spared(history: History) -> float:
-    """Share of the failures that took no replica away, as a link that flaps."""
+    """Return the share of the failures that took no replica away, such as a link that flaps."""
     downs = sum(span.state == DOWN for span in history.spans)
     return max(0.0, 1 - downs / len(history.strikes)) if history.strikes else 0.0
 
@@ -110,14 +109,14 @@ def _part(name: str) -> str:
 
 
 def _safe(text: str) -> Any:
-    """Text of this project or of a library, which goes into the page as it is."""
+    """Mark trusted text, of this project or of a library, so that it goes into the page unescaped."""
     from markupsafe import Markup
 
     return Markup(text)
 
 
 def _data(value: Any) -> Any:
-    """JSON with "<" escaped, so that no text from a job file can close the enclosing element."""
+    """Return JSON with "<" escaped, so that no text from a job file can close the enclosing element."""
     return _safe(msgspec.json.encode(value).decode().replace("<", "\\u003c"))
 
 

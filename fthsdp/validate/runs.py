@@ -34,7 +34,7 @@ OnProgress = Callable[[int], object]  # gets the steps committed by all runs
 
 
 class Task(NamedTuple):
-    """One seed of one job. ``keep``: folder for what its run leaves behind, on this machine only."""
+    """Asks for the emulation of one seed of a job. A run on this machine leaves its files in ``keep``."""
 
     job: PlannedJob
     seed: int
@@ -57,7 +57,7 @@ class Task(NamedTuple):
 
 @cache
 def _code() -> str:
-    """A digest of this project's sources, so that a code change invalidates the cache."""
+    """Return a digest of this project's sources, so that a code change invalidates the cache."""
     digest = hashlib.blake2b(digest_size=8)
     for package in (ftruntime, faultinject, conformance, emulator, fthsdp):
         for path in sorted(Path(package.__path__[0]).rglob("*.py")):
@@ -66,7 +66,7 @@ def _code() -> str:
 
 
 class ResultCache:
-    """Results in a folder, one file each, so that an interrupted run goes on where it was.
+    """Keeps each task's result in a file of a folder, so that an interrupted command goes on where it was.
 
     Raises OSError for a folder that cannot be made: before the runs, and not after the first of them.
     """
@@ -76,8 +76,7 @@ class ResultCache:
         self._folder = folder
 
     def get(self, task: Task) -> SeedResult | None:
-        """The result of an equal task that was carried out before; None where there is none that can be
-        read."""
+        """Return the stored result of an equal task, or None if there is none that can be read."""
         try:
             found = msgspec.json.decode((self._folder / f"{task.name}.json").read_bytes(), type=SeedResult)
             if task.keep is None or RunDir.open(task.keep).summary()["trace_hash"] == found.trace_hash:
@@ -95,7 +94,7 @@ class ResultCache:
 def carry_out(
     tasks: Sequence[Task], kept: ResultCache, jobs: int, engine: str, on_progress: OnProgress
 ) -> list[SeedResult]:
-    """The results of ``tasks``, in their order. ``jobs``: processes, or tasks of the cluster at a time.
+    """Run the ``tasks`` that are not cached, ``jobs`` at a time, and return all results in their order.
 
     Raises PoolError, ConfigError, OSError. Ctrl-C ends the runs; those that are done are kept.
     """
@@ -113,7 +112,7 @@ def carry_out(
 
 
 def _here(tasks: list[Task], jobs: int, on_progress: OnProgress) -> Iterator[tuple[int, SeedResult]]:
-    """(number, result) in order of completion."""
+    """Run ``tasks`` in processes on this machine, and yield the index and result of each as it ends."""
     if not tasks:
         return
     with tempfile.TemporaryDirectory(prefix="fthsdp-") as scratch:

@@ -33,7 +33,7 @@ class Spread(msgspec.Struct, frozen=True):
 
 
 def each_costs(lost: Sequence[float], struck: Sequence[float]) -> Spread:
-    """Seconds that a failure costs, from runs that lost ``lost`` seconds to ``struck`` failures."""
+    """Estimate the seconds that one failure costs, from each run's ``lost`` seconds and ``struck`` faults."""
     failures, runs = sum(struck), len(lost)
     mean = sum(lost) / failures
     if not mean:
@@ -46,7 +46,7 @@ def each_costs(lost: Sequence[float], struck: Sequence[float]) -> Spread:
 
 
 def _gamma(size: float, normal: float) -> float:
-    """The quantile of the gamma distribution of shape ``size`` that corresponds to the normal quantile
+    """Return the quantile of the gamma distribution of shape ``size`` that corresponds to the normal quantile
     ``normal`` (Wilson-Hilferty). Sums of non-negative costs are roughly gamma distributed."""
     return size * max(0.1, 1 - 1 / (9 * size) + normal / math.sqrt(9 * size)) ** 3
 
@@ -60,7 +60,7 @@ def mean_share(shares: Sequence[float]) -> Spread:
 
 
 def share_left(cost: Spread, gap_seconds: float) -> Spread:
-    """The share of the time that trains, if one failure in ``gap_seconds`` costs ``cost``."""
+    """Return the share of time that trains, if a failure every ``gap_seconds`` costs ``cost`` seconds."""
     low, mean, high = (
         min(1.0, max(0.0, 1.0 - each / gap_seconds)) for each in (cost.high, cost.mean, cost.low)
     )

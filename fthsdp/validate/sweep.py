@@ -30,15 +30,14 @@ Axis = tuple[str, tuple[Any, ...]]  # (place, values), as ("layout.replicas", (4
 
 
 class Point(msgspec.Struct, frozen=True):
-    """One combination. ``values``: in the order of the axes; ``answer``: as for a single job."""
+    """Holds one combination of ``values``, in the order of the axes, and the ``answer`` for that job."""
 
     values: tuple[Any, ...]
     answer: Answer
 
 
 class Swept(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of ``sweep.json``. ``best``: the sound settings that train most (see ``_best``), or
-    null."""
+    """The content of ``sweep.json``. ``best`` has the settings that ``_best`` chooses, or is null."""
 
     schema: int = SCHEMA
     version: str
@@ -58,7 +57,7 @@ def axis(job: PlannedJob, text: str) -> Axis:
 
 
 def _place(job: PlannedJob, name: str) -> str:
-    """The whole name of a setting, which may be given without its section, or by its beginning."""
+    """Return a setting's full path. ``name`` may lack the section, or be only the beginning of the key."""
     every = [f"{s}.{key}" for s in SECTIONS for key in getattr(job, s).__struct_fields__]
     keys = [place.partition(".")[2] for place in every]
     for fits in (
@@ -91,7 +90,7 @@ def _value(job: PlannedJob, place: str, text: str) -> Any:
 
 
 def combinations(job: PlannedJob, axes: Sequence[Axis]) -> list[tuple[tuple[Any, ...], PlannedJob]]:
-    """Every combination of values, and the job with them. Raises ConfigError."""
+    """Return every combination of the axes' values, each with its job. Raises ConfigError."""
     found = []
     for values in product(*(values for _, values in axes)):
         other = job
@@ -108,7 +107,7 @@ def combinations(job: PlannedJob, axes: Sequence[Axis]) -> list[tuple[tuple[Any,
 
 
 class Plan:
-    """What must be run for a sweep: ``tasks``, of all jobs that fit their machines."""
+    """Lists the ``tasks`` of a sweep: the runs of each combination that fits its machines."""
 
     def __init__(self, job: PlannedJob, axes: Sequence[Axis]) -> None:
         self._job, self._axes = job, [place for place, _ in axes]
@@ -134,7 +133,7 @@ class Plan:
 
 
 def _best(axes: Sequence[str], points: Sequence[Point]) -> dict[str, Any] | None:
-    """The settings that maximise training time, averaged over the varied ``failures`` settings.
+    """Return the settings with the most training time, averaged over the varied ``failures`` settings.
 
     They must be sound under each of those: all checks pass, except possibly that of the training time.
     """
@@ -148,7 +147,7 @@ def _best(axes: Sequence[str], points: Sequence[Point]) -> dict[str, Any] | None
 
 
 def _trains(answers: Sequence[Answer]) -> float:
-    """Share of the time on average; less than 0 where one of them is not sound."""
+    """Return the mean share of time that trains, or -1 if an answer fails a check other than that one."""
     for each in answers:
         if each.effective is None or not all(c.ok for c in each.acceptance if c.name != TRAINING_TIME):
             return -1.0

@@ -34,19 +34,19 @@ def show(swept: Swept, console: Console) -> None:
 
 
 def said(value: object) -> str:
-    """A value as a person would write it."""
+    """Format a setting's value as a person would write it."""
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
 def best_of(swept: Swept) -> str:
-    """The best settings in words; nothing if none are sound."""
+    """Return the best settings of a sweep in words, or "" if none pass the checks."""
     if swept.best is None:
         return ""
     return ", ".join(f"{said(value)} {_short(name)}" for name, value in swept.best.items()) or "sound"
 
 
 def page(swept: Swept, command: str) -> str:
-    """The report of a sweep, as self-contained HTML."""
+    """Return the report of a sweep, as self-contained HTML."""
     job = swept.job
     figures = {"effective": _curves(swept, trains=True), "memory": _curves(swept, trains=False)}
     best = {"s": swept, "best": best_of(swept), "marked": [_is_best(swept, point) for point in swept.points]}
@@ -110,7 +110,7 @@ def _curve(swept: Swept, others: tuple[Any, ...], points: list[Point], colour: s
 
 
 def _limit(swept: Swept) -> Figure:
-    """The line that memory must stay below."""
+    """Return the chart's dotted line at the limit of GPU memory."""
     limit = next(check.limit for check in swept.points[0].answer.capacity if check.name == "GPU memory")
     line = {"color": "@lost", "dash": "dot", "width": 1.5}
     return {"type": "line", "xref": "paper", "x0": 0, "x1": 1, "y0": limit, "y1": limit, "line": line}

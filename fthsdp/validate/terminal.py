@@ -34,7 +34,7 @@ LONGEST_DAYS = 36_500  # A plan that takes longer gets no end date.
 
 
 class ProgressBar:
-    """Progress on standard error: a bar on a terminal, else a line now and then. A context.
+    """Shows progress on standard error while it is entered: as a bar on a terminal, else as rare lines.
 
     total: steps that all runs will commit
     """
@@ -119,7 +119,7 @@ def show(found: Answer, console: Console) -> None:
 
 
 def headline(found: Answer) -> str:
-    """One sentence about the job."""
+    """Return the sentence about the job that heads the answer."""
     job = found.job
     what = f"{job.cluster.gpus:,} GPUs, {job.layout.replicas} replicas of {job.ranks_per_replica:,}"
     what += f", min_replicas {job.min_replicas}"
@@ -186,7 +186,7 @@ def basis(found: Answer) -> str:
 
 
 def questions(found: Answer) -> list[str]:
-    """Days, GPU-hours and the other answers to planners, in lines."""
+    """Return the lines on the plan: days, lost GPU-hours, spare hosts, maintenance and buildings."""
     plan = found.plan
     if plan is None:
         return []

@@ -23,7 +23,7 @@ BURST_MARGIN_STEPS = 10  # A burst's run trains this long before the burst, and 
 
 
 def drill_of(job: PlannedJob) -> PlannedJob:
-    """The same job with failures so close together that a quarter of its replicas is always away.
+    """Return the job with failures so close together that a quarter of its replicas is always away.
 
     It shows that the protocol holds under the job's own causes; its effective time is meaningless.
     """
@@ -74,6 +74,6 @@ def emulated(
     engine: str,
     on_progress: OnProgress,
 ) -> tuple[Answer, list[SeedResult]]:
-    """The answer of a job that fits its machines, and its runs. Raises what ``carry_out`` does."""
+    """Emulate a job that fits its machines, and return the answer and the runs. Raises as ``carry_out``."""
     results = carry_out(tasks, ResultCache(out / SEEDS), jobs, engine, on_progress)
     return answer_of(job, checks, results), results[1 : 1 + job.run.seeds]

@@ -113,7 +113,7 @@ class Injector(injector.Injector):
         return services.pid_of(self.folder, services.node_name(self.parent))
 
     def bad_node_file(self) -> Path:
-        """Without nodes, the GPUs of one replica under one launcher stand for a node."""
+        """Return the file that marks this rank's node as bad. Without nodes, its replica stands for one."""
         return services.bad_node_file(self.folder, self.node() or f"{self.parent}-{self.address()[0]}")
 
     def _symptom(self) -> str:
@@ -143,7 +143,7 @@ def repair_gpus(i: Injector, fault: Written) -> None:
 
 
 def kill_launcher(i: Injector, fault: Written) -> None:
-    """The scheduler kills a launcher that it has started itself."""
+    """Kill the launcher. If the scheduler has started it, freeze until the scheduler kills it."""
     if launcher := services.pid_of(i.folder, services.LAUNCHER):
         os.kill(launcher, signal.SIGKILL)
     else:
@@ -151,13 +151,14 @@ def kill_launcher(i: Injector, fault: Written) -> None:
 
 
 def stop_launcher(i: Injector, fault: Written) -> None:
-    """Another process lets it go on, because this one may die meanwhile."""
+    """Pause the launcher for the fault's duration. Another process resumes it, since this one may die."""
     os.kill(i.launcher(), signal.SIGSTOP)
     subprocess.Popen(["sh", "-c", f"sleep {fault.duration:f}; kill -CONT {i.launcher()}"])
 
 
 def lose_data_of_store(i: Injector, fault: Written) -> None:
-    """A launcher's store loses the end of its log, or all of it. Any other store only restarts."""
+    """Kill the store, and drop the end of its log or all of it. A store outside the launcher only
+    restarts."""
     from ftruntime.stores.durable import register_in
     from ftruntime.stores.wal import HEAD, each_record
 

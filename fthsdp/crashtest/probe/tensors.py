@@ -153,7 +153,7 @@ def combined(summaries: list[Summary]) -> Summary:
 
 
 def _is_small_and_plain(tensor: Tensor) -> bool:
-    """Return whether one product gives the sketch. A test's tensors mostly cost only the calls."""
+    """Return whether one matrix product gives a tensor's sketch. For small ones, calls are the main cost."""
     plain = type(tensor) in (Tensor, torch.nn.Parameter) and tensor.is_cpu and not tensor.is_sparse
     return plain and tensor.dtype is torch.float32 and 0 < tensor.numel() <= SMALL
 

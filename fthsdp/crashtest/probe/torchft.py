@@ -35,7 +35,7 @@ class TorchftProbe:
         wrap(manager, "should_commit", self._should_commit)
 
     def _create(self, create: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        """torchft itself takes the digits at the end of ``replica_id`` for the number of the replica."""
+        """Create torchft's manager, and read the replica's number from the end of its id, as torchft does."""
         create(*args, **kwargs)
         name = inspect.signature(create).bind(*args, **kwargs).arguments.get("replica_id")
         digits = re.search(r"\d+$", name or os.environ.get("REPLICA_GROUP_ID", ""))

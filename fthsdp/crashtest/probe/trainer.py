@@ -169,7 +169,7 @@ class TrainerProbe:
     def _set_gradients(
         self, trainee: Any, set_gradients: Callable[..., None], sums: Any, divisor: float, clip: float
     ) -> None:
-        """Record the norm of the gradients before any hook sees them, and what the summed weight makes it."""
+        """Record the gradients' norm before any hook sees them, and the norm that their sums imply."""
         set_gradients(sums, divisor, clip)
         blocks = [trainee.place.tensor(block).view(torch.float32) for block in sums]
         weight = blocks[len(trainee.groups)][WEIGHT].item()

@@ -177,7 +177,7 @@ class TrainingProbe:
         return load(*args, **kwargs)
 
     def _before_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        """Record the state now. A closure may still compute the gradients, so they come afterwards."""
+        """Record the state before an optimizer steps. Gradients come later, as a closure may compute them."""
         if self.managed or self.finder.reading or self._stepping is not None:  # one optimizer wraps another
             return
         closure = any(map(callable, (*args[1:], *kwargs.values())))
@@ -270,7 +270,8 @@ class TrainingProbe:
         self._random = now
 
     def _begin_epoch(self, create: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        """A DataLoader draws a seed for its workers in each epoch. The samples show whether that matters."""
+        """Begin a DataLoader's epoch, and overlook the seed that it draws. The samples show if that
+        matters."""
         is_unchanged = random_state_digest() == self._random
         create(*args, **kwargs)
         if is_unchanged:
