@@ -52,6 +52,8 @@ def _needed_by_trainer(run: Run, before: Step, step: Step) -> tuple[int, str]:
     # The launcher has a status of its own for a stop that left steps unsaved.
     if len(between) > 1 and was_asked and between[0].status in (0, 1):
         return before.number + 1, "it was asked to stop and did not report unsaved steps"
+    if len(between) > 1 and between[0].hasty and len(run.faults) == 1:
+        return before.number + 1, "it had time left to save after the notice"
     saved = [record.step for record in run.records[: step.place] if isinstance(record, Saved)]
     doubtful = min((each.doubtful for each in between if each.doubtful), default=0)
     usable = [number for number in saved if not doubtful or number < doubtful]

@@ -25,6 +25,7 @@ class Submission:
     doubtful:  a Trainer's checkpoints from this step on were damaged or moved, and may be of no use; or 0
     new_store: it began without the store of an earlier submission, which knew the steps that were lost
     stopped:   an operator has stopped it
+    hasty:     after a notice it has ended in less than half the time that it had
     sent_back: the step to which an operator has sent the job back, in it or after it
     skipped:   the step whose samples an operator has ordered to be skipped
     checks:    what was wrong with each thing that the operator saw or ordered, or "" if nothing was
@@ -38,6 +39,7 @@ class Submission:
     doubtful: int = 0
     new_store: bool = False
     stopped: bool = False
+    hasty: bool = False
     sent_back: int | None = None
     skipped: int | None = None
     checks: list[str] = field(default_factory=list)

@@ -27,6 +27,7 @@ from faultinject import kind_of
 from faultinject import vocabulary as v
 from faultinject.live.injector import acted_file, struck_file
 from ftruntime.launch.hook import hook_variables
+from ftruntime.limits import notice_seconds
 
 from . import services, submission
 from .checkpoints import (
@@ -154,6 +155,7 @@ class Scheduler:
 
     def _submit(self, present: Submission) -> None:
         services.forget_all(self._run.folder)
+        self._hasty_until = 0.0
         present.new_store = not (self._job_folder / "store").exists()
         self._operator.attend(present, self._job_folder, self._command())
         with contextlib.ExitStack() as stack:
@@ -181,6 +183,7 @@ class Scheduler:
                     break
         self._forget_second()
         present.status = started.status
+        present.hasty = time.monotonic() < self._hasty_until
         if self._launched and self._run.faults:
             self._operator.look_after_end()
 
@@ -198,6 +201,7 @@ class Scheduler:
         if isinstance(fault, v.JobKilled):
             return 0.0
         if isinstance(fault, v.Notice):
+            self._hasty_until = time.monotonic() + min(fault.seconds, notice_seconds()) / 2
             started.signal_command(signal.SIGTERM)
             return fault.seconds
         if isinstance(fault, v.LauncherKilled) and not services.pid_of(self._run.folder, services.LAUNCHER):

@@ -120,10 +120,13 @@ def test_damaged_checkpoint_allows_the_one_before_but_never_step_zero(judged, sa
     assert (verdict.findings == []) == holds
 
 
-@pytest.mark.parametrize(("status", "holds"), [(1, False), (3, True)])
-def test_notice_loses_no_step_unless_the_launcher_says_so(judged, status, holds):
+@pytest.mark.parametrize(
+    ("status", "hasty", "holds"), [(1, False, False), (3, False, True), (3, True, False)]
+)
+def test_notice_loses_no_step_unless_the_launcher_says_so_after_trying(judged, status, hasty, holds):
     records = [*steps(range(6)), Saved(step=4), STRUCK, *again_from(4)]
-    verdict = judged(records, Submission(status, [v.Notice(step=5, point="apply.done")]), Submission())
+    noticed = Submission(status, [v.Notice(step=5, point="apply.done")], hasty=hasty)
+    verdict = judged(records, noticed, Submission())
     assert (verdict.findings == []) == holds
 
 
