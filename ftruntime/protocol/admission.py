@@ -62,7 +62,8 @@ SUSPECTS: Final = (
 
 
 class Trial(NamedTuple):
-    """An order that the ranks are computing, whether all holders do that, and its ``results`` so far."""
+    """Tracks a test computation that the ranks run for admission: its ``order``, whether all holders of the
+    state run it, and the ``results`` of its passes so far."""
 
     order: Prove
     is_common: bool
@@ -70,7 +71,8 @@ class Trial(NamedTuple):
 
 
 class Admission:
-    """One leader's part in the admission of lives. ``proof`` is for its record, or None if it has no part."""
+    """Gets a leader's replica admitted, and vouches for others. ``proof`` goes into its record, if not
+    None."""
 
     __slots__ = (
         "_config",
@@ -107,7 +109,7 @@ class Admission:
         return other
 
     def see(self, head: Head, me: MemberId, members: Members, out: list[Effect]) -> None:
-        """Take in what the head and the records say about this life and its script."""
+        """Update this life's admission from the head and the records. It may be admitted, or made to exit."""
         if self.proof is None or head.status is not Status.RUNNING:
             return
         if self.proof.admitted:
@@ -124,16 +126,16 @@ class Admission:
             self._leave_if_job_waits(head, own, members, out)
 
     def _learn_from_others(self, head: Head, members: Members) -> None:
-        """A life that began alone does not know whether replicas agree. The next one finds that out, and this
-        one must remember it, since it may be the only one left when a third comes."""
+        """Learn from other records whether replicas agree, which a life that began alone cannot know. It must
+        remember that, since it may be the only one left when a third comes."""
         assert self.proof is not None
         if not self.proof.standard.is_settled:
             settled = _settled_standard(members.live_records(head))
             self.proof = replace(self.proof, standard=settled or self.proof.standard)
 
     def _admit_as_founder(self, head: Head, me: MemberId, members: Members, out: list[Effect]) -> None:
-        """A plan has admitted this life. It takes the standard of the other contributors if they have one,
-        and otherwise derives it from their results, as the plan has done."""
+        """Admit this life, which a plan has made a contributor. It takes the standard of the other
+        contributors if they have one, and otherwise derives it from their results, as the plan has done."""
         assert self.proof is not None
         plan = head.plan
         records = [record for record in members.live_records(head) if record.member in plan.contributors]
@@ -148,7 +150,7 @@ class Admission:
         self._admit(standard)
 
     def _listen(self, head: Head, own: Record, records: list[Record], out: list[Effect]) -> None:
-        """Keep the witness's result. If no results will come, let the descriptions decide."""
+        """Compare with the witness's newest result. If none will come, compare the scripts' descriptions."""
         contributors = [record for record in records if record.member in head.plan.contributors]
         witness = witness_of(self._config, head.plan, contributors)
         theirs = Proof() if witness is None or witness.proof is None else witness.proof
@@ -232,7 +234,7 @@ class Admission:
         return Prove(ranges, 2) if is_wanted else None
 
     def _own_order(self, head: Head, held: Lineage) -> Prove | None:
-        """Repeat a result of the witness, or else compute the open round beside it, which loses no time."""
+        """Return an order to compute the witness's samples: those of a result, or else of the open round."""
         assert self.proof is not None
         plan = head.plan
         if self._own is not None and self._own.result.step + 1 >= plan.base.step:
@@ -272,12 +274,12 @@ class Admission:
         return Attest.STEP if wants_all else Attest.MICROBATCH
 
     def attested(self, result: Result) -> None:
-        """The ranks have computed ``result`` as part of their work."""
+        """Keep a result of this replica's ordinary training, so that its record offers it to catchers."""
         if self.proof is not None:
             self.proof = replace(self.proof, result=result)
 
     def computed(self, result: Result, own: Record | None, out: list[Effect]) -> None:
-        """The ranks have computed ``result`` in a pass of the trial."""
+        """Take the result of one pass of the trial. After the last pass, publish or compare it."""
         trial = self._trial
         assert trial is not None and self.proof is not None
         results = (*trial.results, result)
@@ -309,7 +311,8 @@ class Admission:
             self._tried = ""
 
     def _judge(self, own: Claim, theirs: Claim, out: list[Effect]) -> None:
-        """A first disagreement may be the witness's fault, or the step is more than its microbatches."""
+        """Admit this life if its results agree with the witness's, and refuse it at a second disagreement.
+        The first may be the witness's fault, or the step may be more than its microbatches."""
         assert self.proof is not None
         reason = objection(own, theirs)
         known = theirs.standard if theirs.standard.noise else own.standard
@@ -337,7 +340,7 @@ def _settled_standard(records: list[Record]) -> Standard | None:
 
 
 def _refuse(reason: str, own: Record, other: Record, out: list[Effect]) -> None:
-    """Exit. An edited script would be refused on any host, and anything else may be a fault of this one."""
+    """Exit as not admitted: for good if the script was edited, and else with this host as a suspect."""
     found = compared(own.description, other.description)
     is_edited = bool(found.edits)
     if is_edited:

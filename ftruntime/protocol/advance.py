@@ -25,7 +25,7 @@ MIN_CHAIN = 8  # commits kept for diagnosis, even if no rollback needs them
 
 
 class Next(msgspec.Struct, frozen=True):
-    """Write this head."""
+    """Says that ``head`` is the next head, which the leader should write to the store."""
 
     head: Head
 
@@ -37,7 +37,7 @@ class Settled(msgspec.Struct, frozen=True):
 
 
 class NotYet(msgspec.Struct, frozen=True):
-    """Nothing to write now; ``reason`` says what must happen first."""
+    """Says that no head can be written now. ``reason`` names what must happen first."""
 
     reason: str
 
@@ -99,12 +99,12 @@ def _commit(config: JobConfig, head: Head, by: MemberId, members: Members, finit
 
 
 def _still_in(head: Head, members: Members, plan: Plan) -> set[MemberId]:
-    """Contributors presumed to hold the state after the round: they are live and did not vote no."""
+    """Return the contributors presumed to hold the round's result: they are live and did not vote no."""
     return {m for m in plan.contributors if members.live(head, m) and not members.said_no(m, plan.round)}
 
 
 def _tapping(head: Head, members: Members) -> frozenset[MemberId]:
-    """Catchers that hold the open round's base and receive its sums, so they can reach its result."""
+    """Return the catchers that hold the open round's base and receive its sums, and so reach its result."""
     plan = head.plan
     found = set()
     for catcher in plan.catchers:
@@ -122,7 +122,7 @@ def _ready_and_level(member: MemberId, plan: Plan, members: Members) -> bool:
 
 
 def _accusers_among(unhappy: Iterable[MemberId], members: Members) -> list[MemberId]:
-    """Members that blame a peer for failing a round that others completed. They wait before retrying."""
+    """Return those that blame a peer for a round that others completed. They must wait before retrying."""
     found = []
     for member in unhappy:
         record = members.record(member)
@@ -189,7 +189,7 @@ def _left_out(
 
 
 def _spoilt_alone(head: Head, members: Members) -> list[MemberId]:
-    """The contributor that blames itself for a non-finite gradient, if it is the only one (design 3.11)."""
+    """Return the contributor that reports a non-finite gradient, if it is the only one (design 3.11)."""
     found = []
     for member in head.plan.contributors:
         record = members.record(member)
@@ -211,15 +211,15 @@ def _fails_its_hosts(guest: MemberId, missed: frozenset[Replica], head: Head, me
 
 
 def accused(head: Head, members: Members) -> tuple[dict[Replica, frozenset[Replica]], frozenset[Replica]]:
-    """The accusations of the open round, and the live replicas. Only accusations by contributors count: a
-    catcher's connection problems must not exclude a contributor (design 3.5)."""
+    """Return whom each contributor accuses in the open round, and the live replicas. Catchers do not count:
+    their connection problems must not exclude a contributor (design 3.5)."""
     records = members.live_records(head)
     contributors = [r for r in records if r.member in head.plan.contributors]
     return accusations(contributors, head.round), frozenset(r.member.replica for r in records)
 
 
 def _fruitless(head: Head, opened: Plan) -> int:
-    """The new count of catch-up rounds without progress. It grows when the next plan repeats the last."""
+    """Return the new count of catch-up rounds without progress. It grows when a plan repeats the last."""
     if opened.gist() != head.plan.gist():
         return head.fruitless if opened.kind is Kind.CATCH_UP else 0
     return head.fruitless + 1 if head.plan.catchers else 0
@@ -234,7 +234,7 @@ def _all_accused(config: JobConfig, head: Head, members: Members, holders: Colle
 
 
 def unreachable_holders(head: Head, members: Members, holders: Collection[Replica]) -> frozenset[Replica]:
-    """Holders that every other live member accuses in its latest record."""
+    """Return the holders that every live member without the state accuses in its latest record."""
     others = [r for r in members.live_records(head) if r.member.replica not in holders]
     if not others:
         return frozenset()
@@ -242,7 +242,7 @@ def unreachable_holders(head: Head, members: Members, holders: Collection[Replic
 
 
 def _recover(head: Head, by: MemberId, members: Members, unreachable: bool) -> Advance:
-    """First step of a rollback: according to the records, no member can serve the end of the chain."""
+    """Begin a rollback by setting the head to ``recovering``, since no member can serve the newest state."""
     if not unreachable:
         for member in head.end.contributors:
             record = members.record(member)
@@ -291,7 +291,7 @@ def _trim(config: JobConfig, head: Head, members: Members, chain: tuple[Commit, 
 
 
 def _steps_in_use(head: Head, records: list[Record], chain: tuple[Commit, ...]) -> list[int]:
-    """The steps that members may hold or fetch, or save for an operator.
+    """Return the steps that members may hold or fetch, or save for an operator.
 
     Healthy contributors write no records, so theirs may be of any age. One that has contributed to a commit
     since its record holds at least the base of that commit.
@@ -313,7 +313,7 @@ def _steps_in_use(head: Head, records: list[Record], chain: tuple[Commit, ...]) 
 
 
 def _maybe_being_saved(config: JobConfig, head: Head) -> list[Commit]:
-    """The commits whose regular checkpoint may still be listed: only a state on the chain can be (!)."""
+    """Return the commits whose checkpoint may be under way. Only a state on the chain can be listed (!)."""
     every = config.checkpoint_every
     rotating = [c.step for c in head.checkpoints if c.rotates]
     after = rotating[0] if len(rotating) >= config.checkpoints_kept else 0

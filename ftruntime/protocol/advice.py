@@ -19,7 +19,7 @@ RESTS = 6  # doublings until the retry backoff reaches ``timeouts.chunk``
 
 
 def rest(config: JobConfig, head: Head) -> float:
-    """Retry backoff: seconds that a round must stay open before a no vote may close it early.
+    """Return the retry backoff: the seconds that a round must stay open before a no vote may close it.
 
     Without it, a link that fails immediately in every round would cause hundreds of retries a second.
     If gradients are not retained, each retry queues a whole step on every device, so the longest backoff
@@ -123,7 +123,7 @@ def _lacks_sums(head: Head, members: Members, catcher: Catcher) -> bool:
 
 
 def time_to_spare(t: Timeouts) -> float:
-    """The longest commit delay in seconds. Even a round that completed late must not time out in it (!)."""
+    """Return by how many seconds a commit may be delayed. Even a late round must not time out in them (!)."""
     return (t.close - t.round) / 2
 
 

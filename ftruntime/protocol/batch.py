@@ -35,7 +35,7 @@ def deal(
     slowdowns: Mapping[Replica, float] | None = None,
     layouts: Mapping[Replica, ShrunkLayout] | None = None,
 ) -> dict[Replica, Ranges]:
-    """The ranges of each contributor in the step that starts at ``ledger``.
+    """Return the samples that each contributor trains in the step that starts at ``ledger``.
 
     kept:       what contributors were dealt in the last attempt at this step. A contributor that is new in
                 this attempt is missing from the result if no microbatch is left for it
@@ -69,8 +69,8 @@ def microbatch_counts(
     done: Mapping[Replica, int],
     slowdowns: Mapping[Replica, float],
 ) -> dict[Replica, int]:
-    """Microbatches of a constant batch for each replica, at least those ``done``, such that the last replica
-    finishes as early as possible."""
+    """Return how many microbatches of a constant batch each replica gets, so that the last finishes as early
+    as possible. Each keeps at least those that it has ``done``."""
     total = config.replicas * config.samples_per_step // config.microbatch
     cost = {r: slowdowns.get(r, 1.0) for r in present}
     if done:
@@ -96,14 +96,14 @@ def microbatch_counts(
 def sample_costs(
     slowdowns: Mapping[Replica, float], layouts: Mapping[Replica, ShrunkLayout]
 ) -> dict[Replica, float]:
-    """Time for a sample relative to a whole, healthy replica, of those where it differs."""
+    """Return the time of a sample for each slow or shrunk replica, relative to a whole and healthy one."""
     return {**slowdowns, **{r: slowdowns.get(r, 1.0) / layout.speed for r, layout in layouts.items()}}
 
 
 def stretch(
     config: JobConfig, dealt: Mapping[Replica, Ranges], layouts: Mapping[Replica, ShrunkLayout]
 ) -> float:
-    """The time of the longest share, as a multiple of a usual step. Timeouts grow by this factor."""
+    """Return the time of the longest share, as a multiple of a usual step. Timeouts grow by this factor."""
     costs = sample_costs({}, layouts)
     longest = max((sample_count(ranges) * costs.get(r, 1.0) for r, ranges in dealt.items()), default=0.0)
     return max(1.0, longest / config.samples_per_step)
@@ -117,7 +117,7 @@ def passes(config: JobConfig, step: Step) -> float:
 
 
 def _unfinished_first(config: JobConfig, ledger: Ledger, own: dict[Replica, Ranges]) -> dict[Replica, Ranges]:
-    """Replicas whose stream has ended take one that has not, as long as there are such streams."""
+    """Move each replica whose stream has ended to an unused one that has not, as long as there are any."""
     left = [end - cursor for cursor, end in zip(ledger, config.stream_ends, strict=True)]
     taken = {ranges[0].stream for ranges in own.values()}
     waiting = sorted((-left[s], s) for s in range(len(ledger)) if left[s] > 0 and s not in taken)
@@ -129,7 +129,7 @@ def _unfinished_first(config: JobConfig, ledger: Ledger, own: dict[Replica, Rang
 
 
 def _undealt(step: Iterable[Ranges], dealt: Iterable[Ranges]) -> list[SampleRange]:
-    """The samples of ``step`` that nobody was dealt, the first range last."""
+    """Return the samples of ``step`` that nobody was dealt, as a stack with the first range on top."""
     taken: dict[int, list[SampleRange]] = {}
     for part in sorted(r for ranges in dealt for r in ranges):
         taken.setdefault(part.stream, []).append(part)
@@ -144,7 +144,7 @@ def _undealt(step: Iterable[Ranges], dealt: Iterable[Ranges]) -> list[SampleRang
 
 
 def _take(free: list[SampleRange], samples: int) -> Ranges:
-    """Remove so many ``samples`` from the stack ``free``."""
+    """Remove this number of ``samples`` from the stack ``free``, and return their ranges."""
     taken = []
     while samples:
         whole = free.pop()

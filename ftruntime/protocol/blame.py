@@ -18,7 +18,7 @@ MAX_STRIKES = 6
 
 
 def accusations(records: Iterable[Record], round: Round) -> dict[Replica, frozenset[Replica]]:
-    """The peers accused by each replica that voted no in ``round``, ignoring self-accusations."""
+    """Map each replica that voted no in ``round`` to the peers that it accuses, not counting itself."""
     return {
         r.member.replica: frozenset(r.accuses) - {r.member.replica}
         for r in records
@@ -29,7 +29,7 @@ def accusations(records: Iterable[Record], round: Round) -> dict[Replica, frozen
 def quarrels(
     before: Iterable[Quarrel], accused_by: dict[Replica, frozenset[Replica]], live: Collection[Replica]
 ) -> tuple[Quarrel, ...]:
-    """Pairs of live replicas that failed to communicate since the last commit."""
+    """Return the pairs of live replicas that have failed to communicate since the last commit."""
     now = {(min(one, peer), max(one, peer)) for one, accused in accused_by.items() for peer in accused}
     return tuple(sorted(pair for pair in {*before, *now} if pair[0] in live and pair[1] in live))
 
@@ -37,7 +37,7 @@ def quarrels(
 def culprits(
     accused_by: dict[Replica, frozenset[Replica]], before: Collection[Quarrel], live: Collection[Replica]
 ) -> frozenset[Replica]:
-    """The replicas to exclude, given the pairs (``before``) that failed in earlier rounds of this step.
+    """Return the replicas to exclude. ``before`` has the pairs that failed in earlier rounds of this step.
 
     One round cannot distinguish a partition from a hang. If the step fails again without the first suspect,
     the replica in the most failed pairs is excluded, repeatedly, until no such pair remains (!). Otherwise
@@ -56,7 +56,7 @@ def culprits(
 
 
 def blamed(accused_by: dict[Replica, frozenset[Replica]]) -> frozenset[Replica]:
-    """The replicas to exclude, from one round's accusations.
+    """Return the replicas to exclude, judging by the accusations of one round.
 
     An accused replica that accuses a third is only propagating a stall, and stays. Of two that accuse
     each other, the one with more distinct accusers is excluded, on a tie the higher id.

@@ -62,7 +62,7 @@ class Branch:
             out.append(Send((replica, child), message))
 
     def _tell(self, message: m.Message, out: list[Effect]) -> None:
-        """Send ``message`` to the parent; at the root, to the leader."""
+        """Send ``message`` to this rank's parent in the tree, or from the root to the leader."""
         if self._parent is None:
             self.up.append(message)
         else:

@@ -31,8 +31,12 @@ class HeldRound(msgspec.Struct, frozen=True):
 
 
 class CatchUpPath:
-    """``target`` is the state being fetched (None: start from what is held); ``staged``: all ranks
-    have it; ``rounds``: the rounds whose reduced gradients the ranks hold, oldest first."""
+    """Tracks how a catcher gets to the newest state: what it fetches, and which rounds' sums it holds.
+
+    target:  the state being fetched; None if it starts from the state that it holds
+    staged:  whether all ranks have fetched the target
+    rounds:  the rounds whose reduced gradients the ranks hold, oldest first
+    """
 
     __slots__ = ("rounds", "staged", "target")
 
@@ -47,7 +51,7 @@ class CatchUpPath:
         return other
 
     def begin(self, plan: Plan) -> None:
-        """The ranks start to hold the reduced gradients of ``plan.round``."""
+        """Note that the ranks start to hold the reduced gradients of ``plan.round``."""
         self.rounds[plan.round] = HeldRound(plan)
 
     def fetch(self, target: Base) -> None:
@@ -86,7 +90,7 @@ class CatchUpPath:
         return self.target.lineage if self.target is not None else held
 
     def gap(self, head: Head, held: Lineage) -> str:
-        """Why this path cannot reach the end of the chain, or "" if it does or still may."""
+        """Return why this path cannot reach the end of the chain, or "" if it does or still may."""
         lineage = self.start(held)
         links = [c.lineage for c in head.chain]
         if lineage not in links:
@@ -103,7 +107,7 @@ class CatchUpPath:
         return ""
 
     def applicable(self, head: Head, held: Lineage) -> HeldRound | None:
-        """A held round that may be applied onto ``held`` now."""
+        """Return a complete and committed round that may be applied to the state ``held`` now, or None."""
         for entry in self.rounds.values():
             ready = entry.plan.base.lineage == held and entry.holding is Holding.COMPLETE
             if ready and head.fate_of(entry.plan) is Fate.COMMITTED:
@@ -111,7 +115,7 @@ class CatchUpPath:
         return None
 
     def pending(self, head: Head, held: Lineage) -> Round | None:
-        """The committed round onto ``held`` that is still being received, if there is one."""
+        """Return the committed round that follows the state ``held`` if its sums still arrive, or None."""
         for round, entry in self.rounds.items():
             receiving = entry.plan.base.lineage == held and entry.holding is Holding.RECEIVING
             if receiving and head.fate_of(entry.plan) is Fate.COMMITTED:
@@ -119,7 +123,7 @@ class CatchUpPath:
         return None
 
     def useless(self, head: Head, held_step: int) -> Round | None:
-        """A held round that will never be applied: closed, cut off, broken, or already contained."""
+        """Return a held round that will never be applied (closed, cut off, broken or past), or None."""
         if self.target is not None:  # a state that a rollback has cut off contains none of the new rounds
             held_step = min(held_step, self.target.step)
         for round, entry in self.rounds.items():
@@ -130,6 +134,6 @@ class CatchUpPath:
         return None
 
     def oldest_settled(self, head: Head) -> Round | None:
-        """The oldest held round whose outcome is known and not yet carried out."""
+        """Return the oldest held round whose outcome is known and not yet carried out, or None."""
         settled = [r for r, e in self.rounds.items() if head.fate_of(e.plan) is not Fate.OPEN]
         return min(settled) if settled else None

@@ -37,7 +37,7 @@ class Call(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoreClient:
-    """Newest head, records and leases that this member has seen, and its unanswered calls.
+    """Holds the newest head, records and leases that a leader has seen, and its unanswered requests.
 
     lost:      a linearizable read showed a head older than one seen before it was sent, or none at all
     stored_head:  the head that the store last showed: what the next Cas must be compared with
@@ -150,7 +150,7 @@ class StoreClient:
         return call.news < self._news
 
     def _went_back(self, call: Call | None, head: Head | None) -> bool:
-        """A linearizable read fell behind what was known when it was sent: the store lost its head.
+        """Whether a linearizable read is older than what was known before it: the store lost its head.
 
         Heads delivered by the watch since then prove nothing: the read may have been served before them.
         """
@@ -159,11 +159,11 @@ class StoreClient:
         return (NOTHING if head is None else head.known) < call.seen
 
     def expired(self, number: int) -> Call | None:
-        """Give up waiting for call ``number``. None if it was answered long ago."""
+        """Give up waiting for call ``number`` and return it, or None if it was answered already."""
         return self._calls.pop(number, None)
 
     def watched(self, change: object, out: list[Effect]) -> None:
-        """Take in one change from the watch."""
+        """Update the view with one change that the store's watch has delivered."""
         self._news += 1
         self._touched = self._touched if self._calls else {}
         if isinstance(change, store.HeadChanged):

@@ -55,7 +55,7 @@ class Verdict(enum.IntEnum):
 
 
 class Comparison:
-    """One rank's comparison with its peers. ``every``: steps from one comparison to the next.
+    """Compares a rank's checksums with those of its peers in other replicas, once in ``every`` steps.
 
     strict:   ``every`` is the job's ``compare_every``
     verdict:  on the newest round that is compared
@@ -139,7 +139,7 @@ class Comparison:
         return tuple(member for member in self._plan.contributors if member not in checksums)
 
     def wait(self, seconds: float, out: list[Effect]) -> None:
-        """This rank lacks nothing but checksums of peers: bound the wait for them, once a round (!)."""
+        """Start the timeout for peers' checksums, if only those are missing. It starts once a round (!)."""
         if self._awaited < self.round and self.silent and self._me not in self.silent:
             self._awaited = self.round
             out.append(SetTimer("checksums", self.round, seconds))
@@ -153,14 +153,15 @@ class Comparison:
         return True
 
     def lost(self, peer: MemberId, reason: str) -> bool:
-        """``peer`` is lost and will send nothing more. Returns whether its checksums are missing."""
+        """Accuse the lost ``peer`` if its checksums are still missing, and return whether they are."""
         if peer not in self.silent:
             return False
         self.accused, self.reason = (peer,), f"replica {peer.replica} is lost: {reason}"
         return True
 
     def recompute(self, plan: Plan, out: list[Effect]) -> None:
-        """Before ``begin``. Depends on plans alone, never on answers: a replica's ranks compute together."""
+        """Order the test microbatch if it is due. Call it before ``begin``. Only plans decide, and never
+        answers, because the ranks of a replica compute together."""
         base = plan.base
         if _due(plan, self._recompute_every) and self._recomputing != base.lineage:
             self._recomputing, self._gradient_sums = base.lineage, b""
@@ -168,7 +169,7 @@ class Comparison:
             out.append(Recompute(plan, SampleRange(base.ledger.index(cursor), cursor, self._microbatch)))
 
     def begin(self, plan: Plan, out: list[Effect]) -> None:
-        """This rank contributes to ``plan``. In a retry its checksums are known, but maybe not to all."""
+        """Begin the comparison for ``plan`` if one is due. A retry sends the known checksums again."""
         if not self.concerns(plan):
             return
         self._plan, lineage = plan, plan.base.lineage
@@ -183,14 +184,14 @@ class Comparison:
         self._judge(plan)
 
     def summed(self, lineage: Lineage, sums: bytes, names: tuple[str, ...], out: list[Effect]) -> None:
-        """The device has checksummed the state ``lineage``: ``WIDTH`` bytes for each part in ``names``."""
+        """Take the checksums of this rank's state ``lineage``: ``WIDTH`` bytes for each of ``names``."""
         plan = self._plan
         if plan is not None and plan.base.lineage == lineage:
             self._state_sums, self._names = sums, names
             self._send_if_whole(plan, out)
 
     def recomputed(self, lineage: Lineage, sums: bytes, out: list[Effect]) -> None:
-        """The device has the checksums of the microbatch's gradients: ``WIDTH`` bytes for each bucket."""
+        """Take the checksums of the test microbatch's gradients: ``WIDTH`` bytes for each bucket."""
         plan = self._plan
         if plan is not None and plan.base.lineage == lineage:
             self._gradient_sums = sums
@@ -239,14 +240,14 @@ class Comparison:
                 self._tell(peer, out)
 
     def replaced(self) -> None:
-        """Another state was installed, so this rank's own checksums are invalid (!). Those of peers are kept,
+        """Forget this rank's checksums, because another state was installed (!). Those of peers are kept,
         because they may belong to a future state."""
         self._recomputing = ""
         for checksums in self._by_state.values():
             checksums.pop(self._me, None)
 
     def remark(self) -> str:
-        """The warning for an undecided round. Not repeated while the same ranks differ in the same parts."""
+        """Return the warning for a mismatch without a majority, or "". The same one is not repeated."""
         if self.verdict is Verdict.ALIKE:
             self._reported = ""
         if self.verdict is not Verdict.UNDECIDED or self._reported == self._gist():
@@ -295,7 +296,8 @@ class Comparison:
                 )
 
     def _split(self, plan: Plan, states: dict[MemberId, bytes]) -> None:
-        """Only states count: recomputed gradients also differ where kernels are not deterministic."""
+        """Set the verdict SPLIT if ``states`` differ. Gradients do not count, since they also differ where
+        kernels are not deterministic."""
         other = next((member for member in states if states[member] != states[self._me]), None)
         if other is not None:
             ranks = " and ".join(self._rank(member) for member in sorted((self._me, other)))
@@ -333,14 +335,14 @@ class Comparison:
         )
 
     def _gist(self) -> str:
-        """``reason`` without the numbers of steps."""
+        """Return ``reason`` without its step numbers, so that a repeated mismatch is recognised."""
         return self.reason.split(" at step ")[0]
 
     def _rank(self, member: MemberId) -> str:
         return f"rank {member.replica}/{self._position}"
 
     def _parts(self, one: bytes, other: bytes) -> str:
-        """Names of the parts of the state, and the gradients, in which two ranks differ."""
+        """Name the parts of the state, and the gradients, in which two ranks' checksums differ."""
         buckets = range(len(one) // WIDTH - len(self._names))
         names = [*self._names, *(f"{GRADIENT} of bucket {bucket}" for bucket in buckets)]
         spans = [(name, slice(WIDTH * i, WIDTH * (i + 1))) for i, name in enumerate(names)]

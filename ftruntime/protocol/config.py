@@ -103,7 +103,7 @@ class Ftar(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     wire_dtype: Literal["same", "bfloat16"] = "same"
 
     def shape(self, members: int) -> Geometry:
-        """The chunks of a round of ``members``. What is summed beside the protocol is one member's to it."""
+        """Return how a round of ``members`` is cut into chunks. An external sum counts as one member."""
         return geometry(self.buckets, members if self.sums == "ring" else 1, self.chunk_bytes, self.slots)
 
 
@@ -240,12 +240,12 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.streams or 8 * self.replicas
 
     def digest(self) -> str:
-        """Names the configuration: members whose digests differ must not train together."""
+        """Return a hash of the configuration. Members whose digests differ must not train together."""
         return next(self.digests())
 
     def digests(self) -> Iterator[str]:
-        """``digest``, then those that a stored job of this configuration may have: earlier releases hashed a
-        timeout of 20 and one of 20.0 differently."""
+        """Yield ``digest``, and then the others that a stored job of this configuration may have: earlier
+        releases hashed a timeout of 20 and one of 20.0 differently."""
         values = msgspec.to_builtins(self)
         if self.batch == "elastic" and not self.recompute_every:
             values["microbatch"] = 1  # it has no effect

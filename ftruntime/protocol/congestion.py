@@ -15,7 +15,7 @@ import msgspec
 
 
 class Tier(enum.IntEnum):
-    """How far apart the two ends of a link are: the nearest thing that both lie in."""
+    """Says how far apart the ends of a link are, by the smallest part of the network that has both."""
 
     RACK = 0
     ZONE = 1
@@ -29,7 +29,8 @@ GAIN: Final = {Tier.RACK: 4, Tier.ZONE: 2, Tier.BUILDING: 1, Tier.REGION: 1}
 
 
 class Window(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """``size`` chunks may be in flight, 1 <= size <= limit; ``credit`` acks count towards the next gain."""
+    """A congestion window: ``size`` chunks, 1 to ``limit``, may be in flight. ``credit`` acks count towards
+    its next growth."""
 
     tier: Tier
     limit: int
@@ -37,7 +38,7 @@ class Window(msgspec.Struct, frozen=True, array_like=True, gc=False):
     credit: int = 0
 
     def acked(self, chunks: int) -> Window:
-        """After ``chunks`` more were acknowledged: a full window of them widens it by the tier's gain."""
+        """Return the window after ``chunks`` more acks. Each full window widens it by the tier's gain."""
         size, credit = self.size, self.credit + chunks
         while size < self.limit and credit >= size:
             credit -= size
@@ -45,11 +46,11 @@ class Window(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return Window(self.tier, self.limit, size, 0 if size == self.limit else credit)
 
     def halved(self) -> Window:
-        """After a transient error on the link."""
+        """Return the window at half its size, as after a transient error on the link."""
         return Window(self.tier, self.limit, max(1, self.size // 2))
 
 
 def fresh_window(tier: Tier, slots: int) -> Window:
-    """The window of a link that has not been used yet; ``slots`` >= 1 is C."""
+    """Return the congestion window of an unused link of this tier, which has at least one of ``slots``."""
     assert slots >= 1, "a link without slots carries nothing"
     return Window(tier, slots, max(1, slots // START[tier]))

@@ -30,7 +30,7 @@ OWN_OPTION: Final = re.compile(
 
 
 class Program(msgspec.Struct, frozen=True):
-    """What a script runs, and what it makes before it loads any state.
+    """Describes a script: its code, its arguments, and what it makes before it loads any state.
 
     arguments:  its command line, without secrets
     versions:   of Python and of the imported libraries, and the kind of processor

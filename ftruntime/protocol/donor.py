@@ -31,7 +31,7 @@ Wanted = Mapping[Lineage, frozenset[MemberId]]  # state to keep frozen -> catche
 
 
 class Donor:
-    """One rank as donor.
+    """Keeps frozen copies of one rank's shard, and serves their ranges to replicas that catch up.
 
     ranges:       number of ranges in this rank's shard
     max_frozen:   frozen copies at one time, as host memory allows; one more is not made
@@ -66,7 +66,7 @@ class Donor:
 
     @property
     def waiting(self) -> int:
-        """Number of early requests kept."""
+        """The number of requests that came before their plan, and wait for it."""
         return len(self._waiting)
 
     def clone(self) -> Donor:
@@ -92,7 +92,7 @@ class Donor:
             self._answer(source, request, out)
 
     def request(self, source: Address, message: RangeRequest, out: list[Effect]) -> None:
-        """A catcher's rank asks for a range; the table above says what it gets."""
+        """Answer a catcher's request for a range, or keep it for the next plan (see the module's table)."""
         if self._early(source, message) and self._room_for(message):
             self._waiting[message] = source
         else:
@@ -114,7 +114,7 @@ class Donor:
         return source == (message.replica, self._position) and 0 <= message.index < self._ranges
 
     def _early(self, source: Address, message: RangeRequest) -> bool:
-        """Might a plan that this rank has not heard of yet allow the request?"""
+        """Whether a plan that this rank has not heard of yet might allow the request."""
         if not self._valid(source, message):
             return False
         named = self._wanted.get(message.lineage, frozenset())

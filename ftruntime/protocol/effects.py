@@ -30,7 +30,7 @@ class Send(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Post(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """FTAR data plane, one chunk: consume ``take`` and/or fill and transfer ``give``.
+    """Move one chunk of the ring: consume the received chunk ``take``, produce and send ``give``, or both.
 
     take:  sequence number of the received chunk to consume, or -1
     give:  sequence number of the chunk to produce into its send slot (``give % slots``), or -1.
@@ -59,7 +59,7 @@ class PostTap(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class StoreTap(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """A learner keeps the finished chunk ``index`` that has just arrived, in its held gradients."""
+    """Store the summed chunk ``index``, which a tap has just delivered, with the held sums of ``round``."""
 
     round: Round
     index: int
@@ -81,7 +81,7 @@ class Connect(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Launch(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Forward and backward of ``task.ranges`` on the current state; each bucket answers BucketReady.
+    """Run the forward and backward passes of ``task.ranges``. Each bucket answers with BucketReady.
 
     If ``ftar.sums`` is not ``ring``, gradients are summed as they become ready, and Summed reports the
     result. With ``reuse``, the last Launch had the same base and ranges: its finished gradients are used and
@@ -97,7 +97,7 @@ class Launch(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Hold(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """A catcher's rank sets up a buffer for the reduced gradients of ``plan.round``."""
+    """Set up a buffer in which a catcher's rank holds the reduced gradients of ``plan.round``."""
 
     plan: Plan
     task: Task
@@ -111,14 +111,14 @@ class Abort(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Measure(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Every bucket of ``round`` is reduced here: compute the scalars that the vote carries
-    (square norm of the shard, found-inf). Answered by Measured."""
+    """Compute the scalars that a vote carries (the shard's squared norm, and whether it is finite) from the
+    complete sums of ``round``. Answered by Measured."""
 
     round: Round
 
 
 class Apply(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Optimizer step from the reduced buffer of ``plan.round``. Answered by Applied.
+    """Run the optimizer with the reduced gradients of ``plan.round``. Answered by Applied.
 
     The buffers of the round are free afterwards; with ``keep`` the ring still serves a neighbour from
     them, and Drop follows.
@@ -136,7 +136,7 @@ class Drop(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class KeepSums(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """PostTap may ask for the sums of ``round`` after the Apply that follows, until FreeSums."""
+    """Keep the sums of ``round`` after the next Apply, until FreeSums, since PostTap may still need them."""
 
     round: Round
 
@@ -198,7 +198,8 @@ class InstallStaged(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class WarmUp(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """A throw-away step: allocator, compilation, data loader, communicators. Answered by Warm."""
+    """Run a discarded step to warm up allocator, compiler, data loader and communicators. Answered by
+    Warm."""
 
 
 class SaveShard(Effect, frozen=True, array_like=True, tag=True, gc=False):
@@ -217,16 +218,16 @@ class Checksum(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Recompute(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Forward and backward of ``samples`` on the base of ``plan``, ahead of the Launch that follows. The
-    gradients are checksummed and thrown away. Answered by Recomputed."""
+    """Compute the gradients of ``samples`` on the base of ``plan``, ahead of the Launch that follows. They
+    are checksummed and thrown away. Answered by Recomputed."""
 
     plan: Plan
     samples: SampleRange
 
 
 class Try(Effect, frozen=True, array_like=True, tag=True):
-    """Forward and backward of ``ranges`` on the state that is held, outside any round. The gradients are
-    sketched and thrown away. Answered at position 0 by Sketched, for the whole replica."""
+    """Compute the gradients of ``ranges`` on the state that is held, outside any round. They are sketched and
+    thrown away. Answered at position 0 by Sketched, for the whole replica."""
 
     ranges: tuple[SampleRange, ...]
     with_state: bool
@@ -253,7 +254,7 @@ class StoreCall(Effect, frozen=True, array_like=True, tag=True):
 
 
 class Exit(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """This process ends. ``restart`` False: it was fenced or the job stops, do not start it again.
+    """End this process. Without ``restart`` it must not start again: it was fenced, or the job stops.
 
     overdue:  a rank took longer than ``timeouts.round`` for an order, as long work in the script does
     suspect:  the replica computes otherwise than the job, and its host may be the cause

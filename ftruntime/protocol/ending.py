@@ -47,7 +47,7 @@ MOVES: dict[EndingState, frozenset[EndingState]] = {
 
 
 class Ending:
-    """One leader's state at the end of a job. ``last``: the final commit, if known."""
+    """Decides when a leader may exit at the end of a job. ``last`` is the final commit, if it is known."""
 
     __slots__ = ("_number", "_passed", "last", "state")
 
@@ -68,7 +68,7 @@ class Ending:
         return self.state is EndingState.LINGERING and tag == self._number
 
     def timer(self, tag: int, config: JobConfig, out: list[Effect], counts: bool = True) -> None:
-        """Timer ``linger``. Time does not count while a replica pauses: it will need the last state."""
+        """Count one period of waiting, but not while a replica pauses: it will need the last state."""
         if self.awaits(tag):
             self._passed += int(counts)
             self._wait(config, out)
@@ -88,7 +88,7 @@ class Ending:
             self._wait(config, out)
 
     def part(self, head: Head, config: JobConfig, members: Members, me: MemberId, busy: bool) -> bool:
-        """Whether this replica, which has the final state, may exit. ``busy``: a checkpoint is pending."""
+        """Whether this replica, which has the final state, may exit. It is ``busy`` while it saves."""
         if self._passed >= PATIENCE:
             return self._over()
         waits = self._passed == 0 and bool(awaited(head, members))
@@ -151,7 +151,7 @@ def _has_it(head: Head, record: Record | None) -> bool:
 
 
 def awaited(head: Head, members: Members) -> list[Replica]:
-    """Replicas whose current incarnation has not reported the final state, except those that are leaving."""
+    """Return the replicas that have not reported the final state, except those that are leaving."""
     found = []
     for replica, (incarnation, _) in enumerate(head.incarnations):
         record = members.record(MemberId(replica, incarnation))
@@ -161,13 +161,13 @@ def awaited(head: Head, members: Members) -> list[Replica]:
 
 
 def behind(head: Head, members: Members) -> list[MemberId]:
-    """Live members that have not reported the final state."""
+    """Return the live members that have not reported the final state."""
     live = sorted(m for m in members.leased if head.current(m))
     return [m for m in live if not _has_it(head, members.record(m))]
 
 
 def servers(head: Head, members: Members, me: MemberId) -> list[MemberId]:
-    """Other live members that hold the final state, or have not reported the last round's outcome yet."""
+    """Return the other live members that hold the final state, or have yet to report on the last round."""
     found = []
     for member in sorted(m for m in members.leased if head.current(m) and m != me):
         record = members.record(member)
@@ -177,6 +177,6 @@ def servers(head: Head, members: Members, me: MemberId) -> list[MemberId]:
 
 
 def readable(head: Head, members: Members) -> str:
-    """The recorded checkpoint of the end of the chain; "" if there is none or nobody can read it."""
+    """Return the name of the newest state's checkpoint, or "" if it has none or nobody can read it."""
     name = head.stored(head.end.lineage)
     return "" if name in members.unreadable(head) else name

@@ -10,7 +10,7 @@ from .ids import Replica
 
 
 class ErrorClass(enum.IntEnum):
-    """What happens because of an error; ordered by how much it costs."""
+    """Classifies an error by the reaction to it, from the cheapest to the most costly."""
 
     TRANSIENT = 1  # retried on a fresh connection with half the window, a bounded number of times
     PEER_LOST = 2  # the bucket fails, the rank votes no and accuses; the next plan leaves the peer out
@@ -31,7 +31,7 @@ class ErrorReport(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ProtocolError(Exception):
-    """Input that no correct peer or driver produces. Never raised for a fault of the environment."""
+    """Raised for input that no correct peer or driver produces, and never for a fault of the environment."""
 
 
 class ConfigError(ValueError):
@@ -39,7 +39,7 @@ class ConfigError(ValueError):
 
 
 def passes_differ(step: int, bucket: int) -> str:
-    """Why a rank exits under ``duplicate_every``."""
+    """Return the message with which a rank exits if the two passes of ``duplicate_every`` differ."""
     return (
         f"at step {step}: silent corruption: two passes over the same samples differ in bucket {bucket}; "
         "set duplicate_every to 0 if the step is not deterministic"

@@ -16,7 +16,7 @@ class Event(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Started(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """The process runs. First event of every rank.
+    """The process has started. This is the first event of every rank.
 
     until: the last step that it was asked for; 0: none
     """
@@ -106,7 +106,7 @@ class LocalError(Event, frozen=True, array_like=True, tag=True):
 
 
 class Applied(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """Apply of ``round`` is complete on the device; round -1 answers InstallStaged."""
+    """The device has completed the Apply of ``round``, or an InstallStaged if ``round`` is -1."""
 
     round: Round
 
@@ -123,7 +123,7 @@ class Measured(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Checksummed(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """The answer to Checksum: 8 bytes in ``sums`` for each of the parts ``names`` of the state."""
+    """Answers Checksum with 8 bytes in ``sums`` for each part of the state that ``names`` lists."""
 
     lineage: Lineage
     sums: bytes
@@ -131,21 +131,21 @@ class Checksummed(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class UpdateKnown(Event, frozen=True, array_like=True, tag=True):
-    """To a leader, before its replica computes ``plan``: the rates and options of the coming update."""
+    """Tells a leader the rates and options of the coming update, before its replica computes ``plan``."""
 
     plan: Plan
     settings: Settings
 
 
 class Recomputed(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """The answer to Recompute: 8 bytes in ``sums`` for each bucket."""
+    """Answers Recompute with a checksum of 8 bytes in ``sums`` for each bucket of gradients."""
 
     lineage: Lineage
     sums: bytes
 
 
 class Sketched(Event, frozen=True, array_like=True, tag=True):
-    """To a leader: its replica has computed ``result``, for a Try or else for a Launch that attests."""
+    """Gives a leader its replica's sketch of a gradient: from a Try if ``tried``, and else from a Launch."""
 
     result: Result
     tried: bool
@@ -175,7 +175,7 @@ class StoreAnswer(Event, frozen=True, array_like=True, tag=True):
 
 
 class Watched(Event, frozen=True, array_like=True, tag=True):
-    """The store's watch: the head, a record or a lease changed."""
+    """The store's watch reports that the head, a record or a lease has changed."""
 
     change: object
 

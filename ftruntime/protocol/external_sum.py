@@ -46,8 +46,8 @@ MOVES: Final[dict[ExternalSumState, frozenset[ExternalSumState]]] = {
 
 
 class ExternalSum:
-    """The sum of ``round``, which has ``chunks`` finished chunks for learners. ``copy.copy`` makes an
-    independent copy.
+    """Tracks an all-reduce of ``round`` that the driver runs itself. Its sums are ``chunks`` chunks for
+    learners. ``copy.copy`` makes an independent copy.
 
     failure:  why the sum did not succeed
     """
@@ -61,22 +61,22 @@ class ExternalSum:
 
     @property
     def complete(self) -> bool:
-        """Every bucket of the round is summed here."""
+        """Whether every bucket of the round is summed at this rank."""
         return self.state is ExternalSumState.COMPLETE or self.state is ExternalSumState.FINISHED
 
     @property
     def finished_count(self) -> int:
-        """Chunks that learners can have: all or none."""
+        """The number of summed chunks that can be forwarded to learners: all or none."""
         return self._chunks if self.complete else 0
 
     def leave(self, out: list[Effect]) -> None:
-        """The leader seals the round: abort the all-reduce to get its result quickly."""
+        """Abort the all-reduce to get its result quickly, because the leader has sealed the round."""
         if self.state is ExternalSumState.SUMMING:
             self._move(ExternalSumState.LEAVING)
             out.append(Abort(self._round))
 
     def summed(self, whole: bool, report: ErrorReport | None) -> None:
-        """The all-reduce has ended. ``report``: its error, if any; ``whole``: all sums are here."""
+        """Note the all-reduce's end, with its error in ``report``. ``whole`` says that all sums are here."""
         assert whole or report is not None, "who lacks a sum says why"
         self.failure = report
         self._move(

@@ -51,7 +51,7 @@ MOVES: dict[FetchState, tuple[FetchState, ...]] = {
 
 
 class _Source:
-    """What the fetch knows of one donor. ``asked``: index -> time when it counts as late."""
+    """Tracks one donor of a fetch. ``asked`` maps each requested range to the time at which it is late."""
 
     __slots__ = ("asked", "here", "member", "strikes")
 
@@ -132,7 +132,7 @@ class Fetch:
 
     @property
     def fetched(self) -> int:
-        """Number of ranges staged."""
+        """The number of ranges that have arrived intact and are staged."""
         return self._have.bit_count()
 
     @property
@@ -142,7 +142,7 @@ class Fetch:
 
     @property
     def struck(self) -> tuple[MemberId, ...]:
-        """Donors that were struck out."""
+        """The donors that are no longer asked, because too many of their ranges were late or corrupt."""
         return tuple(m for m, s in self._donors.items() if s.here and s.strikes >= self._max_strikes)
 
     @property
@@ -151,7 +151,7 @@ class Fetch:
         return (*self._lost, *self.struck)
 
     def outstanding(self) -> dict[MemberId, int]:
-        """Unanswered requests per donor."""
+        """Return the number of unanswered requests at each donor."""
         return {member: len(source.asked) for member, source in self._donors.items()}
 
     def clone(self) -> Fetch:
@@ -168,7 +168,7 @@ class Fetch:
         self._settle(now, out)
 
     def data(self, message: RangeData, now: float, out: list[Effect]) -> None:
-        """A range arrived: stage it if it is intact and still missing."""
+        """Stage a range that has arrived, if it is intact and still missing, and request more."""
         source = self._sender(message)
         if source is None or not 0 <= message.index < self._ranges:
             return
@@ -183,14 +183,14 @@ class Fetch:
         self._settle(now, out)
 
     def not_here(self, message: NotHere, now: float, out: list[Effect]) -> None:
-        """The donor has no frozen copy: of no use until a plan names it again."""
+        """Stop asking a donor that has no frozen copy, until a plan names it again."""
         source = self._sender(message)
         if source is not None:
             source.here = False
             self._settle(now, out)
 
     def donor_lost(self, replica: Replica, incarnation: Incarnation, now: float, out: list[Effect]) -> None:
-        """The connection to a donor is gone; its unanswered ranges move to the others."""
+        """Drop a donor whose connection is gone, and ask the others for its unanswered ranges."""
         source = self._donors.pop(MemberId(replica, incarnation), None)
         if source is not None and self._running():
             self._lost += (source.member,)
@@ -198,7 +198,7 @@ class Fetch:
             self._settle(now, out)
 
     def donors_changed(self, donors: tuple[MemberId, ...], now: float, out: list[Effect]) -> None:
-        """A new plan names ``donors`` for the same target. Nothing that arrived is lost.
+        """Go on with the ``donors`` that a new plan names for the same target. What has arrived is kept.
 
         A donor that the plan names again is assumed to have its copy. Strikes are kept unless no donor would
         be usable: a bad donor is better than none, and checksums catch corrupt data.
@@ -250,7 +250,7 @@ class Fetch:
         return bool(self._have >> index & 1)
 
     def _sender(self, message: RangeData | NotHere) -> _Source | None:
-        """The donor that sent ``message``, or None when it must have no effect."""
+        """Return the donor that sent ``message``, or None if the message must be ignored."""
         if not self._running() or message.lineage != self.target.lineage:
             return None
         return self._donors.get(MemberId(message.replica, message.incarnation))
@@ -318,7 +318,7 @@ class Fetch:
             out.append(Send((source.member.replica, self._position), request))
 
     def _pick(self, source: _Source, alone: bool) -> int | None:
-        """The first missing range that is not requested and that ``source`` did not just fail to send."""
+        """Take the first missing range that is not requested and that ``source`` did not just fail on."""
         again = [i for i, failed in self._retry.items() if alone or failed != source.member]
         if again:
             index = min(again)

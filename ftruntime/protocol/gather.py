@@ -52,7 +52,7 @@ class Ballot:
         return True if len(self._yes) == len(self._voters) else None
 
     def scalars(self) -> Scalars:
-        """The fold over the whole subtree. Only after all have said yes."""
+        """Return the sums of the whole subtree's scalars. Call it only after all have voted yes."""
         return fold([self._yes[voter] for voter in self._voters])
 
 
@@ -73,7 +73,7 @@ class RollCall:
         return self._missing
 
     def answer(self, voter: Position) -> bool:
-        """Whether this was the last answer that was missing."""
+        """Count the answer of ``voter``, and return whether it was the last one that was missing."""
         if voter not in self._missing:
             return False
         self._missing -= {voter}

@@ -47,7 +47,8 @@ class Piece(NamedTuple):
 
 
 class Place(NamedTuple):
-    """What a number means: ring step ``step``, chunk ``chunk`` of the step's partition of ``bucket``."""
+    """Says which chunk a number stands for: ``chunk`` of the partition of ``bucket`` that moves at
+    ``step``."""
 
     bucket: int
     piece: int
@@ -56,7 +57,7 @@ class Place(NamedTuple):
 
 
 class Geometry:
-    """The chunks of one round.
+    """Cuts the buckets of one round into chunks, and numbers them.
 
     buckets:          bytes of each bucket
     members:          N, members of the ring
@@ -113,17 +114,17 @@ class Geometry:
         self._finished: Final = tuple(piece.finished for piece in pieces)
 
     def partition_bytes(self, bucket: int) -> int:
-        """Bytes of a whole partition; the last ones of a bucket may be shorter or empty."""
+        """Return the bytes of a whole partition of ``bucket``. Its last ones may be shorter or empty."""
         align = math.gcd(ALIGNMENT, self.chunk_bytes)
         share = -(-self.buckets[bucket] // self.members)
         return -(-share // align) * align
 
     def chunks_per_partition(self, bucket: int) -> int:
-        """P: equal for all partitions; an empty bucket still has one (empty) chunk."""
+        """Return the number of chunks in every partition of ``bucket``. An empty bucket has one."""
         return max(1, -(-self.partition_bytes(bucket) // self.chunk_bytes))
 
     def byte_range(self, bucket: int, partition: int, chunk: int) -> tuple[int, int]:
-        """Bytes [start, end) of chunk ``chunk`` of ``partition`` within ``bucket``; may be empty."""
+        """Return the bytes [start, end) of a partition's ``chunk`` within ``bucket``. It may be empty."""
         size = self.partition_bytes(bucket)
         last = min((partition + 1) * size, self.buckets[bucket])
         start = min(partition * size + chunk * self.chunk_bytes, last)
@@ -136,7 +137,7 @@ class Geometry:
         return (index - step - 1) % self.members
 
     def locate(self, number: int) -> Place:
-        """What chunk ``number`` is. Raises IndexError outside 0 .. total-1."""
+        """Return the bucket, piece and step of chunk ``number``. Raises IndexError outside 0 .. total-1."""
         if not 0 <= number < self.total:
             raise IndexError(f"chunk {number} of a round that has {self.total}")
         at = bisect_right(self._firsts, number) - 1
@@ -145,7 +146,7 @@ class Geometry:
         return Place(piece.bucket, at, step, piece.chunk + chunk)
 
     def locate_finished(self, index: int) -> Place:
-        """What finished chunk ``index`` is; its partition at member i is ``received_partition(i, step)``.
+        """Return the place of summed chunk ``index``. At member i it is in ``received_partition(i, step)``.
 
         A ring of one finishes its own chunks, at step -1. Raises IndexError outside 0 .. finished_total-1.
         """
@@ -158,7 +159,7 @@ class Geometry:
 
 
 def _cut(chunks: int, most: int) -> list[tuple[int, int]]:
-    """(first chunk, count) of each piece of a partition of ``chunks`` chunks."""
+    """Cut ``chunks`` chunks into pieces of at most ``most``, and return each one's first chunk and count."""
     return [(chunk, min(most, chunks - chunk)) for chunk in range(0, chunks, most)]
 
 
@@ -173,5 +174,5 @@ def _check(buckets: tuple[int, ...], members: int, chunk_bytes: int, slots: int)
 
 @functools.lru_cache(maxsize=256)
 def geometry(buckets: tuple[int, ...], members: int, chunk_bytes: int, slots: int) -> Geometry:
-    """The shared geometry of these sizes. Raises ConfigError for sizes that cannot be."""
+    """Return the one shared ``Geometry`` of these sizes. Raises ConfigError for impossible sizes."""
     return Geometry(buckets, members, chunk_bytes, slots)

@@ -43,7 +43,7 @@ class Commit(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
-    """A recorded checkpoint: the manifest of all ranks' shards of one (step, lineage)."""
+    """Names a checkpoint that the head lists: all ranks' shards of the state at ``step`` and ``lineage``."""
 
     name: str
     step: Step
@@ -124,7 +124,8 @@ class Steering(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True):
-    """The register. ``round`` is the open round, and ``plan.round == round`` while RUNNING.
+    """The one value in the store on which all replicas agree. ``round`` is the open round, and
+    ``plan.round == round`` while RUNNING.
 
     chain:      commits from the oldest rollback target to the end; chain[0] is the genesis, the
                 state lineage(0) with round 0, which is always a rollback target
@@ -167,7 +168,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def finished(self) -> bool:
-        """The chain has reached its last step: nothing more is committed on it (!)."""
+        """Whether the chain has reached the job's last step, so that nothing more is committed on it (!)."""
         return 0 < self.until <= self.end.step
 
     @property
@@ -186,12 +187,12 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def order(self) -> tuple[int, int]:
-        """The total order of heads. A read that goes backwards came from a stale store replica."""
+        """The (epoch, version) by which heads are ordered. A read that goes backwards is a stale one."""
         return self.epoch, self.version
 
     @property
     def known(self) -> tuple[int, int]:
-        """``order`` of the newest change to the job in this head. A suspension does not count (!)."""
+        """The ``order`` of the newest change to the job in this head. A suspension does not count (!)."""
         return self.epoch, self.version - (self.status is Status.LOST)
 
     def current(self, member: MemberId) -> bool:
@@ -212,14 +213,14 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
         return None
 
     def fate(self, round: Round) -> Fate:
-        """The outcome of ``round`` according to this head."""
+        """Return whether ``round`` is open, committed or closed, according to this head."""
         if round >= self.round:
             return Fate.OPEN
         return Fate.CLOSED if self.commit_of(round) is None else Fate.COMMITTED
 
     def fate_of(self, plan: Plan) -> Fate:
-        """The outcome of exactly ``plan``. A store that reverted to older data may have reopened the round
-        with another plan. ``plan`` is then closed, whatever the outcome of the other."""
+        """Return the outcome of exactly ``plan``. A store that reverted to older data may have reopened the
+        round with another plan. ``plan`` is then closed, whatever the outcome of the other."""
         if plan.round >= self.round:
             same = plan.round == self.round and plan.lineage_after == self.plan.lineage_after
             return Fate.OPEN if same else Fate.CLOSED
@@ -228,11 +229,11 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
         return Fate.COMMITTED if same else Fate.CLOSED
 
     def on_chain(self, lineage: Lineage) -> bool:
-        """Whether ``lineage`` is a prefix of the chain (design 3.2: nothing else is ever a base)."""
+        """Whether ``lineage`` is a committed state on the chain. Nothing else is ever a base (design 3.2)."""
         return any(commit.lineage == lineage for commit in self.chain)
 
     def stored(self, lineage: Lineage) -> str:
-        """Where the state is when no member has it: the name of a checkpoint, "initial", or "" (lost)."""
+        """Return where the state ``lineage`` can be loaded from: a checkpoint's name, "initial", or ""."""
         for checkpoint in self.checkpoints:
             if checkpoint.lineage == lineage:
                 return checkpoint.name
@@ -253,7 +254,7 @@ def mark(head: Head) -> str:
 
 
 def successor(head: Head, **changes: object) -> Head:
-    """The head that follows ``head``: every compare-and-set increments the version and leaves a footprint."""
+    """Return ``head`` with ``changes``, the next version, and a footprint of ``head`` in its trail."""
     trail = head.trail
     if trail is not None:
         trail = (*trail, Footprint(head.order, mark(head)))[-TRAIL:]

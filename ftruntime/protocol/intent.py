@@ -29,7 +29,7 @@ class Want(enum.IntEnum):
 
 
 class Intent(msgspec.Struct, frozen=True):
-    """``fresh``: read the head, then the records, before deciding; a commit needs no such read.
+    """Says how a leader wants to change the head. A ``fresh`` one, unlike a commit, needs a new read first.
 
     waited, rested: see ``advice.should_close``
     finite: for a commit, whether its gradients are finite
@@ -56,7 +56,7 @@ def evaluate(
     members: Members | None = None,
     until: Step = 0,
 ) -> Advance:
-    """The head to write for ``intent``, or why the intent is obsolete or must wait.
+    """Return the head to write for ``intent``, or why the intent is obsolete or must wait.
 
     members: the result of a fresh read; by default, the view maintained by the watch
     until:   the last step that this process was asked for

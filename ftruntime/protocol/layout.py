@@ -18,7 +18,7 @@ class Spot(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """What each number means for one member; ``finished`` in the order of finishing."""
+    """Lists the bytes of each chunk that one member sends, receives and finishes, by the chunk's number."""
 
     sent: list[Spot]
     received: list[Spot]
@@ -27,7 +27,7 @@ class Layout(NamedTuple):
 
 @lru_cache(maxsize=64)
 def layout(geometry: Geometry, index: int) -> Layout:
-    """The tables of ring index ``index``. ``geometry`` must be the shared object."""
+    """Return the bytes of each chunk at ring member ``index``. ``geometry`` must be the shared object."""
     sent, received, finished = [], [], []
     for number in range(geometry.total):
         bucket, _, step, chunk = geometry.locate(number)

@@ -50,7 +50,7 @@ ENDED = "all replicas were given notice"
 
 
 class Leader(Orders):
-    """One per replica, at position 0."""
+    """Directs the ranks of a replica according to the head, and talks to the store. It runs at position 0."""
 
     __slots__ = (
         "_due",
@@ -101,8 +101,8 @@ class Leader(Orders):
         return other
 
     def simplify(self, unawaited: Collection[str]) -> tuple[int, ...]:
-        """See ``Rank.simplify``. These round markers are only compared with the head's round, by ``==`` or
-        ``>=``, and that round never decreases. Older markers can therefore be reset."""
+        """Reset the markers of past rounds (see ``Rank.simplify``). They are only compared with the head's
+        round, by ``==`` or ``>=``, and that round never decreases."""
         head = self.session.client.head
         opened = 0 if head is None else head.round
         for notice in ("_due", "_grace_over", "_rested", "_refused", "_broken"):
@@ -138,7 +138,7 @@ class Leader(Orders):
         self._reconcile(out)
 
     def grow(self, out: list[Effect]) -> None:
-        """A GPU is back. A full-size replica ignores this: it was meant for an earlier incarnation."""
+        """Ask to restart with a GPU that is back. A whole replica ignores this: an earlier life was meant."""
         if self.layout is not None and self._grow_after is None:
             self._grow_after = self._timed
             needs = f"min_replicas ({self._config.min_replicas}) train without it"
@@ -151,14 +151,14 @@ class Leader(Orders):
         self.leave(out)
 
     def pause(self, paused: bool, out: list[Effect]) -> None:
-        """The script pauses or resumes training. A pause gives up the round, so that peers do not wait."""
+        """Note that the script pauses or resumes. A pause gives up the round, so that peers do not wait."""
         self._paused, self._excused = paused, not paused and self._order is not None
         if paused and self.run is not None:
             self._round_late(self.run.round, "the script pauses", out)
         self._reconcile(out)
 
     def update_known(self, plan: Plan, settings: m.Settings, out: list[Effect]) -> None:
-        """The script will apply ``plan`` with ``settings`` (``update_check.py``)."""
+        """Compare the optimizer ``settings`` for ``plan`` with other replicas' (``update_check.py``)."""
         self.updates.announce(self.session.me, plan, settings)
         self._review_update(out)
 
@@ -245,7 +245,7 @@ class Leader(Orders):
     # -- events from the ranks -------------------------------------------------------------------
 
     def vote(self, vote: m.Vote, out: list[Effect]) -> None:
-        """The ranks' vote on a round that they run or hold."""
+        """Handle the combined vote of all ranks on a round that they run or hold."""
         run = self.run
         if run is None or run.round != vote.round:
             self._held_vote(vote, out)
@@ -264,7 +264,7 @@ class Leader(Orders):
         self._reconcile(out)
 
     def sealed(self, answer: m.Sealed, out: list[Effect]) -> None:
-        """Every rank has sealed the round; ``answer`` says whether all of them have every bucket."""
+        """Handle the ranks' answer to a seal: keep the sums if all have every bucket, and else drop them."""
         run = self.run
         if run is not None and run.round == answer.round and run.state is RunState.SEALING:
             self._after_seal(run, answer, out)
@@ -272,7 +272,7 @@ class Leader(Orders):
         self._reconcile(out)
 
     def done(self, number: int, failure: str, out: list[Effect], stalled: bool = False) -> None:
-        """Every rank has carried order ``number`` out; or one could not write its shard of a checkpoint."""
+        """Handle the news that all ranks have done order ``number``, or that one could not save its shard."""
         if failure:
             self._unsaved(number, failure, out)
         elif self._saving is not None and self._saving[0] == number:
@@ -293,7 +293,7 @@ class Leader(Orders):
             self._saving = None
 
     def fetched(self, answer: m.Fetched, out: list[Effect]) -> None:
-        """All ranks have staged their shards, or one of them cannot."""
+        """Handle the news that all ranks have staged their shards, or that one of them cannot."""
         target = self.way.target
         if target is not None and answer.number == self._fetch_number:
             if answer.ok:
@@ -311,13 +311,13 @@ class Leader(Orders):
         self._reconcile(out)
 
     def prepared(self, out: list[Effect]) -> None:
-        """All ranks are warm and connected: this replica may become a contributor."""
+        """Note that all ranks are warm and connected, so that this replica may become a contributor."""
         self._prepared = True
         out.append(Note("prepared", self._begun))
         self._reconcile(out)
 
     def sketched(self, result: Result, tried: bool, out: list[Effect]) -> None:
-        """The ranks have computed ``result``, in a trial or as part of their work."""
+        """Pass a sketch of a gradient on to the admission. It is from a trial if ``tried``."""
         if tried:
             self.admission.computed(result, self.session.said, out)
         else:
@@ -401,7 +401,7 @@ class Leader(Orders):
         out.append(Note("over", last.round, f"step {last.step}"))
 
     def _go(self, head: Head, out: list[Effect]) -> None:
-        """A leaving replica exits only when no longer needed: others train from the state it holds (!)."""
+        """Exit if this replica is to leave or grow and is not needed: others may train from its state (!)."""
         holder = head.plan.kind is not Kind.TRAIN and self.held.lineage == head.end.lineage
         needed = holder or self.run is not None or self.session.me in head.plan.contributors
         if self._leaving and not needed and head.status is Status.RUNNING:
@@ -420,7 +420,7 @@ class Leader(Orders):
         return bool(head.plan.contributors) and head.plan.catcher(self.session.me) is None
 
     def _review_pace(self, head: Head, out: list[Effect]) -> None:
-        """Check for eviction only once the open round has begun here, so the previous round is settled."""
+        """Evict this replica if it is too slow, once the open round has begun and the last is settled."""
         if self._pacing.meter.pace is not None and self._begun == head.round:
             evict = self._pacing.review(head, self.session.me, self.session.client.members, out)
             if evict is not None:
@@ -450,7 +450,7 @@ class Leader(Orders):
                 self._save()
 
     def _step(self, head: Head, out: list[Effect]) -> bool:
-        """Take one step towards ``head``; False if there is none to take now."""
+        """Give the ranks the next order that ``head`` calls for, and return False if there is none now."""
         if self._settle(head, out) or self._prove(head) or self._walk(head, out):
             return True
         self._save_on_request(head)
@@ -481,7 +481,7 @@ class Leader(Orders):
                 out.append(Note("shrunk", 0, f"shrunk to {ranks - len(self.layout.missing)} of {ranks} GPUs"))
 
     def _set_timers(self, head: Head, out: list[Effect]) -> None:
-        """Durations count from when this observer first sees the round (!)."""
+        """Set the timers of a new round. They count from when this leader first sees the round (!)."""
         if head.round > self._timed:
             self._timed = head.round
             t = self._config.timeouts
@@ -576,7 +576,7 @@ class Leader(Orders):
         return True
 
     def _intent(self, head: Head) -> Intent | None:
-        """The change to the head that this leader should request now. Safety never depends on it."""
+        """Return the change to the head that this leader should request now. Safety never depends on it."""
         client, me, run = self.session.client, self.session.me, self.run
         if head.status is Status.RUNNING:
             mine = (

@@ -59,7 +59,7 @@ def shorten(
     shares: Mapping[Replica, int],
     max_lag: int,
 ) -> dict[Replica, tuple[SampleRange, ...]]:
-    """The result of ``assign``, with fewer samples for the replicas in ``shares``.
+    """Return ``assigned``, the result of ``assign``, with fewer samples for the replicas in ``shares``.
 
     A lagging stream would fall further behind with a small share (!). It is exchanged for the leading stream
     among the larger shares, so the bound on the lag still holds.
@@ -76,7 +76,7 @@ def shorten(
 
 
 def _lagging(ledger: Ledger, max_lag: int) -> list[int]:
-    """Streams that lag by more than ``max_lag``, the most lagging first, then by number."""
+    """Return the streams that lag by more than ``max_lag``, the most lagging first, then by number."""
     front = max(ledger)
     return sorted((s for s, c in enumerate(ledger) if front - c > max_lag), key=lambda s: ledger[s])
 

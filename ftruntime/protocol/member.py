@@ -33,7 +33,7 @@ MAX_EARLY = 64  # messages buffered for rounds whose plan has not arrived
 
 
 class Member(Voter):
-    """One rank of a replica.
+    """Runs one rank's part in each round: it computes, sums or holds, votes, and applies or drops.
 
     over:    the job has ended, so other ranks of the replica may exit before this one
     stale:   messages that had no effect because they were of another round or incarnation
@@ -132,7 +132,8 @@ class Member(Voter):
             self._compared(out)
 
     def _kept_ranges(self, base: Lineage, ranges: tuple[SampleRange, ...]) -> int:
-        """How many ranges the last launch had, if ``ranges`` begin with all of them; else 0."""
+        """Return how many of ``ranges`` the last launch has computed, if they begin with all of its; else
+        0."""
         if self._launched is None or self._config.gradient_retention == "none":
             return 0
         count = len(self._launched[1])
@@ -179,7 +180,7 @@ class Member(Voter):
         )
 
     def _window_to(self, right: MemberId) -> Window:
-        """Go on with the window that the last round to the same neighbour ended with."""
+        """Return the congestion window that the last round to ``right`` ended with, or a fresh one."""
         if self._window is not None and self._window[0] == right:
             return self._window[1]
         ftar = self._config.ftar
@@ -201,7 +202,8 @@ class Member(Voter):
     def bucket_ready(
         self, round: Round, bucket: int, now: float, out: list[Effect], finite: bool = True
     ) -> None:
-        """The local gradient of ``bucket`` is ready."""
+        """Give the ready gradient of ``bucket`` to the ring, or vote no if a strict round finds it not
+        finite."""
         share = self.shares.get(round)
         if bucket == len(self._config.ftar.buckets) - 1:
             if share is not None:
@@ -229,7 +231,8 @@ class Member(Voter):
         self.chunk(source[0], message, now, out)
 
     def chunk(self, source: Replica, message: m.Chunk, now: float, out: list[Effect]) -> None:
-        """The hot path: see ``Ring.chunk``."""
+        """Pass a chunk from the left neighbour to its round's ring, or drop it as stale. It is the hot
+        path."""
         share = self.shares.get(message.round)
         if share is None or share.ring is None:
             self.stale += 1
@@ -255,7 +258,7 @@ class Member(Voter):
             self._progress(share, out)
 
     def _ring(self, source: Address, message: m.Message, now: float, out: list[Effect]) -> None:
-        """Join, Probe and Waiting: rare messages of the ring."""
+        """Pass a Join, Probe or Waiting to its round's ring, or keep it until that round begins."""
         round = message.round  # type: ignore[attr-defined]
         share = self.shares.get(round)
         if share is None or share.ring is None:
@@ -322,7 +325,7 @@ class Member(Voter):
         return share.computed or (share.ring is not None and share.ring.ready == buckets)
 
     def applied(self, round: Round, out: list[Effect]) -> None:
-        """The device holds the new state."""
+        """Take on the step and lineage of the state that the device now holds, and tell the leader."""
         change = self._change
         assert change is not None and change.round == round, "an answer to no order"
         self.step, self.lineage = change.step, change.lineage
@@ -338,7 +341,7 @@ class Member(Voter):
         self._done(change.order, out)
 
     def _serve_on(self, share: Share, out: list[Effect]) -> None:
-        """A rank serves a round's chunks until its neighbours have them, also after applying (!)."""
+        """Free an applied round, unless a neighbour still needs its chunks: then go on serving them (!)."""
         round = share.plan.round
         if share.served:
             del self.shares[round]
@@ -351,7 +354,7 @@ class Member(Voter):
             out.append(Exit(message.reason, restart=True))
 
     def _finish(self, source: Address, message: m.Finish, now: float, out: list[Effect]) -> None:
-        """The job has ended. The order was already relayed to this rank's subtree."""
+        """End this rank, since the job has ended. The order was already relayed to its subtree."""
         assert self.lineage == message.lineage, "a rank ends well with the last state alone (!)"
         self.over = True
         out.append(Finish(message.step, message.lineage))

@@ -134,7 +134,7 @@ class Finish(Message, frozen=True, array_like=True, tag=True):
 
 
 class Vote(Message, frozen=True, array_like=True, tag=True):
-    """A subtree's vote. Yes means all of it; the first no is sent at once; a later yes overwrites."""
+    """Carries a subtree's vote. A yes needs all its ranks, and replaces an earlier no, which goes at once."""
 
     round: Round
     yes: bool
@@ -181,7 +181,7 @@ class Fetched(Message, frozen=True, array_like=True, tag=True):
 
 
 class Prepared(Message, frozen=True, array_like=True, tag=True):
-    """A whole subtree is warm: connections to its future neighbours up, throw-away step done."""
+    """All ranks of a subtree have connected to their future neighbours, and have run their warm-up step."""
 
 
 class Remark(Message, frozen=True, array_like=True, tag=True, gc=False):
@@ -216,7 +216,7 @@ class Chunk(Message, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Ack(Message, frozen=True, array_like=True, tag=True, gc=False):
-    """To the left neighbour: I have consumed ``count`` chunks; their slots are free again."""
+    """Tells the left neighbour that ``count`` chunks are consumed, so that their slots are free again."""
 
     round: Round
     incarnation: Incarnation
@@ -267,7 +267,7 @@ class UpdateSettings(Message, frozen=True, array_like=True, tag=True):
 
 
 class Tap(Message, frozen=True, array_like=True, tag=True, gc=False):
-    """To a learner: finished chunk number ``index`` of ``round``, in the order of finishing."""
+    """Carries a summed chunk of ``round`` to a learner. ``index`` counts chunks in the order of finishing."""
 
     round: Round
     incarnation: Incarnation
@@ -276,7 +276,7 @@ class Tap(Message, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class TapAck(Message, frozen=True, array_like=True, tag=True, gc=False):
-    """From a learner: ``count`` finished chunks stored. Also its request: count 0 opens the tap."""
+    """Tells a tap's source that the learner has stored ``count`` chunks. A count of 0 opens the tap."""
 
     round: Round
     replica: Replica
@@ -301,7 +301,7 @@ class RangeRequest(Message, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class RangeData(Message, frozen=True, array_like=True, tag=True, gc=False):
-    """A range with its checksum. ``intact`` is the receiving device's verdict on the checksum."""
+    """Carries one range of a state from a donor. The receiving device sets ``intact`` from its checksum."""
 
     lineage: Lineage
     index: int

@@ -165,8 +165,9 @@ class Orders:
         return False
 
     def _complete(self, run: Run, out: list[Effect]) -> None:
-        """All ranks have voted yes. The last contributor commits, because it is the first to know that all
-        update settings are equal. The others only step in, or each would send the store a whole head."""
+        """Mark the round complete, as all ranks have voted yes. The last contributor commits, since it is the
+        first to know that all update settings are equal. The others only step in, or each would send the
+        store a whole head."""
         run.move(RunState.COMPLETE)
         out.append(Note("voted", run.round, "yes"))
         is_next = self.session.me == run.plan.contributors[-1] and not self.updates.blocks(run.plan)
@@ -199,7 +200,7 @@ class Orders:
             run.move(RunState.COMPLETE)
 
     def _lag(self, run: Run, head: Head, out: list[Effect]) -> None:
-        """The round is committed, but a rank here lacks a bucket. Neighbours serve it for a limited time."""
+        """Wait a limited time for the missing buckets of a committed round, or seal it during a rollback."""
         if run.state is not RunState.RUNNING:
             return
         if head.status is Status.RECOVERING:
@@ -241,7 +242,7 @@ class Orders:
             out.append(Exit(f"a rank did not answer the seal of round {round}", restart=True))
 
     def _as_of(self, head: Head) -> Round:
-        """The newest round such that the outcome of every earlier one has been carried out here (!)."""
+        """Return the newest round before which every round's outcome has been carried out here (!)."""
         rounds = [head.round]
         if self.run is not None:
             # Under ``recovering`` no round is open, so an unsettled round counts as an earlier one.
@@ -256,7 +257,7 @@ class Orders:
     # -- walk ------------------------------------------------------------------------------------
 
     def _walk(self, head: Head, out: list[Effect]) -> bool:
-        """One step of catch-up: install, apply a held round, or drop one that is of no use."""
+        """Order the next step of a catch-up, if there is one: install, apply a held round, or drop one."""
         way, held = self.way, self.held
         if self.run is not None:
             return False
@@ -280,7 +281,7 @@ class Orders:
         return False
 
     def _of_no_use(self, head: Head, out: list[Effect]) -> Round | None:
-        """A held round to drop. A catch-up path with a gap is abandoned: it needs a newer snapshot (!)."""
+        """Return a held round to drop. A catch-up with a gap is abandoned: it needs a newer snapshot (!)."""
         way = self.way
         gap = way.gap(head, self.held.lineage) if way.target is not None or way.rounds else ""
         if head.status is Status.RECOVERING:
@@ -382,7 +383,7 @@ class Orders:
         self._stalled_rolls += 1
 
     def _carried_out(self, order: Order, out: list[Effect]) -> None:
-        """All ranks have completed ``order``. Only now may the record show the new state (!)."""
+        """Note that all ranks have completed ``order``. Only now may the record show the new state (!)."""
         run, self._excused = self.run, False
         if order.leads_to is not None:
             self.held = order.leads_to
@@ -489,8 +490,7 @@ class Orders:
         out.append(Note("begin", plan.round, plan.reason))
 
     def _patience_s(self, head: Head, plan: Plan) -> float:
-        """Extra seconds to wait for contributors that have more work than usual or are known to be
-        slow."""
+        """Return the extra seconds to wait for contributors that have more work than usual or are slow."""
         config = self._config
         layouts = self.session.client.members.layouts(plan.contributors)
         longer = stretch(config, plan.ranges_by_replica(), layouts) * passes(config, plan.base.step)
@@ -510,8 +510,8 @@ class Orders:
         return spare and head.closes == 0 and plan.ranges_of(me) != self._spoilt
 
     def _refuse(self, head: Head, plan: Plan, out: list[Effect]) -> None:
-        """The plan wrongly presumes that this replica holds the base (!). Contribute nothing and vote no,
-        unless the held round that leads to the base is still arriving."""
+        """Vote no on a plan that wrongly presumes that this replica holds the base (!). If the held round
+        that leads to the base is still arriving, wait for that instead."""
         if self.way.pending(head, self.held.lineage) is not None:
             for round in self.way.rounds:
                 self._wait_for(round, out)
@@ -520,7 +520,7 @@ class Orders:
         out.append(Note("refused", plan.round, f"holds step {self.held.step}, not step {plan.base.step}"))
 
     def _still_unreadable(self, head: Head) -> tuple[str, ...]:
-        """The checkpoints that this replica could not restore and that the head still lists."""
+        """Return the checkpoints that this replica could not restore and that the head still lists."""
         recorded = {c.name for c in head.checkpoints}
         self._unreadable = tuple(name for name in self._unreadable if name in recorded)
         return self._unreadable
@@ -545,7 +545,7 @@ class Orders:
             self._accused = vote.report.accused
 
     def _watch_tap(self, head: Head, steps: int, out: list[Effect], broken: bool = False) -> None:
-        """Name this replica, and have the others wait for it, if its sums are too many ``steps`` late."""
+        """Report this catcher, and have the others wait for it, if its sums are too many ``steps`` late."""
         if self._config.catch_up.mode == "tap":
             self.tap_lag = self.tap_lag.late(self._config, head.round, steps, broken, out)
         if self.tap_lag.state is Lag.CALLING:
@@ -581,5 +581,5 @@ class Orders:
 
 
 def without_fault(reason: str) -> ErrorReport:
-    """An error report that gives up a round without blaming any replica."""
+    """Return an error report that gives up a round without blaming any replica."""
     return ErrorReport(ErrorClass.TRANSIENT, reason)

@@ -33,7 +33,7 @@ class Pacing:
         self.meter.add(timing, missed, trial=self._sits_out)
 
     def review(self, head: Head, me: MemberId, members: Members, out: list[Effect]) -> Evict | None:
-        """Once a round: note what has changed. Returns the order to exit, if a spare is to take over."""
+        """Log once a round if this replica becomes slow or recovers. Return an order to evict it, or None."""
         plan = head.plan
         if plan.round <= self._reviewed or not plan.contributors:
             return None

@@ -60,13 +60,13 @@ class Catcher(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Durations(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Seconds, counted from what the observer itself saw, never absolute times (design 3.2)."""
+    """Holds a round's timeout in seconds. Each leader counts from when it saw the round (design 3.2)."""
 
     close_after: float
 
 
 class Plan(msgspec.Struct, frozen=True, array_like=True):
-    """One round. ``ranges[i]`` belongs to ``contributors[i]``; both are in ring order.
+    """Says who trains which samples in one round. ``ranges[i]`` is for ``contributors[i]``, in ring order.
 
     divisor:        what the sum of gradients is divided by when it is applied
     lr_factor:      what the learning rate is multiplied by when it is applied
@@ -89,7 +89,7 @@ class Plan(msgspec.Struct, frozen=True, array_like=True):
     reason: str = ""
 
     def ring(self) -> tuple[MemberId, ...]:
-        """Members of the ring in order: contributors first, so that no catcher sits between them."""
+        """Return the ring's members in order: contributors first, so that no catcher sits between them."""
         return self.contributors + tuple(c.member for c in self.catchers if c.zeros)
 
     def catcher(self, member: MemberId) -> Catcher | None:
@@ -105,23 +105,23 @@ class Plan(msgspec.Struct, frozen=True, array_like=True):
         return {m.replica: r for m, r in zip(self.contributors, self.ranges, strict=True)}
 
     def result(self) -> Base:
-        """The state that committing this round leads to."""
+        """Return the state that committing this round leads to."""
         ledger = advance(self.base.ledger, self.ranges_by_replica(), gaps=True)
         return Base(self.base.step + 1, self.lineage_after, ledger)
 
     def gist(self) -> object:
-        """The work that the plan assigns, without the round number, for comparing plans."""
+        """Return the work that the plan assigns, without the round number, for comparing plans."""
         return self.kind, self.base.lineage, self.contributors, self.catchers, self.restore
 
 
 def lineage_root(job: str, initial_digest: str) -> Lineage:
-    """Lineage of the state before any commit: the job and its initial state (design 3.1)."""
+    """Return the lineage before any commit: a hash of the job's name and its initial state (design 3.1)."""
     content = f"{job}\0{initial_digest}".encode("utf-8", "surrogatepass")
     return hashlib.blake2b(content, digest_size=16).hexdigest()
 
 
 def beginning(config: JobConfig) -> Base:
-    """The state before any commit. Its lineage covers progress inherited from another job (design 3.9)."""
+    """Return the state before any commit. Its lineage covers progress taken from another job (design 3.9)."""
     origin, digest = config.origin, config.initial_digest
     if origin.step or origin.ledger:
         digest = f"{digest}\0{origin.step}\0{origin.ledger}"
@@ -138,7 +138,7 @@ def lineage_after(
     lr_factor: float,
     zeros: tuple[MemberId, ...] = (),
 ) -> Lineage:
-    """Lineage of the state after committing these contributions onto ``base`` (design 3.1).
+    """Return the lineage of the state after committing these contributions onto ``base`` (design 3.1).
 
     ``zeros``: other members of the ring. They add nothing, but the length of the ring decides how buckets
     are cut, and so in which order floating-point sums are made.

@@ -50,7 +50,7 @@ class Members(msgspec.Struct, frozen=True, dict=True):
         return any(record.proof is not None and not record.proof.admitted for record in self.records)
 
     def live_records(self, head: Head) -> list[Record]:
-        """Records of live members, in member order."""
+        """Return the records of the live members, sorted by member."""
         found = [r for r in self.records if self.live(head, r.member)]
         return sorted(found, key=lambda r: r.member)
 
@@ -91,12 +91,12 @@ class Members(msgspec.Struct, frozen=True, dict=True):
         return frozenset(found)
 
     def founding(self, config: JobConfig, head: Head, base: Base) -> Founding:
-        """Return the comparison of the live members that hold ``base``."""
+        """Return the comparison by which the live members that hold ``base`` are admitted."""
         unwell = {p.member for p in head.penalties if not _well(p, head, self)} | self.stalled(head)
         return Founding(config, head, base, self.live_records(head), unwell)
 
     def layouts(self, among: Collection[MemberId]) -> dict[Replica, ShrunkLayout]:
-        """Layouts of the shrunk members in ``among``. Records of earlier incarnations do not apply."""
+        """Return the layouts of the shrunk members in ``among``. Earlier incarnations' do not apply."""
         return {
             r.member.replica: r.layout for r in self.records if r.layout is not None and r.member in among
         }
@@ -107,8 +107,8 @@ class Members(msgspec.Struct, frozen=True, dict=True):
 
 
 def durations(config: JobConfig, closes: int, factor: float = 1.0) -> Durations:
-    """How long observers wait: ``factor`` times as long as usual, and doubled for
-    each consecutive close of a step (!)."""
+    """Return a round's timeout: ``factor`` times the usual one, and doubled for each consecutive close of a
+    step (!)."""
     return Durations(close_after=factor * config.timeouts.close * (1 << min(closes, MAX_DOUBLINGS)))
 
 
@@ -121,7 +121,7 @@ def make_plan(
     restore: str = "",
     tapping: Collection[MemberId] = (),
 ) -> Plan:
-    """The plan of ``head.round``, whose chain, round, closes and penalties are already set.
+    """Return the plan of ``head.round``. The head's chain, round, closes and penalties are already set.
 
     holders:  live members presumed to hold ``base``
     restore:  what catchers load when nobody holds the base: a checkpoint's name, or "initial"
@@ -171,7 +171,7 @@ def make_plan(
 def _kept(
     config: JobConfig, head: Head, base: Base, contributors: Collection[MemberId]
 ) -> dict[Replica, Ranges]:
-    """The samples whose gradients contributors have, or are computing, from the last attempt at this step.
+    """Return the samples whose gradients each contributor has, or is computing, from the last attempt.
 
     If the same members keep failing with all microbatches of a constant batch, the batch is dealt anew.
     Otherwise no other member would get any, and nobody could notice which of them is stalled.
@@ -189,7 +189,7 @@ def _kept(
 
 
 def _penalised(head: Head, members: Members) -> set[MemberId]:
-    """Blamed members whose penalty has not expired, or that are not yet known to have recovered.
+    """Return the blamed members whose penalty has not expired, or that are not known to have recovered.
 
     Expiry is not enough: the retry of a round takes milliseconds, and a rank may hang for ever.
     """
@@ -261,7 +261,7 @@ def _catch_up_plan(
     members: Members,
     restore: str,
 ) -> Plan:
-    """A plan in which holders only serve the base: too few replicas can train (!), or the job has ended."""
+    """Return a plan in which holders only serve the base: too few can train (!), or the job has ended."""
     if not restore and not holders:
         restore = head.stored(base.lineage)
     why = "is the last" if head.finished else f"needs {config.min_replicas} replicas"
@@ -292,7 +292,7 @@ def _joining(
     tapping: Collection[MemberId],
     penalised: Collection[MemberId],
 ) -> Catcher:
-    """A catcher's entry in a training plan: it gets the sums from a tap, or joins the ring and sends zeros.
+    """Return a catcher's entry in a training plan: it gets the sums from a tap, or sends zeros in the ring.
 
     A catcher that has not warmed up, or is penalised, waits outside the ring.
     """
@@ -313,7 +313,7 @@ def _catcher(
     tapping: Collection[MemberId],
     taps: tuple[MemberId, ...],
 ) -> Catcher:
-    """How ``record.member`` catches up: with no fetch, by continuing its fetch, or with a new one."""
+    """Plan how ``record.member`` catches up: with no fetch, by continuing its fetch, or with a new one."""
     member = record.member
     tap = _tap(head, record, taps)
     if record.holds(base.lineage) or member in tapping:
@@ -327,7 +327,7 @@ def _catcher(
 
 
 def _tap(head: Head, record: Record, taps: tuple[MemberId, ...]) -> MemberId | None:
-    """Keep the tap of the last plan if it is available; use the next one if the catcher missed that round."""
+    """Choose who forwards the sums to a catcher: the same as before, or the next if it missed that round."""
     if not taps:
         return None
     last = head.plan.catcher(record.member)
@@ -340,7 +340,7 @@ def _tap(head: Head, record: Record, taps: tuple[MemberId, ...]) -> MemberId | N
 def _going_on(
     config: JobConfig, head: Head, base: Base, record: Record, sources: tuple[MemberId, ...]
 ) -> Catcher | None:
-    """An entry that continues the catcher's fetch, if the target is still usable and still served."""
+    """Return an entry that continues a catcher's fetch, or None if its target is unusable or not served."""
     fetching, last = record.fetching, head.plan.catcher(record.member)
     if fetching is None or not head.on_chain(fetching.lineage):
         return None
@@ -357,7 +357,7 @@ def _going_on(
 
 
 def _divisor(config: JobConfig, samples: int) -> int:
-    """Samples that the sum of gradients is divided by."""
+    """Return the number of samples that the sum of gradients is divided by."""
     return samples if config.divisor == "contributors" else config.replicas * config.samples_per_step
 
 

@@ -66,7 +66,7 @@ class Result(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Standard(msgspec.Struct, frozen=True, array_like=True):
-    """What is known of how well a script agrees with itself.
+    """Holds what is known of how closely a script repeats its gradients, at one replica and across them.
 
     coarse:     whether ``noise`` was measured with fewer bits than float32 has
     confirmed:  whether two replicas have agreed, so that results do not depend on the replica
@@ -95,7 +95,7 @@ class Standard(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True):
-    """A replica's part in the admission of lives, as its record shows it.
+    """Says in a replica's record whether it is admitted, and which result others may compare with theirs.
 
     admitted:  whether this life may contribute
     result:    its newest result that others may compare with theirs
@@ -110,7 +110,8 @@ class Proof(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Apart(NamedTuple):
-    """The distance of two gradients as a share of the longer one, in the ``whole`` and in their ``parts``."""
+    """Holds the distance of two gradients relative to the longer one: as a ``whole``, and in their
+    ``parts``."""
 
     whole: float
     parts: tuple[float, ...]
@@ -121,7 +122,7 @@ def packed_sketch(parts: Iterable[Sequence[float]]) -> tuple[bytes, ...]:
 
 
 def apart(one: Result, other: Result) -> Apart:
-    """Compare two sketches.
+    """Return how far apart two results' gradients are, judging by their sketches.
 
     A part counts as at least as long as the usual one. Some gradients are zero but for rounding, as that of a
     bias before a normalisation, and those of two honest replicas have nothing in common.
@@ -153,7 +154,8 @@ def floors(coarse: bool) -> Floors:
 
 
 def joint_noise(of_job: Noise, own: Noise) -> Noise:
-    """Return the noise to allow for. A host that computes at random must not excuse itself by that (!)."""
+    """Return the job's noise, raised by a replica's ``own`` only within a bound: a host that computes at
+    random must not excuse itself by that (!)."""
     if not of_job:
         return own
     pairs = zip_longest(_evened(of_job), own, fillvalue=0.0)

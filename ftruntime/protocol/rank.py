@@ -43,7 +43,7 @@ LEADER_TIMERS = frozenset(
 
 
 class Rank:
-    """The protocol at one rank.
+    """Runs the protocol at one rank: ``step`` takes an event and returns the effects to carry out.
 
     nonce, attempt:  see ``session.Session``; they matter at position 0 alone
     layout:          of a replica that lacks GPUs; likewise
@@ -97,8 +97,8 @@ class Rank:
         return out
 
     def chunk(self, source: Replica, message: m.Chunk, now: float) -> list[Effect]:
-        """``step(Received((source, own position), message))``, for the message that is by far the most
-        frequent: a driver of many ranks saves a third of the time of a chunk."""
+        """Handle a received chunk as ``step`` would, but a third faster. It is by far the most frequent
+        message, which matters to a driver of many ranks."""
         out: list[Effect] = []
         self.member.chunk(source, message, now, out)
         if self.leader is not None:

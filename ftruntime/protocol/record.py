@@ -33,7 +33,7 @@ class Held(msgspec.Struct, frozen=True, array_like=True):
 
 
 def held_at(state: Base) -> Held:
-    """The ``Held`` value of a replica at ``state``."""
+    """Return ``state`` as the ``Held`` value that a replica puts into its record."""
     return Held(state.step, state.lineage, state.ledger)
 
 

@@ -63,7 +63,7 @@ def recover(
 
 
 def _waiting_for(config: JobConfig, head: Head, members: Members, grace_over: bool) -> str:
-    """The reason why recovery must still wait for promises, or "" if it need not."""
+    """Return why a rollback must still wait for members' promises, or "" if it need not."""
     leased = sorted(m for m in members.leased if head.current(m))
     for member in leased:
         record = members.record(member)
@@ -93,7 +93,7 @@ def _reachable(config: JobConfig, head: Head, members: Members, promises: list[R
 
 
 def _most_accused(records: list[Record]) -> MemberId | None:
-    """The member with the most accusations; None if all can reach each other."""
+    """Return the member with the most accusations, or None if all can reach each other."""
     count = {r.member: sum(r.member.replica in o.accuses for o in records) for r in records}
     worst = max(count, key=lambda m: (count[m], m), default=None)
     return worst if worst is not None and count[worst] else None
@@ -102,7 +102,7 @@ def _most_accused(records: list[Record]) -> MemberId | None:
 def _target(
     config: JobConfig, head: Head, promises: list[Record], given_up: frozenset[str]
 ) -> tuple[Base, str]:
-    """The state to resume from, and its source: "live", "initial", or a checkpoint's name."""
+    """Return the state to resume from, and its source: "live", "initial", or a checkpoint's name."""
     genesis = beginning(config)
     found: list[tuple[int, int, Base, str]] = [(genesis.step, 0, genesis, "initial")]
     for c in head.checkpoints:
@@ -117,7 +117,7 @@ def _target(
 
 
 def _cut(head: Head, base: Base, source: str, by: MemberId) -> Head:
-    """The running head of the next round, its chain ending at ``base``; the plan is still the old one."""
+    """Return the running head of the next round, with its chain cut at ``base`` and still the old plan."""
     chain = tuple(c for c in head.chain if c.step <= base.step)
     assert chain[-1].lineage == base.lineage, "a rollback target must be on the chain"
     rollback = head.rollback
@@ -152,12 +152,12 @@ def suspend(stands: Head) -> Head:
 
 
 def newest_of(heads: Sequence[Head]) -> Head:
-    """The most advanced head: by epoch, then step, round and version."""
+    """Return the most advanced head: by epoch, then step, round and version."""
     return max(heads, key=lambda h: (h.epoch, h.end.step, h.round, h.known))
 
 
 def rebuild(config: JobConfig, records: Sequence[Record], stands: Head | None, confirmed: bool) -> Advance:
-    """A head for a store that came back empty or older (!): from the records of all R replicas.
+    """Rebuild the head of a store that came back empty or older (!), from the records of all replicas.
 
     Each record carries the newest head that its member has seen. A replica restarted by its launcher reports
     incarnation 0 and no head: it holds nothing, and its earlier incarnation has certainly exited. The head

@@ -31,7 +31,7 @@ class Backup(NamedTuple):
 
 
 class Register:
-    """The content of the store. ``changes`` collects what a watch shows, in the order of happening."""
+    """Holds the store's head, records and leases. ``changes`` collects what a watch shows, in order."""
 
     def __init__(self) -> None:
         self.head: Head | None = None
@@ -131,7 +131,7 @@ class Register:
             self.leases[member] = Lease(now + lease.ttl, lease.ttl)
 
     def wipe(self) -> None:
-        """Lose everything, also the leases and what a watch has not shown yet."""
+        """Delete everything, including the leases and the changes that a watch has not shown yet."""
         self.head = None
         for lost in (self.records, self.leases, self.changes):
             lost.clear()

@@ -23,7 +23,7 @@ NO_JOB = "no job"  # ``JobConfig.replaces`` of a process that has found none
 
 
 def genesis(config: JobConfig, until: Step = 0) -> Head:
-    """The first head of a job: round 0 is closed, and round 1 waits for enough holders of lineage(0).
+    """Return a job's first head: round 0 is closed, and round 1 waits for holders of the initial state.
 
     until: the step with which the job ends; 0: it has no end. A run whose data is used up ends at once
     """

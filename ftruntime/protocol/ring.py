@@ -104,12 +104,12 @@ class Ring(RingTimeouts):
 
     @property
     def finished(self) -> bool:
-        """Complete, and the right neighbour has every chunk: what a yes vote needs (design 3.3)."""
+        """Whether this rank has all sums and its right neighbour every chunk, as a yes needs (design 3.3)."""
         return self.state is RingState.FINISHED
 
     def image(self) -> tuple[object, ...]:
-        """This ring's state without its position. Equal images mean equal future behaviour. The fields are
-        spelled out here and in ``become`` for speed: both run several times per rank and round."""
+        """Return this ring's state without its position. Equal images mean equal future behaviour. The fields
+        are spelled out here and in ``become`` for speed: both run several times per rank and round."""
         return (
             self._ack_at, self._ack_every, self._asked, self._chunk_timeout, self._credit_end,
             self._culprit, self._fill_piece, self._forward_end, self._heard_left, self._highest,
@@ -150,7 +150,7 @@ class Ring(RingTimeouts):
         self._arm(self._chunk_timeout, out)
 
     def bucket_ready(self, bucket: int, now: float, out: list[Effect]) -> None:
-        """The local gradient of ``bucket`` is ready. Raises ProtocolError if it is out of order."""
+        """Begin to sum the local gradient of ``bucket``. Raises ProtocolError if it is out of order."""
         if self.state is RingState.SEALED:
             return
         if bucket != self.ready or bucket >= len(self.geometry.buckets):
@@ -162,7 +162,7 @@ class Ring(RingTimeouts):
         self._pump(out)
 
     def sent(self, count: int, now: float, out: list[Effect]) -> None:
-        """The wire no longer needs the send slots of chunks below ``count``."""
+        """Free the send slots of the chunks below ``count``, which the wire no longer needs."""
         if not self.geometry.needs_completions or count <= self.freed:
             return
         if count > max(self.posted, self._highest):
@@ -174,7 +174,7 @@ class Ring(RingTimeouts):
         self._pump(out)
 
     def seal(self) -> bool:
-        """Take and acknowledge nothing further; is every bucket reduced here? The answer is final."""
+        """Stop taking and acknowledging chunks, and return whether all sums are here. That is final."""
         self.sealed = True
         if not self.complete and self.state is not RingState.SEALED:
             self._enter_state(Cause.SEAL)
@@ -183,7 +183,7 @@ class Ring(RingTimeouts):
     # -- neighbours --------------------------------------------------------------------------
 
     def handle(self, source: Replica, message: RingMessage, now: float, out: list[Effect]) -> bool:
-        """Handle any ring message. False: ignored as a duplicate, or from another round or incarnation."""
+        """Handle any ring message. Returns False for a duplicate, or one of another round or incarnation."""
         if isinstance(message, Chunk):
             known = self.is_left(source, message.round, message.incarnation)
             return known and self.chunk(message.seq, message.push, now, out)
@@ -198,7 +198,7 @@ class Ring(RingTimeouts):
         return self.waiting(source, message, now, out)
 
     def join(self, message: Join, now: float, out: list[Effect]) -> bool:
-        """The right neighbour grants its slots. A repeated Join requests all unacknowledged chunks again.
+        """Take the right neighbour's grant of its slots. A repeated one asks for unacknowledged chunks.
 
         With a single slot nothing can be resent: the slot is freed as soon as its transfer ends.
         """
@@ -217,7 +217,7 @@ class Ring(RingTimeouts):
         return True
 
     def chunk(self, seq: int, push: bool, now: float, out: list[Effect]) -> bool:
-        """Chunk ``seq`` came from the left neighbour. The caller has checked round and incarnation.
+        """Handle chunk ``seq`` from the left neighbour. The caller has checked round and incarnation.
 
         False: a duplicate, a gap, or sealed. Raises ProtocolError beyond the end of the round.
         This is the hot path: 22 calls a rank and round in a ring of 12, for 98,304 ranks.
@@ -259,7 +259,7 @@ class Ring(RingTimeouts):
         return True
 
     def _unexpected_chunk(self, seq: int, now: float, out: list[Effect]) -> bool:
-        """Sealed, or out of sequence: a duplicate is acknowledged again, and a gap is a link error."""
+        """Reject a chunk after a seal or out of order. A duplicate is acknowledged; a gap is a link error."""
         if seq > self.received and not self.sealed and self.left_up:
             reason = f"sent chunk {seq} where {self.received} was due"
             self.transient(self.left.replica, reason, now, out)
@@ -268,7 +268,7 @@ class Ring(RingTimeouts):
         return False
 
     def ack(self, count: int, now: float, out: list[Effect]) -> bool:
-        """The right neighbour has consumed ``count`` chunks. False: known already.
+        """Note that the right neighbour has consumed ``count`` chunks. Returns False if that was known.
 
         Raises ProtocolError if they were never sent.
         """
@@ -296,7 +296,7 @@ class Ring(RingTimeouts):
     # -- links -------------------------------------------------------------------------------
 
     def transient(self, peer: Replica, reason: str, now: float, out: list[Effect]) -> bool:
-        """A transfer to or from ``peer`` failed in a way that a fresh connection may fix.
+        """Reconnect to ``peer`` after a failed transfer, or give it up once the retries are used up.
 
         False: not a neighbour, or already reconnecting.
         """
@@ -339,7 +339,7 @@ class Ring(RingTimeouts):
     def peer_lost(
         self, replica: Replica, incarnation: Incarnation, reason: str, now: float, out: list[Effect]
     ) -> bool:
-        """The connection to a neighbour is gone for good. False: not a neighbour, or another incarnation."""
+        """Handle the loss of a neighbour for good. Returns False if this incarnation is no neighbour."""
         left = self.is_left(replica, self.round, incarnation)
         right = self.is_right(replica, self.round, incarnation)
         self.left_up &= not left

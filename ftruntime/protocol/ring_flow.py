@@ -80,7 +80,7 @@ FLOW_SLOTS: Final = (
 
 
 class Flow:
-    """Counters of one rank in one round, and the moves that they allow. Copied by ``copy.copy``.
+    """Counts one rank's chunks in one round, and makes the moves that they allow. ``copy.copy`` copies it.
 
     received, consumed:  chunks 0 .. n-1 arrived from the left neighbour / used up
     acknowledged:        what the left neighbour has been told of ``consumed``
@@ -121,29 +121,29 @@ class Flow:
 
     @property
     def in_flight(self) -> int:
-        """Chunks posted and not acknowledged: at most C."""
+        """The number of chunks that are posted and not acknowledged. It never exceeds the slots."""
         return self.posted - self.acked
 
     @property
     def complete(self) -> bool:
-        """Every bucket of the round is reduced here."""
+        """Whether every bucket of the round is reduced at this rank."""
         return self.consumed == self.total and self.ready == len(self.geometry.buckets)
 
     @property
     def acked_all(self) -> bool:
-        """The right neighbour has consumed every chunk."""
+        """Whether the right neighbour has consumed every chunk."""
         return self.acked == self.total
 
     @property
     def buckets_complete(self) -> int:
-        """Buckets 0 .. n-1 are reduced here. O(buckets)."""
+        """The number of leading buckets that are reduced at this rank. It takes a pass over the buckets."""
         if self.geometry.members == 1:
             return self.ready
         return sum(end <= self.consumed for end in self.geometry.bucket_end[: self.ready])
 
     @property
     def finished_count(self) -> int:
-        """Finished chunks 0 .. n-1, in the order of finishing, are in the reduced buffer."""
+        """The number of chunks whose sums are in the reduced buffer, counted in the order of finishing."""
         if self.geometry.members == 1:
             return self.geometry.finished_end[self.ready - 1] if self.ready else 0
         if self._take_piece == len(self.geometry.pieces):
@@ -155,7 +155,7 @@ class Flow:
     # -- the moves ---------------------------------------------------------------------------
 
     def _flow(self, out: list[Effect]) -> None:
-        """Do everything that slots, credits and received chunks allow. The general, slow way."""
+        """Fill, consume, post and acknowledge all chunks that can move. This is the general, slow path."""
         if not self.sealed:
             self._fill_and_take(out)
         self._post_filled(out)
@@ -201,7 +201,7 @@ class Flow:
             self._enter_take_piece()
 
     def _enter_take_piece(self) -> None:
-        """``_forward_end``: chunks below it become a give, ``_per_step`` numbers later."""
+        """Begin to receive a piece. Its chunks below ``_forward_end`` go on, ``_per_step`` numbers later."""
         if self._take_piece == len(self.geometry.pieces):
             self._per_step, self._forward_end = 0, self.total
             return
@@ -210,7 +210,7 @@ class Flow:
         self._forward_end = piece.first + (self.geometry.steps - 1) * piece.per_step
 
     def _enter_fill_piece(self) -> None:
-        """Own shares ``_own_first`` .. ``_own_end - 1`` may be filled; none before the bucket is ready."""
+        """Allow the own chunks from ``_own_first`` to before ``_own_end``, once their bucket is ready."""
         if self._fill_piece == len(self.geometry.pieces) or self.geometry.members == 1:
             self._own_first = self._own_end = self.total
             return
@@ -260,5 +260,5 @@ class Flow:
 
     @property
     def withholding(self) -> bool:
-        """The last ack to the left waits for the right neighbour's."""
+        """Whether this catcher holds its last ack back until its right neighbour has acknowledged all."""
         return not self.contributing and self.consumed == self.total and self.acked < self.total

@@ -24,7 +24,7 @@ class StepTime(NamedTuple):
 
 
 class RingLag(NamedTuple):
-    """What a contributor has measured of its steps. The methods return the next value.
+    """Holds a contributor's step times, to notice a catcher that slows the ring. Methods return a new value.
 
     began_at:    when the running round began; None if it reuses gradients, and so shows nothing
     last:        the newest step without a catcher in the ring
@@ -40,7 +40,7 @@ class RingLag(NamedTuple):
     slow_steps: int = 0
 
     def committed(self, config: JobConfig, plan: Plan, now: float) -> tuple[RingLag, str]:
-        """Note that ``plan`` is committed. The text names its catchers if that is due, and else is empty."""
+        """Time the committed ``plan``. Return the new value, and a line about slow catchers if one is due."""
         if self.began_at is None:
             return self, ""
         step = StepTime(now - self.began_at, max(map(sample_count, plan.ranges)), len(plan.contributors))

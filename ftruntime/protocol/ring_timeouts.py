@@ -77,7 +77,7 @@ TIMEOUT_SLOTS: Final = (
 
 
 class RingTimeouts(Flow):
-    """Timeouts and probes of one rank's ring.
+    """Times a rank's waits for its ring neighbours, probes them, and decides which replica to accuse.
 
     progress_at:  when something last moved (seconds)
     failure:      why this rank cannot finish the round, once that is detected
@@ -121,7 +121,7 @@ class RingTimeouts(Flow):
     # -- the clock ---------------------------------------------------------------------------
 
     def timer(self, now: float, out: list[Effect]) -> None:
-        """The timer ``chunk`` of this round fired."""
+        """Handle the round's ``chunk`` timer: probe after one timeout without progress, accuse after two."""
         if self.failure is not None or self.total == 0 or self._has_ended():
             return
         self._settle()
@@ -146,7 +146,7 @@ class RingTimeouts(Flow):
         out.append(SetTimer("chunk", self.round, after))
 
     def _has_ended(self) -> bool:
-        """Nothing is waited for: finished, or sealed with chunks missing."""
+        """Whether this rank waits for nothing more: it has finished, or was sealed with chunks missing."""
         return self.acked_all if self.complete else self.sealed
 
     def _enter(self, sign: WaitEvent) -> None:
@@ -154,7 +154,7 @@ class RingTimeouts(Flow):
         self._wait_state = WAIT_MOVES[self._wait_state, sign]
 
     def _settle(self) -> None:
-        """Notice progress. The hot path only counts, so that it costs nothing there."""
+        """End the suspicion if a counter has moved. It is checked here, so that the hot path only counts."""
         moved = self.received + self.acked + self.freed + self.ready + self.joined
         if moved != self._mark:
             self._mark = moved
@@ -172,14 +172,14 @@ class RingTimeouts(Flow):
     # -- wait dependencies -------------------------------------------------------------------
 
     def _waits_for(self) -> Side:
-        """The side that blocks this rank's own progress."""
+        """Return the side that blocks this rank's own progress."""
         no_credit = not self.joined and self.filled > 0
         if self.consumed == self.total or no_credit:
             return Side.RIGHT
         return self._take_waits_for()
 
     def _take_waits_for(self) -> Side:
-        """The side that keeps this rank from consuming (and acknowledging) its next chunk."""
+        """Return the side that keeps this rank from consuming (and acknowledging) its next chunk."""
         if self.consumed == self.total:
             return Side.RIGHT if self.withholding else Side.SELF
         if self.sealed:
@@ -189,7 +189,7 @@ class RingTimeouts(Flow):
         return Side.LEFT if self.consumed == self.received else Side.RIGHT
 
     def _give_waits_for(self) -> Side:
-        """The side that keeps this rank from sending its next chunk."""
+        """Return the side that keeps this rank from sending its next chunk."""
         if self.posted < self.filled or self.filled == self.total:
             return Side.RIGHT
         if self.sealed:
@@ -202,7 +202,7 @@ class RingTimeouts(Flow):
         return Side.SELF if self._own_end == self._own_first else Side.RIGHT
 
     def _blamed(self, side: Side) -> Replica:
-        """The replica to blame for a wait on ``side``: the probe's answer if any, else that side itself."""
+        """Return whom to blame for a wait on ``side``: whom a probe's answer names, or else that side."""
         if side is Side.SELF:
             return self.me.replica
         if side is self._asked and self._culprit is not None:
@@ -215,15 +215,15 @@ class RingTimeouts(Flow):
     # -- probes ------------------------------------------------------------------------------
 
     def is_left(self, source: Replica, round: Round, incarnation: Incarnation) -> bool:
-        """Does a message come from the left neighbour as the plan of this round names it?"""
+        """Whether a message comes from the left neighbour that this round's plan names."""
         return round == self.round and incarnation == self.left.incarnation and source == self.left.replica
 
     def is_right(self, source: Replica, round: Round, incarnation: Incarnation) -> bool:
-        """The same of the right neighbour. In a ring of two it is also the left one."""
+        """Whether a message comes from the right neighbour. In a ring of two that is also the left one."""
         return round == self.round and incarnation == self.right.incarnation and source == self.right.replica
 
     def probe(self, source: Replica, message: Probe, now: float, out: list[Effect]) -> bool:
-        """Answer a neighbour's probe. False: it is stale, and ignored."""
+        """Answer a neighbour's probe. Returns False if it is stale, and so is ignored."""
         left = self.is_left(source, message.round, message.incarnation)
         right = self.is_right(source, message.round, message.incarnation)
         if not (left or right):
@@ -241,7 +241,7 @@ class RingTimeouts(Flow):
         return True
 
     def waiting(self, source: Replica, message: Waiting, now: float, out: list[Effect]) -> bool:
-        """The answer to a Probe, or a better one. False: it is stale, and ignored."""
+        """Handle a neighbour's first or updated answer to a probe. Returns False if it is stale."""
         left = self.is_left(source, message.round, message.incarnation)
         right = self.is_right(source, message.round, message.incarnation)
         if not (left or right):
@@ -258,7 +258,8 @@ class RingTimeouts(Flow):
         return True
 
     def _answer_to(self, left: bool, right: bool) -> Side:
-        """The side that blocks the prober: left waits for acks, right for chunks, a ring of two for both."""
+        """Return the side that blocks what the prober awaits: acks if it is left, chunks if right, or
+        both."""
         take, give = self._take_waits_for(), self._give_waits_for()
         if left and right:
             return take if take is Side.SELF and not self.complete else give
@@ -314,7 +315,7 @@ class RingTimeouts(Flow):
     # -- failure -----------------------------------------------------------------------------
 
     def _accuse(self) -> None:
-        """Late twice: name the culprit."""
+        """Fail the round after the second timeout, and accuse the replica that holds it up."""
         side = self._waits_for()
         neighbour, culprit = self._neighbour(side).replica, self._blamed(side)
         at = self.consumed if side is Side.LEFT else self.acked

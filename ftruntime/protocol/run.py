@@ -52,9 +52,13 @@ WHOLE = (RunState.KEPT, RunState.COMPLETE)  # every rank has every bucket
 
 
 class Run:
-    """One contributor's round. ``report`` is the first reason why it may not finish; ``yes``: all
-    ranks have voted yes, which a seal that is under way does not undo; ``late``: the late timer fired;
-    ``waits``: the commit is left to another leader until the turn timer fires."""
+    """Tracks a round to which a leader's replica contributes.
+
+    report:  the first reason why it may not finish
+    yes:     all ranks have voted yes, which a seal that is under way does not undo
+    late:    the ``late`` timer has fired
+    waits:   the commit is left to another leader until the ``turn`` timer fires
+    """
 
     __slots__ = ("late", "plan", "report", "scalars", "state", "waits", "yes")
 

@@ -117,7 +117,7 @@ class Session:
     # -- events -------------------------------------------------------------------------------
 
     def start(self, until: Step, out: list[Effect]) -> None:
-        """``until``: the last step that this process was asked for; 0: none."""
+        """Begin to read the store and to register. ``until`` is the last step to train, or 0 for none."""
         self._until = until
         self._read_again(out)
         out.append(SetTimer("poll", 0, self._config.timeouts.poll))
@@ -156,7 +156,7 @@ class Session:
         self._look(out)
 
     def unanswered(self, number: int, out: list[Effect]) -> None:
-        """Timer ``store``: a request timed out. Repeat a put; after a CAS or a re-read, read again."""
+        """Handle a request's timeout: repeat a put, and after a CAS or a re-read, read again."""
         call = self.client.expired(number)
         if call is None or self.phase is Phase.GONE:
             return
@@ -166,7 +166,7 @@ class Session:
             self._read_again(out)
 
     def renew(self, out: list[Effect]) -> None:
-        """Timer ``renew``: keep the lease; unanswered renewals are simply followed by the next."""
+        """Renew the lease, and set the timer for the next renewal. An unanswered one is not repeated."""
         if self.phase is Phase.GONE:
             return
         lease = self._config.timeouts.lease
@@ -174,7 +174,7 @@ class Session:
         out.append(SetTimer("renew", 0, lease / 3))
 
     def poll(self, out: list[Effect]) -> None:
-        """Timer ``poll``: read the store, in case the watch missed an event."""
+        """Read the store, in case the watch missed an event, and set the timer for the next poll."""
         if self.phase is Phase.GONE:
             return
         self._put_off = None
@@ -198,8 +198,8 @@ class Session:
             self._look(out)
 
     def simplify(self, unawaited: Collection[str]) -> tuple[int, ...]:
-        """See ``Rank.simplify``. A deferred intent of a past round is never retried, and all poll counts from
-        the rebuild threshold upwards are equivalent."""
+        """Discard state without effect (see ``Rank.simplify``). A deferred intent of a past round is never
+        retried, and all poll counts from the rebuild threshold upwards are equivalent."""
         head, put_off, t = self.client.head, self._put_off, self._config.timeouts
         self._lone_polls = min(self._lone_polls, math.ceil(t.rollback_grace / t.poll))
         if put_off is not None and head is not None and put_off.round < head.round:
@@ -363,7 +363,8 @@ class Session:
         self._leave(reason, out, restart)
 
     def _found(self, out: list[Effect]) -> None:
-        """The store has no head: create the job or, if it existed before (!), wait for the rebuild."""
+        """Create the job in a store without a head or, if the job existed before (!), wait for the
+        rebuild."""
         unheard = self.client.head is None and not self._heads_heard_of()
         if unheard and (self._attempt == 0 or self._confirmed):
             self._cas(genesis(self._config, self._until), out)
@@ -371,7 +372,7 @@ class Session:
             self._handle_lost_head(out)
 
     def _heads_heard_of(self) -> list[Head]:
-        """The heads carried in members' records."""
+        """Return the heads that members carry in their records, as they do while the store's is lost."""
         return [record.seen for record in self.client.members.records if record.seen is not None]
 
     def _handle_lost_head(self, out: list[Effect]) -> None:
@@ -392,8 +393,8 @@ class Session:
             self._cas(result.head, out)
 
     def _record_for_rebuild(self) -> Record:
-        """A record with this process's state and the newest head it has seen. A head from another record is
-        used instead if its epoch is later, or if this process has seen none."""
+        """Return a record with this process's state and the newest head it has seen. A head from another
+        record is used instead if its epoch is later, or if this process has seen none."""
         own = [] if self.said is None or self.said.seen is None else [self.said.seen]
         head = self.client.head
         better = self.client.lost and head is not None and head.status is not Status.LOST

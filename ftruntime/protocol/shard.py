@@ -50,7 +50,7 @@ class Change:
 
 
 class Shard(Branch):
-    """``step`` and ``lineage`` name the state that this rank's device holds."""
+    """Changes, fetches, serves and saves a rank's shard. ``step`` and ``lineage`` name the state it holds."""
 
     __slots__ = (
         "_change",
@@ -110,7 +110,7 @@ class Shard(Branch):
         out.append(WarmUp())
 
     def warm(self, out: list[Effect]) -> None:
-        """The throw-away step is done and the connections are up."""
+        """Report to the leader, once, that the warm-up step is done and the connections are up."""
         if not self._warm:
             self._warm = True
             self._answer("prepared", 0, self.position, m.Prepared(), out)
@@ -157,7 +157,7 @@ class Shard(Branch):
         self._fetch_progress(out)
 
     def _new_fetch(self, target: Target, donors: tuple[MemberId, ...]) -> Fetch:
-        """Double the timeout after each failed fetch; on slow links a fixed one would fail every time."""
+        """Make a fetch. Its timeout doubles after each failure, as a fixed one always fails on slow links."""
         c = self._config.catch_up
         return Fetch(
             target,
@@ -211,7 +211,7 @@ class Shard(Branch):
         self._answer("fetched", number, self.position, m.Fetched(number, True), out)
 
     def restored(self, lineage: Lineage, ok: bool, reason: str, out: list[Effect]) -> None:
-        """A shard was staged from a checkpoint, or could not be."""
+        """Report to the leader that the shard was staged from a checkpoint, or why it could not be."""
         if self._restoring is None or self._restoring.lineage != lineage or self._staged:
             return
         if ok:

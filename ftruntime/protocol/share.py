@@ -46,8 +46,8 @@ MOVES: dict[ShareState, frozenset[ShareState]] = {
 
 
 class Share:
-    """``ring`` for members of the ring, or ``external`` for a sum made outside the protocol; ``sink`` for
-    a learner, ``source`` while learners tap us.
+    """Holds one rank's part in one round. It gets the sums from its ``ring``, from an ``external``
+    all-reduce, or as a learner from a ``sink``. ``source`` forwards them to learners.
 
     scalars:   what Measure brought; None until then
     said_no:   a no was sent up; a later yes overwrites it
@@ -100,8 +100,8 @@ class Share:
         return other
 
     def image(self) -> tuple[object, ...]:
-        """This share's progress, without its ring and the values of its scalars. Shares at equivalent places
-        in the tree behave identically if their images and those of their rings are equal."""
+        """Return this share's progress, without its ring and the values of its scalars. Shares at equivalent
+        places in the tree behave identically if their images and those of their rings are equal."""
         source = None if self.source is None else self.source.image()
         return (
             self.state,
@@ -121,7 +121,7 @@ class Share:
 
     @property
     def has_everything(self) -> bool:
-        """Every bucket is reduced (or held) here."""
+        """Whether this rank has the sums of every bucket."""
         if self.ring is not None:
             return self.ring.complete
         if self.external is not None:
@@ -130,7 +130,7 @@ class Share:
 
     @property
     def finished_count(self) -> int:
-        """Finished chunks that learners can have."""
+        """The number of summed chunks that can be forwarded to learners."""
         if self.ring is not None:
             return self.ring.finished_count
         return self.external.finished_count if self.external is not None else 0

@@ -39,14 +39,14 @@ class ShrunkLayout(msgspec.Struct, frozen=True, array_like=True):
             raise ValueError(f"{self}: speed must be above 0 and at most 1, and microbatch not negative")
 
     def samples(self, config: JobConfig) -> int:
-        """Of an elastic step: the microbatches that fit into a whole replica's time, and at least one."""
+        """Return this replica's samples in an elastic step: the microbatches that fit in time, or one."""
         unit = self.microbatch or config.microbatch
         fitting = int(config.samples_per_step * self.speed / unit + 1e-9)  # 49 * (1 / 49) is below 1
         return min(config.samples_per_step, max(1, fitting) * unit)
 
 
 def owned_positions(ranks: int, missing: Collection[Position]) -> dict[Position, tuple[Position, ...]]:
-    """For each position that has a GPU, the positions that its process runs, its own first.
+    """Map each position that has a GPU to the positions that its process runs, its own first.
 
     Missing positions go to the survivors in turn, from the last: the first ones have most work in the tree.
     """

@@ -19,7 +19,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Read(Request, frozen=True, array_like=True, tag=True):
-    """Read the head first, then all records and leases. ``linearizable``: not from a stale replica."""
+    """Read the head first, then all records and leases. A ``linearizable`` read is never stale."""
 
     linearizable: bool
 
@@ -53,7 +53,7 @@ class Expire(Request, frozen=True, array_like=True, tag=True):
 
 
 class View(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Answer to Read. ``head`` None: the store is empty."""
+    """Answers Read with the store's content. ``head`` is None if the store is empty."""
 
     head: Head | None
     records: tuple[Record, ...]
@@ -80,19 +80,19 @@ class Expired(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class HeadChanged(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Watch: the register holds this head now."""
+    """Tells a watcher that the store now holds this head."""
 
     head: Head
 
 
 class RecordChanged(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Watch: this record was written."""
+    """Tells a watcher that this record was written."""
 
     record: Record
 
 
 class LeaseChanged(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
-    """Watch: the lease of ``member`` was taken (live) or has ended."""
+    """Tells a watcher that the lease of ``member`` was taken, if ``live``, or else has ended."""
 
     member: MemberId
     live: bool

@@ -28,7 +28,7 @@ MARGIN: Final = 1.5  # on the time that a slow replica is expected to be late
 
 
 class Stragglers:
-    """What the ``records`` of the live members say in ``step``.
+    """Finds the slow replicas in ``step``, from the timings in the ``records`` of the live members.
 
     slowdowns:  of the slow replicas: their seconds for a sample over those of the median replica. That
                 a shrunk replica is as much slower as its layout says does not count
@@ -48,7 +48,7 @@ class Stragglers:
         self.eased = self.slowdowns if config.stragglers in ("ease", "replace") else {}
 
     def sitting_out(self, able: Sequence[Replica]) -> list[Replica]:
-        """Those of ``able`` without which the job is faster. ``min_replicas`` remain."""
+        """Return those of ``able`` without which the job is faster. At least ``min_replicas`` remain."""
         slow = sorted((r for r in able if r in self.eased), key=lambda r: (-self.eased[r], r))
         most = min(len(slow), len(able) - self._config.min_replicas)
         if most <= 0:
@@ -57,7 +57,7 @@ class Stragglers:
         return slow[: next(count for count, cost in enumerate(costs) if cost <= GAIN * min(costs))]
 
     def _cost(self, present: list[Replica]) -> float:
-        """Proportional to the job's seconds for a sample."""
+        """Return a number proportional to the job's seconds for a sample, if only ``present`` train."""
         if self._config.batch == "elastic":
             shares = sum(self._layouts[r].speed if r in self._layouts else 1.0 for r in present)
             return max(self.eased.get(r, 1.0) for r in present) / shares
@@ -69,7 +69,7 @@ class Stragglers:
         return self._step >= self._paces[replica].step + TRIAL_STEPS * max(1.0, self.eased[replica] - 1)
 
     def lateness_s(self, dealt: Mapping[Replica, Ranges]) -> float:
-        """How long the first contributor may have to wait for the last; 0 if the timeouts allow that."""
+        """Return how long the first contributor may wait for the last, or 0 if the timeouts allow that."""
         expected = []
         for replica, ranges in dealt.items():
             pace = self._paces.get(replica)
@@ -80,13 +80,14 @@ class Stragglers:
         return MARGIN * spread if spread > self._config.timeouts.chunk else 0.0
 
     def slow_position(self, replica: Replica) -> int | None:
-        """None if no rank stands out more than in other replicas, where pipeline stages differ too."""
+        """Return the rank that slows ``replica``, or None if none stands out more than in other replicas.
+        Pipeline stages differ in those too."""
         timing = self._timings[replica]
         unusual = timing.imbalance - median_low([t.imbalance for t in self._timings.values()])
         return timing.position if unusual > EXPLAINED * (1 - 1 / self.slowdowns[replica]) else None
 
     def finding(self, replica: Replica) -> tuple[str, str]:
-        """What is slow in ``replica``, and by how much; empty if nothing is."""
+        """Return two texts: what is slow in ``replica``, and by how much. They are empty if nothing is."""
         if replica in self.slowdowns:
             position = self.slow_position(replica)
             who = f"replica {replica}" if position is None else f"rank {replica}/{position}"
@@ -98,7 +99,8 @@ class Stragglers:
         return "", ""
 
     def _has_slow_link(self, replica: Replica) -> bool:
-        """Ranks before a slow link wait for free slots and look slow too; the one behind it does not."""
+        """Whether the link from ``replica`` is slow and the next one is not. Ranks before a slow link wait
+        for free slots, and so look slow too."""
         own = self._timings.get(replica)
         right = None if own is None else self._timings.get(own.link.to)
         if own is None or right is None:

@@ -87,7 +87,7 @@ class TapSource:
 
     @property
     def drained(self) -> bool:
-        """Every chunk was posted to every learner."""
+        """Whether every chunk was posted to every learner."""
         return all(learner.posted == self._total for learner in self._learners.values())
 
     def clone(self) -> TapSource:
@@ -97,7 +97,7 @@ class TapSource:
         return twin
 
     def image(self) -> tuple[object, ...]:
-        """This source's state without its position, for ``become``."""
+        """Return this source's state without its position, for ``become``."""
         learners = tuple((x.member, x.opened, x.posted, x.acked) for x in self._learners.values())
         return self._finished, self._ended, self._lost, learners
 
@@ -111,14 +111,14 @@ class TapSource:
             learner.opened, learner.posted, learner.acked = opened, posted, acked
 
     def finished(self, count: int, out: list[Effect]) -> None:
-        """The first ``count`` chunks in the order of finishing are in the reduced buffer."""
+        """Forward the first ``count`` chunks, whose sums are now in the reduced buffer, to the learners."""
         assert self._finished <= count <= self._total and not self._ended
         self._finished = count
         for learner in self._learners.values():
             self._post(learner, out)
 
     def ack(self, message: TapAck, out: list[Effect]) -> None:
-        """A learner opens the tap, or has stored what it got so far."""
+        """Handle a learner's ack, which opens the tap or frees its window, and post more chunks."""
         member = MemberId(message.replica, message.incarnation)
         learner = self._learners.get(member)
         if member in self._lost and message.round == self.round and message.count == 0:
@@ -139,7 +139,7 @@ class TapSource:
             self._lost = (*self._lost, MemberId(replica, incarnation))
 
     def end(self, out: list[Effect]) -> None:
-        """The reduced buffer is about to be reused: nothing more can be posted from it.
+        """End the tap, because the reduced buffer is about to be reused, and tell the learners.
 
         Learners to which every chunk was posted need no TapEnd.
         """
@@ -191,7 +191,7 @@ class TapSink:
 
     @property
     def complete(self) -> bool:
-        """Every chunk of the round is stored."""
+        """Whether every chunk of the round is stored."""
         return self._stored == self._total
 
     @property
@@ -221,12 +221,12 @@ class TapSink:
             self._ack(out)
 
     def end(self, source: Replica, message: TapEnd) -> None:
-        """The source reuses its buffer: what has not come will not come."""
+        """Give the round up, since the source reuses its buffer and the missing chunks will not come."""
         if not self._settled() and self._mine(source, message):
             self._break("the source ended the tap")
 
     def source_lost(self, replica: Replica, incarnation: Incarnation) -> None:
-        """The connection to the source is gone."""
+        """Give the round up if it is incomplete and the lost replica is its source."""
         if not self._settled() and self._source == MemberId(replica, incarnation):
             self.lost = True
             self._break("the source was lost")

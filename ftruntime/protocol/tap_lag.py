@@ -52,7 +52,7 @@ MOVES: dict[Lag, frozenset[Lag]] = {
 
 
 class TapLag(NamedTuple):
-    """How a catcher has kept up since it last trained. The methods return the next value.
+    """Tracks whether a catcher gets the sums in time, since it last trained. Methods return a new value.
 
     named:  whether it was named
     until:  the last round whose commit may wait for it; 0 if it has not asked for that
@@ -82,7 +82,8 @@ class TapLag(NamedTuple):
         return self._replace(named=True)
 
     def trailed(self, config: JobConfig, round: Round, trails: bool, out: list[Effect]) -> TapLag:
-        """Note whether it ``trails`` in ``round``. Even a steady delay keeps it out for ever."""
+        """Count the rounds in a row that the catcher ``trails``. Even a steady delay keeps it out for
+        ever."""
         lag = self._replace(trailing=self.trailing + 1 if trails else 0)
         return lag.late(config, round, LATE_STEPS, True, out) if lag.trailing >= TRAILING_ROUNDS else lag
 

@@ -59,7 +59,7 @@ class Task(msgspec.Struct, frozen=True, array_like=True):
 def task_of(
     plan: Plan, me: MemberId, strict: bool = False, patience_s: float = 0.0, attest: Attest = Attest.NOTHING
 ) -> Task:
-    """What ``plan`` asks of ``me``."""
+    """Return what ``plan`` asks of the member ``me``: its part, its ring neighbours and its samples."""
     ring, catcher = plan.ring(), plan.catcher(me)
     wanted = _wanted(plan, me)
     if me in ring:

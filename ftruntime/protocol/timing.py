@@ -25,7 +25,7 @@ class LinkTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=Fals
 
 
 class Timing(msgspec.Struct, frozen=True, array_like=True):
-    """Forward and backward of ``samples`` in ``step``, at some ranks of one replica.
+    """Holds how long the passes over ``samples`` in ``step`` took, at some ranks of one replica.
 
     seconds:              of the rank that took longest
     position, busiest_s:  the rank that took longest apart from waiting for the others, and how long
@@ -52,7 +52,7 @@ class Timing(msgspec.Struct, frozen=True, array_like=True):
 
 
 def merged(one: Timing | None, other: Timing) -> Timing:
-    """The timing of the ranks of both, in whatever order they report; of two steps, that of the later."""
+    """Combine two timings of one step, whatever their order. For different steps, return ``other``."""
     if one is None or one.step != other.step:
         return other
     busiest = max(one, other, key=lambda timing: (timing.busiest_s, -timing.position))
@@ -70,8 +70,8 @@ class Pace(msgspec.Struct, frozen=True, array_like=True):
     before: Timing | None = None
 
     def at(self, step: Step) -> Timing | None:
-        """What counts in ``step``. A new median counts two steps later: when the whole job slows down, the
-        replica that reports it first is no straggler."""
+        """Return the timing that counts in ``step``. A new median counts two steps later: when the whole job
+        slows down, the replica that reports it first is no straggler."""
         return self.before if self.step <= step < self.step + 2 else self.median
 
 
@@ -90,7 +90,7 @@ class PaceMeter:
         self.pace: Pace | None = None
 
     def add(self, timing: Timing, missed: bool, trial: bool) -> None:
-        """Take in one measurement.
+        """Add one step's timing, and update ``pace`` if the median has changed enough.
 
         missed:  the others had given up waiting. That is too costly to repeat for half a window: two decide
         trial:   of a replica that sits out, whose earlier measurements are out of date

@@ -10,18 +10,18 @@ from .ids import Position
 
 
 def parent(position: Position, fan_out: int) -> Position | None:
-    """The rank that ``position`` reports to, or None for the root."""
+    """Return the rank that ``position`` reports to, or None for the root."""
     return None if position == 0 else (position - 1) // fan_out
 
 
 def children(position: Position, ranks: int, fan_out: int) -> range:
-    """The ranks that report to ``position``, in ascending order."""
+    """Return the ranks that report to ``position``, in ascending order."""
     first = position * fan_out + 1
     return range(min(first, ranks), min(first + fan_out, ranks))
 
 
 def depth(ranks: int, fan_out: int) -> int:
-    """Hops from the last rank to the root."""
+    """Return the number of hops from the last rank to the root."""
     hops, position = 0, ranks - 1
     while position > 0:
         position = (position - 1) // fan_out

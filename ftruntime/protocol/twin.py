@@ -47,7 +47,7 @@ def _whole(share: Share) -> bool:
 
 
 def image(member: Member) -> tuple[object, ...]:
-    """The state of a resting ``member`` without its position. Equal images mean equal future behaviour."""
+    """Return the state of a resting ``member`` without its position. Equal images behave equally."""
     change = member._change
     assert change is not None and resting(member), "only a rank that rests can be compared"
     order = (change.order, change.step, change.lineage, change.round)
@@ -55,7 +55,7 @@ def image(member: Member) -> tuple[object, ...]:
 
 
 def twin(rank: Rank, position: Position) -> Rank:
-    """A copy of the resting ``rank`` at ``position``."""
+    """Return a copy of the resting ``rank`` that runs at ``position``."""
     member = rank.member
     assert rank.leader is None and position != 0, "there is one leader, and it is nobody's twin"
     assert resting(member), "what is under way to a rank cannot be doubled"

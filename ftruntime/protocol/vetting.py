@@ -163,7 +163,7 @@ def _has_majority(reference: Claim, claims: Sequence[Claim]) -> bool:
 
 
 def _median_standard(claims: Sequence[Claim]) -> Standard:
-    """Return what the middle one of ``claims`` has measured. Of two the noisier counts."""
+    """Return the standard of the claim with the median noise. Of two middle ones the noisier counts."""
     measured = sorted((claim.standard for claim in claims), key=lambda one: (usual(one.noise), one.noise))
     return measured[len(measured) // 2]
 
@@ -206,7 +206,7 @@ def common_claims(config: JobConfig, head: Head, base: Base, records: Sequence[R
 
 
 class Founding:
-    """The comparison of the live ``records`` that hold ``base``, of which nobody has trained a step yet.
+    """Compares the results of the live ``records`` that hold ``base`` before any of them trains on it.
 
     Nobody waits for the ``unwell`` members, which have failed a round and may hang.
     """

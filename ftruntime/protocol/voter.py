@@ -21,7 +21,7 @@ from .timing import LinkTime, Timing, merged
 
 
 class Voter(Shard):
-    """``shares``: the rounds that this rank runs, holds, or still serves, oldest first."""
+    """Casts a rank's votes. ``shares`` has the rounds that it runs, holds or still serves, oldest first."""
 
     __slots__ = ("_comparison", "_window", "shares")
 
@@ -58,7 +58,8 @@ class Voter(Shard):
             out.append(Drop(round))
 
     def _progress(self, share: Share, out: list[Effect]) -> None:
-        """Do what the state of the ring or tap of ``share`` now allows or demands."""
+        """Move ``share`` on after its ring or tap has changed: forward, measure, vote or free it, as is
+        due."""
         round = share.plan.round
         if share.source is not None and share.state < ShareState.APPLIED:
             share.source.finished(share.finished_count, out)
@@ -86,7 +87,7 @@ class Voter(Shard):
             out.append(Measure(share.plan.round))
 
     def _say_yes(self, share: Share, out: list[Effect]) -> None:
-        """Every bucket is here, measured, and the right neighbour has every chunk we sent (!)."""
+        """Vote yes once every bucket is here and measured, and the right neighbour has every chunk (!)."""
         if share.state is ShareState.WHOLE and share.scalars is not None and share.acknowledged:
             if self._comparison is not None and self._comparison.blocks_yes(share.plan):
                 self._comparison.wait(2 * self._config.timeouts.chunk, out)
@@ -110,7 +111,7 @@ class Voter(Shard):
         return None
 
     def summed(self, round: Round, whole: bool, report: ErrorReport | None, out: list[Effect]) -> None:
-        """The external sum has succeeded or failed."""
+        """Handle the end of an external all-reduce: vote, or answer the seal that waits for it."""
         share = self.shares.get(round)
         if share is None or share.external is None:
             return
@@ -122,7 +123,7 @@ class Voter(Shard):
             self._answer_seal(share, out)
 
     def measured(self, round: Round, scalars: m.Scalars, out: list[Effect], spoilt: bool = False) -> None:
-        """The scalars of this rank's reduced shard are known. A repeated call does not change them."""
+        """Store the scalars of this rank's reduced shard, and vote. A repeated call does not change them."""
         share = self.shares.get(round)
         if share is None:
             return
@@ -159,7 +160,7 @@ class Voter(Shard):
     # -- timing --------------------------------------------------------------------------------
 
     def computed(self, step: Step, samples: int, seconds: float, waited_s: float, out: list[Effect]) -> None:
-        """The next yes carries this timing. If the step goes on without this replica, it is sent at once."""
+        """Keep a step's timing for the next yes vote, or send it at once if the round was given up."""
         timing = Timing(step, samples, seconds, self.position, seconds - waited_s, seconds - waited_s)
         if any(share.task.ranges and share.plan.base.step == step for share in self.shares.values()):
             self._timing = merged(self._timing, timing)
@@ -189,7 +190,7 @@ class Voter(Shard):
         return self._comparison
 
     def checksummed(self, lineage: Lineage, sums: bytes, names: tuple[str, ...], out: list[Effect]) -> None:
-        """The checksums of the state ``lineage`` are ready."""
+        """Compare this rank's checksums of the state ``lineage`` with its peers', and act on the verdict."""
         self._compare().summed(lineage, sums, names, out)
         self._compared(out)
 
@@ -198,7 +199,8 @@ class Voter(Shard):
         self._compared(out)
 
     def _checksums(self, source: Address, message: m.Checksums, now: float, out: list[Effect]) -> None:
-        """Ignored before registration (!): they are for an earlier incarnation, and this one has no id."""
+        """Compare a peer's checksums. Before registration they are ignored (!): they are for an earlier
+        incarnation, and this one has no id."""
         if self._config.compares and self.phase is not Phase.NEW:
             self._compare().heard(message)
             self._compared(out)
