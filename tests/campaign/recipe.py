@@ -177,8 +177,10 @@ def _with_numerics(recipe: Recipe, decks: _Decks) -> Recipe:
     # These need equal bits from two computations: the two settings, and ranks that each train a copy.
     needs_equal_bits = recipe.config.keys() & {"recompute_every", "duplicate_every"} or "tp" in recipe.layout
     excluded = ["noise", "all"] if needs_equal_bits else []
+    if recipe.data == "source":  # it seeds from the lineage, so a step that is trained again draws otherwise
+        excluded += ["dropout", "all"]
     if recipe.cluster == "gpu":
-        excluded = ["bfloat16", "noise", "all"]
+        excluded += ["bfloat16", "noise", "all"]
     return msgspec.structs.replace(recipe, numerics=decks.draw("numerics", NUMERICS, but=excluded))
 
 
