@@ -19,7 +19,7 @@ from .source import SampleId, SampleSource, sample_ids
 
 
 class StatefulLoader:
-    """One replica's view of the corpus, used like torchdata's stateful loaders.
+    """Reads and prefetches one replica's samples of a corpus. It is used like torchdata's stateful loaders.
 
     Each round: ``read`` the ranges of the plan, ``speculate`` on the next, and ``follow`` the
     ledger of the state once the round is decided. A closed round needs no call at all.
@@ -48,7 +48,7 @@ class StatefulLoader:
         return frozenset(self._ahead)
 
     def read(self, ranges: Sequence[SampleRange]) -> list[bytes]:
-        """The tokens of every sample of ``ranges``, in order; the call can be repeated.
+        """Return the tokens of every sample of ``ranges``, in order. The call can be repeated.
 
         Raises ProtocolError if the ranges are not those of a plan on the held state.
         """
@@ -79,7 +79,7 @@ class StatefulLoader:
         self._discard(keep=frozenset())
 
     def state_dict(self) -> dict[str, Any]:
-        """The position, without prefetched samples."""
+        """Return the position in the data, which prefetching does not move."""
         return self._sampler.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -88,7 +88,7 @@ class StatefulLoader:
         self.close()
 
     def sample(self, sample: SampleId) -> bytes:
-        """The tokens of one sample, prefetched if available."""
+        """Return the tokens of one sample, from the prefetched ones if it is among them."""
         ahead = self._ahead.pop(sample, None)
         # After a failed or cancelled prefetch, read again. Only an error of that read is raised.
         if ahead is None or ahead.cancel() or ahead.exception() is not None:

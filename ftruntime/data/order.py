@@ -12,7 +12,7 @@ _ROUNDS = 6
 
 
 class Striping(NamedTuple):
-    """One sequence of samples, dealt to ``streams`` streams in turn, ``block`` samples at a time.
+    """Deals one sequence of samples to ``streams`` streams in turn, ``block`` samples at a time.
 
     With a block of ``samples_per_step``, a job without failures trains the sequence from front to back.
     """
@@ -21,25 +21,25 @@ class Striping(NamedTuple):
     block: int
 
     def number(self, stream: int, index: int) -> int:
-        """Where a sample of a stream is in the sequence."""
+        """Return the place in the whole sequence of sample ``index`` of ``stream``."""
         turn, offset = divmod(index, self.block)
         return (turn * self.streams + stream) * self.block + offset
 
     def ends(self, total: int) -> tuple[int, ...]:
-        """How many of the first ``total`` samples each stream has."""
+        """Return how many of the first ``total`` samples each stream has."""
         turns, rest = divmod(total, self.streams * self.block)
         partial = (min(max(rest - stream * self.block, 0), self.block) for stream in range(self.streams))
         return tuple(turns * self.block + count for count in partial)
 
 
 def random_bits(*key: int) -> int:
-    """64 uniform bits that depend on ``key`` alone."""
+    """Return 64 uniformly random bits that depend on ``key`` alone."""
     text = b",".join(b"%d" % part for part in key)
     return int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "little")
 
 
 def shuffled(index: int, size: int, key: int) -> int:
-    """Element ``index`` of the permutation of ``range(size)`` that ``key`` selects.
+    """Return element ``index`` of the permutation of ``range(size)`` that ``key`` selects.
 
     A Feistel network permutes the next power of four; it is applied again until the result is in range.
     """

@@ -41,7 +41,7 @@ class LedgerSampler:
 
     @classmethod
     def for_job(cls, config: JobConfig, replica: Replica) -> LedgerSampler:
-        """The sampler of ``replica`` at the beginning of a job, with all of its settings."""
+        """Return the sampler of ``replica`` at the beginning of a job, with all of the job's settings."""
         sampler = cls(
             beginning(config).ledger,
             replica=replica,
@@ -58,7 +58,7 @@ class LedgerSampler:
         return self._ledger
 
     def take(self, ranges: Sequence[SampleRange]) -> tuple[SampleId, ...]:
-        """The samples of ``ranges``, in order.
+        """Return the ids of the samples of ``ranges``, in order.
 
         Raises ProtocolError if a range does not begin at its stream's cursor: to train it would
         skip samples or train some twice.
@@ -83,13 +83,13 @@ class LedgerSampler:
         self._ledger = tuple(ledger)
 
     def guess(self, ledger: Ledger, contributors: Sequence[Replica]) -> tuple[SampleRange, ...]:
-        """What a plan on ``ledger`` with these contributors would give this replica; () for none."""
+        """Return the ranges that a plan on ``ledger`` with these contributors would give this replica."""
         if self.replica not in contributors:
             return ()
         return deal(self._config, ledger, contributors)[self.replica]
 
     def upcoming(self, plan: Plan) -> Iterator[tuple[SampleRange, ...]]:
-        """This replica's ranges in each step after ``plan``, if all commit with the same contributors.
+        """Yield this replica's ranges in each step after ``plan``, if all commit with its contributors.
 
         The forecast does not know which later samples an operator has told the job to skip.
         """
@@ -101,7 +101,7 @@ class LedgerSampler:
             ledger = advance(ledger, dealt)
 
     def state_dict(self) -> dict[str, Any]:
-        """The position, as plain data that JSON can carry."""
+        """Return the position in the data, as plain values that JSON can carry."""
         return {"ledger": list(self._ledger)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

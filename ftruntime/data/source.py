@@ -12,26 +12,26 @@ SampleId: TypeAlias = tuple[int, int]  # (stream, index)
 
 
 class SampleSource(Protocol):
-    """A corpus. It has no length: every index >= 0 of every stream has a sample, for ever.
+    """The interface of a corpus without an end: every index from 0 on, of every stream, has a sample.
 
     The same (stream, index) gives the same bytes in every process and in any order of calls, and
     calls may come from several threads at once.
     """
 
     def tokens(self, stream: int, index: int) -> bytes:
-        """The tokens of one sample, one byte each."""
+        """Return the tokens of one sample, one byte each."""
         ...
 
 
 def sample_ids(ranges: Iterable[SampleRange]) -> Iterator[SampleId]:
-    """Every sample of ``ranges``, in the order in which it is trained."""
+    """Yield the id of every sample of ``ranges``, in the order in which they are trained."""
     for r in ranges:
         for index in range(r.start, r.start + r.count):
             yield r.stream, index
 
 
 def corpus_digest(source: SampleSource, ranges: Iterable[SampleRange]) -> int:
-    """A 64-bit digest of the tokens of ``ranges`` in order. Devices report it for the data that they read."""
+    """Return a 64-bit digest of the tokens of ``ranges`` in order. Devices report it for what they read."""
     digest = hashlib.blake2b(digest_size=8)
     for stream, index in sample_ids(ranges):
         digest.update(source.tokens(stream, index))

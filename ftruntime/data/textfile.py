@@ -17,7 +17,7 @@ _SMALLEST_DOCUMENT = 16  # a UTF-8 sequence has at most 4 bytes, so no cut leave
 
 
 class TextFileCorpus:
-    """UTF-8 text files, split in documents that are dealt to the streams in turn.
+    """Reads UTF-8 text files as a corpus. It splits them into documents, and deals those to the streams.
 
     Document d of D is sample d // streams of stream d % streams, and after the last one the first
     comes again: each pass over the corpus reads every document once. Only the places of the documents
@@ -56,13 +56,13 @@ class TextFileCorpus:
         return len(self._starts)
 
     def tokens(self, stream: int, index: int) -> bytes:
-        """The bytes of one document. Raises ConfigError if its file has become unreadable or too short."""
+        """Return the bytes of one document. Raises ConfigError if its file is now unreadable or too short."""
         if not 0 <= stream < self._streams:
             raise ConfigError(f"no stream {stream}; the corpus has 0 to {self._streams - 1}")
         return self._cached((index * self._streams + stream) % len(self._starts))
 
     def digest(self, ranges: Sequence[SampleRange]) -> int:
-        """64 bits over the tokens of ``ranges`` in order."""
+        """Return a 64-bit digest of the tokens of ``ranges`` in order."""
         return corpus_digest(self, ranges)
 
     def _index(self, number: int, path: Path, limit: int) -> None:
@@ -89,7 +89,7 @@ class TextFileCorpus:
 
 
 def _documents(path: Path, file: BinaryIO, limit: int) -> Iterator[tuple[int, int]]:
-    """(start, size) of documents that tile the file without gap or overlap."""
+    """Yield the start and size of documents of at most ``limit`` bytes that together are the whole file."""
     start = size = 0
     text = False
     for piece in _pieces(path, file, limit):
@@ -109,7 +109,7 @@ def _documents(path: Path, file: BinaryIO, limit: int) -> Iterator[tuple[int, in
 
 
 def _pieces(path: Path, file: BinaryIO, limit: int) -> Iterator[bytes]:
-    """The file's lines; long ones are split at a character boundary."""
+    """Yield the file's lines, and split those longer than ``limit`` bytes at a character boundary."""
     offset = 0
     while piece := file.readline(limit):
         try:

@@ -25,7 +25,7 @@ class Pace:
 
     @classmethod
     def sleep_s(cls, idle: int, first_s: tuple[float, ...]) -> float:
-        """Return the sleep after ``idle`` polls in vain. A thread with a core begins with ``first_s``."""
+        """Return the seconds to sleep after ``idle`` empty polls. With a core, ``first_s`` has the first."""
         if cls.idle_s > IDLE_S:
             return min(cls.idle_s, IDLE_S * (1 << min(idle, 12)))
         return first_s[idle] if idle < len(first_s) else IDLE_S

@@ -15,7 +15,7 @@ Writer = Literal["rank", "launcher", "store"]
 
 
 def clock_name() -> str:
-    """Equal for processes of one boot of one machine, unless a time namespace shifts their clocks."""
+    """Return a name for this process's monotonic clock, from the machine's boot and its time namespace."""
     name, offset = UNKNOWN, ["0", "0"]
     with contextlib.suppress(OSError):
         offset = Path("/proc/self/timens_offsets").read_text(encoding="ascii").split()[1:3]
@@ -26,7 +26,7 @@ def clock_name() -> str:
 
 
 def record_clock(log: Path, writer: Writer) -> None:
-    """Call it before ``log`` is opened for writing. Raises OSError."""
+    """Note which clock ``writer`` uses for ``log``. Call it before the log is opened. Raises OSError."""
     folder, names = top_folder(log) / FOLDER, [clock_name()]
     if log.exists() and not folder.exists():  # begun by a release that recorded no clocks
         names.append(UNKNOWN)
@@ -36,5 +36,5 @@ def record_clock(log: Path, writer: Writer) -> None:
 
 
 def recorded_clocks(folder: Path, writer: Writer) -> frozenset[str]:
-    """Of the logs in ``folder``; never empty."""
+    """Return the names of the clocks with which ``writer`` wrote the logs in ``folder``, or ``UNKNOWN``."""
     return frozenset([path.suffix[1:] for path in (folder / FOLDER).glob(f"{writer}.*")] or [UNKNOWN])

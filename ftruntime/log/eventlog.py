@@ -44,7 +44,7 @@ _MASK = (1 << 64) - 1
 
 
 class LogError(Exception):
-    """The log cannot be written (disk full, no permission): one line that names the file."""
+    """Raised, with one line that names the file, if the log cannot be written, as on a full disk."""
 
 
 class EventLog:
@@ -104,7 +104,7 @@ class EventLog:
         self._hashes.clear()
 
     def _write(self, block: list[bytes]) -> int:
-        """In the writer's thread. Returns the bytes written."""
+        """Compress and write one block on the writer's thread, and return the number of bytes written."""
         payload = zlib.compress(b"\xdd" + struct.pack(">I", len(block)) + b"".join(block), 1)
         assert self._file is not None
         self._file.write(struct.pack("<I", len(payload)))
@@ -146,18 +146,18 @@ class EventLog:
             raise self._failed(error) from error
 
     def sums(self) -> Sums:
-        """(entries, sum of their hashes modulo 2**64) of each replica, and of JOB."""
+        """Map each replica, and JOB, to the number of its entries and the sum of their 64-bit hashes."""
         self._fold_hashes()
         return dict(sorted(self._sums.items()))
 
     @property
     def trace_hash(self) -> str:
-        """32 hex digits: equal for equal runs, whatever the order of entries and of workers."""
+        """A hash of all entries in 32 hex digits. It does not depend on their order, or on the workers."""
         return combine([self.sums()])
 
 
 def added(parts: Sequence[Sums]) -> Sums:
-    """``EventLog.sums`` of a run whose entries were logged in several ``parts``."""
+    """Add up the ``EventLog.sums`` of a run whose entries were logged in several ``parts``."""
     total: Sums = {}
     for part in parts:
         for replica, (count, value) in part.items():
@@ -167,7 +167,7 @@ def added(parts: Sequence[Sums]) -> Sums:
 
 
 def combine(parts: Sequence[Sums]) -> str:
-    """The trace hash of a run whose entries were logged in several ``parts``."""
+    """Return the trace hash of a run whose entries were logged in several ``parts``."""
     content = _encode([(replica, *pair) for replica, pair in added(parts).items()])
     return _blake2b(content, digest_size=16).hexdigest()
 

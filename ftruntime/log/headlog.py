@@ -24,7 +24,7 @@ class HeadLog:
         self._lives: dict[int, tuple[int, str]] = {}  # the last life of each replica that was logged
 
     def entries(self, before: Head | None, after: Head, live: Iterable[Record], now: float) -> list[Fields]:
-        """Entries for the head ``after``. ``live``: the records of leased members."""
+        """Return the log entries for the new head ``after``. ``live`` has the records of leased members."""
         last = self._last
         found = self._registered(after, now)
         if last is not None and (after.known < last.known or not descends(after, last)):
@@ -41,14 +41,14 @@ class HeadLog:
         return found + (head + ended if after.finished else ended + head)
 
     def _ended(self, after: Head, now: float) -> list[Fields]:
-        """An entry if this head finishes the job, or extends a finished job."""
+        """Return an entry if this head finishes the job, or extends a finished job."""
         was, self._final = self._final, after.finished
         if after.finished and not was:
             return [["final", now, after.end.step, after.end.lineage]]
         return [["goes_on", now, after.until]] if was and not after.finished else []
 
     def _registered(self, after: Head, now: float) -> list[Fields]:
-        """Entries for new incarnations. Registering again after the store lost data adds none."""
+        """Return entries for new incarnations. Registering again after the store lost data adds none."""
         found: list[Fields] = []
         for replica, life in enumerate(after.incarnations):
             known = self._lives.get(replica, (0, ""))
@@ -107,7 +107,7 @@ def _plan(plan: Plan) -> dict[str, object]:
 
 
 def _skips(head: Head) -> dict[str, object]:
-    """The samples ahead of the plan's base that an operator has told the job to skip, if there are any."""
+    """Return the log field with the samples still ahead that an operator has told the job to skip, or {}."""
     skips = ahead(head.plan.base.ledger, head.steering.skips)
     return {"skips": [[r.stream, r.start, r.count] for r in skips]} if skips else {}
 

@@ -7,7 +7,7 @@ from ..protocol.shrink import ShrunkLayout
 
 
 def shrunk_fields(config: JobConfig, layout: ShrunkLayout) -> list[object]:
-    """The fields of a "shrunk" entry that follow replica and incarnation."""
+    """Return the fields of a "shrunk" log entry that follow the replica and its incarnation."""
     constant = config.batch == "constant"
     microbatch = config.microbatch if constant else layout.microbatch or config.microbatch
     eased = constant and config.stragglers in ("ease", "replace")

@@ -175,8 +175,8 @@ def _out_of_step(survey: Survey) -> Iterable[tuple[Activity, str]]:
 
 
 def _astray(survey: Survey, ranks: int) -> Iterable[tuple[Activity, str]]:
-    """A rank also waits alone if the only peer in its group has skipped ahead. Then other groups of that
-    kind have finished the collective."""
+    """Yield a rank that waits in another collective than all the rest, with the reason. If other groups of
+    its kind have finished that collective, its only peer has skipped ahead, and it is not blamed."""
     crowded = [collective for collective, count in survey.waits.items() if count == ranks - 1 > 1]
     for rank in survey.oldest if crowded else ():
         assert rank.collective is not None

@@ -38,14 +38,14 @@ class BoundedServer(ThreadingTCPServer):
         self.server_close()
 
     def admit(self, connection: socket.socket) -> None:
-        """``connection`` no longer counts as pending. The handler bounds how many it admits."""
+        """Stop counting ``connection`` as pending. The handler limits how many it admits."""
         with self._changed:
             if connection in self._pending:
                 self._pending.remove(connection)
                 self._changed.notify()
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """On the accepting thread, which waits until the evicted connection is closed."""
+        """Accept a connection. If too many are pending, first evict the oldest and wait until it closes."""
         closed_in_children(request).settimeout(IDLE_S)
         with self._changed:
             if len(self._pending) >= MOST_PENDING:
@@ -61,6 +61,6 @@ class BoundedServer(ThreadingTCPServer):
             self.admit(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A client that hangs up or sends a malformed URL must not fill the job's standard error."""
+        """Print an error, unless a client hung up or sent a bad URL: that would fill the job's output."""
         if not isinstance(sys.exc_info()[1], OSError | ValueError):
             super().handle_error(request, client_address)

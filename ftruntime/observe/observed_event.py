@@ -9,7 +9,8 @@ from ftruntime.protocol.ids import Incarnation, Position, Replica, Round, Step
 
 
 class ObservedEvent(NamedTuple):
-    """``time`` in Unix seconds; ``more`` holds plain values only, the same keys for the same ``event``."""
+    """Holds one event of a rank at a Unix ``time``. ``more`` has plain values, with fixed keys for each
+    event."""
 
     time: float
     event: str

@@ -115,7 +115,7 @@ class Observer:
                 act(self, effect)
 
     def absent(self, cause: str) -> None:
-        """Ranks of this replica keep it from joining."""
+        """Record the failure that missing ranks keep this replica from joining the job."""
         self._failed("absent", self._replica, cause)
 
     def waiting(self, cause: str) -> None:
@@ -125,7 +125,7 @@ class Observer:
             self._emit("waiting" if cause else "resumed", cause=self._waiting)
 
     def report(self) -> Report:
-        """The current report. Resets ``changed``."""
+        """Return this leader's current status report, and reset ``changed``."""
         self.changed = False
         head = self._head
         end = None if head is None else head.end
@@ -275,7 +275,8 @@ class Observer:
         self._planned(head.plan)
 
     def _received(self, event: e.Received) -> None:
-        """A DROP is no outcome: the other replicas may still commit the round. The next plan shows it."""
+        """Follow the rounds by the leader's orders. A DROP is no outcome: the other replicas may still commit
+        the round, which the next plan shows."""
         message, plan = event.message, self._open
         if isinstance(message, m.Begin):
             self._begun(message.plan)

@@ -92,7 +92,7 @@ def host_name() -> str:
 
 
 def short(cause: str) -> str:
-    """``cause`` as one line of at most ``WORDS`` characters."""
+    """Return ``cause`` as one line of at most ``WORDS`` characters."""
     line = plain(" ".join(cause.split()))
     return line if len(line) <= WORDS else line[: WORDS - 1] + "…"
 
@@ -108,7 +108,7 @@ def spares_report(idle: list[str], excluded: dict[str, str]) -> Report:
 
 
 class Board:
-    """The newest report of each source, within ``MOST_BYTES`` and ``MOST_SOURCES``."""
+    """Keeps the newest report of each source, within ``MOST_BYTES`` and ``MOST_SOURCES``."""
 
     def __init__(self) -> None:
         self._reports: dict[tuple[str, Replica], tuple[Report, float]] = {}  # with its time of arrival

@@ -39,7 +39,7 @@ Frame = dict[str, Any]
 
 
 def address(text: str) -> tuple[str, int]:
-    """From "8080" or "0.0.0.0:8080". Raises ConfigError."""
+    """Parse "8080" or "0.0.0.0:8080" into a host, by default loopback, and a port. Raises ConfigError."""
     host, colon, port = text.rpartition(":")
     if not port.isdecimal() or int(port) > 65535 or (colon and not host):
         raise ConfigError(
@@ -188,7 +188,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 def style() -> str:
-    """The style sheet shared by all HTML pages of the project."""
+    """Return the style sheet that all HTML pages of the project share."""
     return files("ftruntime.observe").joinpath("page", "page.css").read_text(encoding="utf-8")
 
 

@@ -30,8 +30,9 @@ class Observe(msgspec.Struct, frozen=True):
 
 
 def observed(environment: Mapping[str, str], offset: int = 0) -> Observe:
-    """From FTHSDP_LOG, FTHSDP_LOG_FORM, FTHSDP_METRICS_PORT, FTHSDP_METRICS_HOST, FTHSDP_SPANS and
-    FTHSDP_STATUS_SECONDS. ``offset``: the global rank, added to the port, which wraps around after 65535.
+    """Read the settings in FTHSDP_LOG, FTHSDP_LOG_FORM, FTHSDP_METRICS_PORT, FTHSDP_METRICS_HOST,
+    FTHSDP_SPANS and FTHSDP_STATUS_SECONDS. The global rank ``offset`` is added to the port, which wraps after
+    65535.
 
     Raises ConfigError.
     """

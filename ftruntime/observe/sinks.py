@@ -13,7 +13,7 @@ from .spans import Spans
 
 
 class Sinks:
-    """Empty if none is configured. Raises a one-line ConfigError if one cannot be opened."""
+    """Passes events to the configured log, metrics and spans. Raises ConfigError if one cannot be opened."""
 
     def __init__(self, wanted: Observe, replica: Replica, position: Position) -> None:
         self.all: list[Log | Metrics | Spans] = []

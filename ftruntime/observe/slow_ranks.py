@@ -59,7 +59,7 @@ class WorkloadMeter:
 
 
 def busiest(workloads: Iterable[Workload]) -> tuple[Workload, ...]:
-    """Return those that are passed on: enough for all ranks of a slow host, and the next one."""
+    """Return the highest workloads, highest first: enough for all ranks of a slow host, and the next one."""
     return tuple(sorted(workloads, key=lambda one: -one.share)[: SUSPECTS + 1])
 
 

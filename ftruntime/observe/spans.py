@@ -16,7 +16,8 @@ FAILURES = ("round-failed", "peer-lost", "lease-ended", "own-fault", "absent", "
 
 
 class Spans:
-    """``provider``: a tracer provider; None: the global one. Raises ConfigError if the API is missing."""
+    """Turns rounds into OpenTelemetry spans of ``provider``, or the global one. Raises ConfigError if the API
+    is missing."""
 
     def __init__(self, provider: Any = None) -> None:
         try:

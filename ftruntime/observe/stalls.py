@@ -26,7 +26,8 @@ Mark: TypeAlias = tuple[float, Literal["fault", "close", "work"], Round]
 def lost_time(
     begin: float, end: float, expected: float, marks: Sequence[Mark], joining: bool, unnoticed: bool
 ) -> Iterator[tuple[str, float]]:
-    """(phase, seconds) of what a gap lasted beyond ``expected`` seconds, if that is more than ``TOLERANCE``.
+    """Yield each phase and its seconds by which a gap between commits outlasted ``expected`` seconds, unless
+    the excess is within ``TOLERANCE``.
 
     joining:   a replica contributes for the first time in it
     unnoticed: a fault of the gap before closed no round there (``still_unnoticed``): it may in this one
@@ -43,7 +44,7 @@ def lost_time(
 
 
 def still_unnoticed(marks: Sequence[Mark]) -> bool:
-    """Whether a gap had a fault that closed no round in it."""
+    """Whether the ``marks`` between two commits have a fault, but no round that was closed."""
     found = {what for _, what, _ in marks}
     return "fault" in found and "close" not in found
 
@@ -51,7 +52,7 @@ def still_unnoticed(marks: Sequence[Mark]) -> bool:
 def _stretches(
     begin: float, end: float, marks: Sequence[Mark], unnoticed: bool
 ) -> Iterator[tuple[float, float, str]]:
-    """(begin, end, phase) that tile the gap."""
+    """Divide the gap between two commits into phases, and yield the begin, end and name of each."""
     phase, since, closed = ("detect" if unnoticed else "other"), begin, -1
     found: list[tuple[float, float, str]] = []
     for time, what, round in marks:
@@ -96,15 +97,15 @@ class StallClock:
         self._unnoticed = False
 
     def fault(self, now: float) -> None:
-        """A peer, a lease or the own device was lost."""
+        """Note that a peer, a lease or this rank's own device was lost."""
         self._mark((now, "fault", -1))
 
     def close(self, now: float, round: Round) -> None:
-        """``round`` was closed or given up."""
+        """Note that ``round`` was closed or given up."""
         self._mark((now, "close", round))
 
     def work(self, now: float, round: Round) -> None:
-        """A gradient of ``round`` is ready."""
+        """Note that a gradient of ``round`` is ready."""
         if self._marks:
             self._mark((now, "work", round))
 
@@ -114,7 +115,7 @@ class StallClock:
             self._marks.append(mark)
 
     def commit(self, now: float, contributors: Iterable[MemberId]) -> float | None:
-        """A step was committed; returns the seconds since the one before, None for the first."""
+        """Count the time lost before this commit. Returns the seconds since the last, or None if first."""
         who = frozenset(contributors)
         seconds = None
         if self._begin is not None:

@@ -125,7 +125,7 @@ def _placement(launcher: Report | None, leader: Report | None) -> dict[str, Any]
 
 
 def _current(view: View, report: Report) -> bool:
-    """False for a stale report of a leader whose incarnation has ended."""
+    """Whether a report still holds, which that of a leader does only until its incarnation has ended."""
     if report.source != "leader":
         return True
     if report.incarnation:
@@ -143,7 +143,7 @@ def _wait(report: Report) -> str:
 
 
 def _stalled(head: Head, view: View, reports: Collection[Report]) -> bool:
-    """The store refuses writes, or every replica that has a lease is waiting."""
+    """Whether a running job is stuck: the store refuses writes, or every replica with a lease waits."""
     if head.status is not Status.RUNNING or head.finished:
         return False
     waiting = {MemberId(r.replica, r.incarnation) for r in reports if r.source == "leader" and r.waiting}

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 
 def plain(text: str) -> str:
-    """``text`` with control characters escaped: it may quote a script or a peer."""
+    """Return ``text`` with its control characters escaped, since it may quote a script or a peer."""
     return "".join(c if c.isprintable() or c in "\n\t" else ascii(c)[1:-1] for c in text)
 
 
@@ -21,7 +21,7 @@ def say(line: str) -> None:
 
 @contextlib.contextmanager
 def ignoring_write_errors() -> Iterator[None]:
-    """Around writes to standard error."""
+    """Suppress the errors of writes to standard error in this block, such as that of a closed pipe."""
     try:
         yield
     except BrokenPipeError:  # output left in the buffer would turn the exit status into 120 (!)

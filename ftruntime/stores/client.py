@@ -112,7 +112,7 @@ class EmbeddedClient:
         self._rest = min(LAST_REST_S, 2 * self._rest)
 
     def drain(self, seconds: float) -> None:
-        """Nothing to do: requests are passed to the socket immediately."""
+        """Do nothing, since requests are passed to the socket immediately."""
 
     def close(self) -> None:
         self._closed = True

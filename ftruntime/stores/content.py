@@ -18,7 +18,8 @@ _body = msgspec.msgpack.Decoder(tuple[Snapshot, list[float]]).decode  # and when
 
 
 class StoreContent:
-    """Load it from ``stored``, change it, and if it is ``modified`` save ``bytes(content)``, all atomically.
+    """Holds a job's data for a plug-in store. Load it from ``stored``, change it, and if it is ``modified``
+    save ``bytes(content)``, all atomically.
 
     news:  the changes since it was loaded, to be delivered to watchers
     Times are seconds on a clock that all clients share. Raises StoreUnavailable if ``stored`` is unreadable.
@@ -47,7 +48,7 @@ class StoreContent:
         return min((lease.expires for lease in self._register.leases.values()), default=math.inf)
 
     def state(self) -> CurrentState:
-        """The first message of a watch."""
+        """Return the whole content, as the first message of a watch."""
         return CurrentState(self._register.view(), tuple(self._seats.values()))
 
     def execute(self, request: store.Request, now: float) -> store.Answer:

@@ -98,7 +98,7 @@ class DurableRegister:
         return True
 
     def take_changes(self) -> list[store.Change]:
-        """The changes since the last call. Deliver them to watchers only after ``commit``."""
+        """Return the changes since the last call. Deliver them to watchers only after ``commit``."""
         changes, self.register.changes = self.register.changes, []
         return changes
 
@@ -117,8 +117,8 @@ class DurableRegister:
 
 
 def history_of(folder: Path) -> Iterator[LoggedRequest]:
-    """All changes that a store has made durable, in order. Raises DamagedLog, OSError, and ConfigError if its
-    log has been compacted."""
+    """Yield all changes that a store has made durable, in order. Raises DamagedLog, OSError, and ConfigError
+    if its log has been compacted."""
     path = folder / LOG
     for record in _decoded(each_record(path), path):
         if isinstance(record, Snapshot):

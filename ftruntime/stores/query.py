@@ -49,8 +49,8 @@ class Connect(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def kept_token(folder: Path, job: str) -> str:
-    """The token with which ``job`` was last started in ``folder``; "" if there is none, or if anybody else
-    could have written it or read it."""
+    """Return the token with which ``job`` was last started in ``folder``, or "" if there is none or anybody
+    else could have written it or read it."""
     try:
         file = os.open(folder / CONNECT, os.O_RDONLY | os.O_NOFOLLOW)
         with os.fdopen(file, "rb") as kept:
@@ -86,7 +86,7 @@ def connect(where: str, job: str, variables: Mapping[str, str] = os.environ) -> 
 
 
 def look(at: Connect, seconds: float = 5.0) -> dict[str, Any]:
-    """The job's current ``status``. Raises Unreachable, ConfigError."""
+    """Ask a job's store, and return its current ``status``. Raises Unreachable, ConfigError."""
     return {"job": at.job, **status(*read_store(at, seconds))}
 
 

@@ -34,7 +34,7 @@ class Seal:
         return self._mark(key, body) + body
 
     def open(self, key: str, value: bytes) -> bytes:
-        """The body that was sealed. Raises Unsealed."""
+        """Verify a sealed value and return its body. Raises Unsealed."""
         mark, body = value[:SIZE], value[SIZE:]
         if not hmac.compare_digest(mark, self._mark(key, body)):
             raise Unsealed(

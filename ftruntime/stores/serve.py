@@ -61,7 +61,8 @@ def serve(arguments: argparse.Namespace) -> None:
     )
 
     def stop_after_ranks(deadline: float) -> None:
-        """A scheduler signals all processes at once, and ranks need the store to record their checkpoint."""
+        """Stop once the ranks have left, or at ``deadline``. A scheduler signals all processes at once, and
+        ranks need the store to record their checkpoint."""
         if embedded.in_use and loop.now() < deadline:
             loop.after(POLL_S, lambda: stop_after_ranks(deadline))
         else:
@@ -93,7 +94,7 @@ def _say(endpoint: Endpoint) -> None:
 
 
 def main(given: list[str] | None = None) -> int:
-    """The exit status."""
+    """Serve a store as the command line says, and return the exit status."""
     try:
         arguments = _arguments(sys.argv[1:] if given is None else given)
         if arguments.tcpstore:

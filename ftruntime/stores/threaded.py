@@ -42,7 +42,7 @@ class Backend(Protocol):
         """Keep ``report`` for ``fthsdp status``."""
 
     def look(self) -> tuple[store.View, tuple[Report, ...]]:
-        """The register's content and the published reports."""
+        """Return the register's content and the published reports."""
 
     def close(self) -> None:
         """Make blocked calls return soon. Called from any thread."""
@@ -91,7 +91,7 @@ class ThreadedClient:
         self._backend.close()
 
     def look(self) -> tuple[store.View, tuple[Report, ...]]:
-        """For ``fthsdp status``; unlike the other methods it blocks and raises StoreUnavailable."""
+        """Return the store's content and reports. Unlike the rest, it blocks and raises StoreUnavailable."""
         return self._backend.look()
 
     def _later(self, kind: type, act: Callable[[], object]) -> None:
@@ -147,7 +147,7 @@ class ThreadedClient:
             self._done(RankEndpoint)
 
     def _done(self, kind: type) -> None:
-        """A full store still answers reads, so only the kind of request that it refused shows a recovery."""
+        """Forget a refusal once a request of that kind succeeds. A full store still answers reads."""
         if self.up and kind is self._refused:
             self._refused, self.reason = None, ""
 

@@ -89,7 +89,8 @@ def is_known(content: bytes, path: Path) -> bool:
 
 
 def read_records(content: bytes, path: Path) -> tuple[list[bytes], int]:
-    """The valid records in ``content``, and their end. Raises DamagedLog, except for a torn last record."""
+    """Return the valid records in ``content``, and their end. Raises DamagedLog, but not for a torn last
+    one."""
     records, at = [], len(MAGIC)
     while (body := _record(content, at)) is not None:
         records.append(body)
@@ -117,7 +118,7 @@ def each_record(path: Path) -> Iterator[bytes]:
 
 
 def _record(content: bytes, at: int) -> bytes | None:
-    """The body of the record that begins at ``at``, if a whole one does."""
+    """Return the body of the record that begins at ``at``, or None if no whole and intact one does."""
     if at + HEAD.size > len(content):
         return None
     length, check = HEAD.unpack_from(content, at)
@@ -133,7 +134,7 @@ def _packed(body: bytes) -> bytes:
 
 
 def write_all(file: int, content: bytes) -> None:
-    """Continue after short writes: a full disk only fails the next write, with OSError."""
+    """Write all of ``content``, also after a short write. A full disk only fails the next, with OSError."""
     view = memoryview(content)
     while view:
         view = view[os.write(file, view) :]

@@ -98,7 +98,7 @@ def connect(
     source: str = "",
     of: Address | None = None,
 ) -> Client:
-    """A client of the store, which connects in the background and reports to the callbacks ``ears``.
+    """Return a client of the store, which connects in the background and reports to the callbacks ``ears``.
 
     source:  the address to dial from, if the kind of store allows a choice
     of:      the only rank whose endpoint is of interest; a store may report the others too
@@ -117,7 +117,7 @@ def connect(
 
 
 def backend(at: Where, token: bytes, who: PeerIdentity, watches: bool, of: Address | None = None) -> Backend:
-    """The library behind an etcd or a TCPStore. ``watches``: the register too, not only ranks' endpoints."""
+    """Return the back end of an etcd or a TCPStore. Without ``watches`` it follows only ranks' endpoints."""
     if at.kind == "etcd":
         from .etcd import EtcdBackend
 
@@ -130,7 +130,7 @@ def backend(at: Where, token: bytes, who: PeerIdentity, watches: bool, of: Addre
 def read_status(
     at: Where, token: bytes, who: PeerIdentity, seconds: float
 ) -> tuple[store.View, tuple[Report, ...]]:
-    """The content of a store, and the published reports if it has a ``Backend``. Raises StoreUnavailable."""
+    """Return a store's content, and its reports if it has a ``Backend``. Raises StoreUnavailable."""
     if at.kind in NEEDS:
         return backend(at, token, who, watches=False).look()
     loop = Loop()

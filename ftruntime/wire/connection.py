@@ -58,8 +58,8 @@ def tune(sock: socket.socket) -> None:
 
 @functools.cache
 def allowed(limit: str, folder: Path = Path("/proc/sys/net/core")) -> int:
-    """The largest buffer that a socket may request. If that is small (208 KiB by default), a request fixes
-    the buffer at the limit, whereas without one the kernel tunes it up to megabytes (!)."""
+    """Return the largest buffer that a socket may request. If that is small (208 KiB by default), a request
+    fixes the buffer at the limit, whereas without one the kernel tunes it up to megabytes (!)."""
     try:
         return int((folder / limit).read_text())
     except (OSError, ValueError):
@@ -67,7 +67,7 @@ def allowed(limit: str, folder: Path = Path("/proc/sys/net/core")) -> int:
 
 
 class Connection:
-    """Frames over ``sock``.
+    """Sends and receives frames over ``sock`` without blocking, on the thread of ``loop``.
 
     on_message:  called with (message, payload); payload is what ``landing`` gave, filled, or None
     landing:     called with (message, size): memory of that size to read a payload into, or None to have it
@@ -112,7 +112,7 @@ class Connection:
             self._flush()
 
     def send_all(self, frames: Iterable[Frame]) -> None:
-        """As ``send``, with as few system calls as they fit in."""
+        """Queue all ``frames``, and send them with as few system calls as possible."""
         flushing, self._flushing = self._flushing, True
         for frame in frames:
             self.send(frame)
@@ -121,7 +121,7 @@ class Connection:
             self._flush()
 
     def withdraw(self, tag: object) -> bool:
-        """Take back the frames of ``tag`` that have not begun to be sent. False: one has, and goes on."""
+        """Take back the unsent frames of ``tag``. Returns False if one has begun, and so goes on."""
         kept = [f for f in self._queue if f.begun or f.tag != tag]
         if len(kept) != len(self._queue):
             self._queue = deque(kept)
@@ -139,7 +139,7 @@ class Connection:
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1000 * seconds))
 
     def _flush(self) -> None:
-        """A frame's ``done`` callback may call ``send``, which then only queues."""
+        """Send what the socket takes. A frame's ``done`` may call ``send``, which then only queues."""
         self._flushing = True
         self._wait_to_write(not self._paused and not self._flushed())
         self._flushing = False
@@ -222,7 +222,7 @@ class Connection:
                 return  # drained; the selector reports any further data
 
     def _room(self) -> memoryview:
-        """Where the next bytes go."""
+        """Return the memory into which the next bytes are received."""
         if self._left and self._payload is not None:
             return self._payload[len(self._payload) - self._left :]
         if self._left:
@@ -303,7 +303,7 @@ class Connection:
 
 
 def _unheard(*_: object) -> None:
-    """The default callback."""
+    """Do nothing. This is the default of a connection's callbacks."""
 
 
 def _nowhere(message: Any, size: int) -> memoryview | None:

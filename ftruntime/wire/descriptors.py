@@ -19,7 +19,7 @@ _searched: dict[tuple[SocketAddress, int], int] = {}  # owners by source and rem
 
 
 class OpenSocket(NamedTuple):
-    """``remote``: None if it is not connected."""
+    """Describes one socket of this process. ``remote`` is None if it is not connected."""
 
     descriptor: int
     local: SocketAddress
@@ -59,7 +59,8 @@ def _ends(connection: Any) -> tuple[SocketAddress, int] | None:
 
 
 def _is_descendant(pid: int) -> bool:
-    """Follows parents: a list of children needs to read all processes, which ``hidepid`` forbids."""
+    """Whether ``pid`` descends from this process. It follows parents, as ``hidepid`` hides children's
+    lists."""
     try:
         while pid not in (0, os.getpid()):
             pid = psutil.Process(pid).ppid()
@@ -69,7 +70,8 @@ def _is_descendant(pid: int) -> bool:
 
 
 def _address(query: Callable[..., int], descriptor: int) -> SocketAddress | None:
-    """A Python socket around the descriptor could change its blocking mode, so libc is asked."""
+    """Ask libc for a socket's address. A Python socket around the descriptor could change its blocking
+    mode."""
     buffer, size = ctypes.create_string_buffer(128), ctypes.c_uint32(128)
     failed = query(descriptor, buffer, ctypes.byref(size))
     raw = buffer.raw
@@ -80,5 +82,5 @@ def _address(query: Callable[..., int], descriptor: int) -> SocketAddress | None
 
 
 def _unmapped(host: str) -> str:
-    """Torch reaches IPv4 addresses through IPv6 sockets."""
+    """Return an IPv4-mapped address as plain IPv4. Torch reaches those through IPv6 sockets."""
     return host.removeprefix("::ffff:")

@@ -185,7 +185,7 @@ class Dial:
         self._fail(f"no connection within {self._share:g} s")
 
     def _fail(self, reason: str) -> None:
-        """One address has failed. Equal reasons of several addresses are reported once."""
+        """Try the next address after one has failed. After the last, report each different reason once."""
         self._timer.cancel()
         if self._sock is not None:
             self._loop.forget(self._sock)

@@ -31,28 +31,30 @@ _rank_pids: set[int] = set()
 
 
 def closed_in_children(held: Held) -> Held:
-    """``held``, which every child that this process forks closes. Its ``close`` must do nothing the second
-    time, and nothing but close descriptors: an epoll instance, say, is shared with the parent."""
+    """Have every forked child close ``held``, and return it. Its ``close`` must do nothing the second time,
+    and nothing but close descriptors: an epoll instance, say, is shared with the parent."""
     _held.add(held)
     return held
 
 
 def disconnect_libraries_in_children() -> None:
-    """Called by a rank."""
+    """Have the children that this rank forks drop the connections of its libraries, and that to torch's
+    store."""
     _rank_pids.add(os.getpid())
     if (port := os.environ.get("MASTER_PORT", "")).isdecimal():
         disconnect_port_in_children(int(port))
 
 
 def disconnect_port_in_children(port: int, served_here: bool = False) -> None:
-    """Also connections to ``port``, for libraries that do set close-on-exec: gRPC and torch's TCPStore."""
+    """Have forked children drop connections to ``port`` too, as gRPC and TCPStore do set close-on-exec."""
     _remote_ports.add(port)
     if served_here:
         _served_ports.add(port)
 
 
 def _disconnect_libraries() -> None:
-    """The numbers stay taken: a library that closes its socket later must not hit a file of the child."""
+    """Replace libraries' sockets in a forked child by an unconnected one. The descriptors stay taken, so that
+    a library that closes its socket later hits no file of the child."""
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as unconnected:
         for found in internet_sockets():
             known = found.local[1] in _served_ports or (found.remote and found.remote[1] in _remote_ports)

@@ -61,14 +61,14 @@ class Frame:
         self.lent = lent and len(parts) == 1
 
     def again(self) -> Frame:
-        """A copy for another connection, without encoding again. Call before any of it is sent."""
+        """Return a copy for another connection, without encoding again. Call it before any is sent."""
         other = copy.copy(self)
         other.views = list(self.views)
         return other
 
 
 def decoder(*types: type[msgspec.Struct]) -> Callable[[Buffer], Any]:
-    """Decodes bodies that are one of ``types`` (tagged structs). It raises FrameError for anything else."""
+    """Return a function that decodes one of the tagged structs ``types``, and else raises FrameError."""
     decode = msgspec.msgpack.Decoder(_union(types)).decode
 
     def read(body: Buffer) -> Any:

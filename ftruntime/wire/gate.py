@@ -59,7 +59,8 @@ class _Candidate:
 
 
 class Gate(Listener):
-    """Listens ``at`` and runs on a thread of its own. Raises OSError.
+    """Lets only the job's processes through to a server. It listens ``at``, on its own thread. Raises
+    OSError.
 
     connect:  makes a socket that is connecting to the server; may raise OSError
     refused:  called with the address of each client that is turned away
@@ -105,7 +106,7 @@ class Gate(Listener):
                 splice.close()
 
     def close(self) -> None:
-        """From any thread. Ends all connections."""
+        """End all connections, and wait for the gate's thread. Any thread may call it."""
         self._loop.call(self._shut_down)
         _join(self._thread)
 
@@ -120,7 +121,7 @@ class Gate(Listener):
         self._loop.stop()
 
     def _accepted(self, sock: socket.socket, source: SocketAddress) -> None:
-        """Silent connections make room first. Torch's client tries again if it is dropped."""
+        """Take a new connection, and drop a silent one if there are too many. Torch's client tries again."""
         if len(self._candidates) >= UNPROVED:
             self._drop(min(self._candidates, key=lambda number: bool(self._candidates[number].asked)))
         number = next(self._numbers)
@@ -211,7 +212,7 @@ class Sponsor:
         self._thread.start()
 
     def wait(self, seconds: float) -> None:
-        """For the first attempt. Raises OSError unless it is connected."""
+        """Wait for the first attempt to connect to the gate. Raises OSError unless it has succeeded."""
         self._tried.wait(seconds)
         if self.failure:
             raise OSError(self.failure)

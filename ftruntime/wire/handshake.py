@@ -68,7 +68,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """job: the acceptor's job, sent only to a dialer that knows the token; "": the token is wrong"""
+    """Refuses a dialer. ``job`` names the acceptor's job if the dialer knows the token, and else is ""."""
 
     job: str = ""
 
@@ -79,7 +79,7 @@ Failed = Callable[[str], object]
 
 
 def checked_token(token: str) -> bytes:
-    """The token as a key. Raises ConfigError for one that is empty or could be guessed."""
+    """Return the token as a key. Raises ConfigError for one that is empty or could be guessed."""
     key = token.strip().encode()
     if len(key) < SHORTEST_TOKEN:
         raise ConfigError(
@@ -105,7 +105,8 @@ def reworded(text: str, *reasons: str) -> str:
 
 
 def prove(token: bytes, role: str, asked: bytes, given: bytes, who: PeerIdentity) -> bytes:
-    """The proof of ``who`` in ``role``; ``asked`` is the acceptor's nonce, ``given`` the dialer's."""
+    """Return the HMAC of ``who`` in ``role`` over the acceptor's nonce ``asked`` and the dialer's
+    ``given``."""
     content = msgspec.msgpack.encode((role, VERSION, asked, given, who))
     return hmac.digest(token, content, "sha256")
 
@@ -206,4 +207,4 @@ class Handshake:
 
 
 def _early(*_: object) -> None:
-    """A placeholder: ``met`` replaces it before any message, and a refusal is reported by ``failed``."""
+    """Do nothing. ``met`` replaces this callback before any message, and ``failed`` reports a refusal."""

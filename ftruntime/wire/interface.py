@@ -21,7 +21,7 @@ class UnknownHost(ConfigError):
 
 
 def resolve(host: str, port: int) -> Endpoint:
-    """The numeric endpoint of ``host``. Raises UnknownHost if it has no address."""
+    """Return the numeric endpoint of ``host``. Raises UnknownHost if it has no address."""
     try:
         return Endpoint(addresses(host, port)[0], port)
     except OSError as error:
@@ -29,7 +29,7 @@ def resolve(host: str, port: int) -> Endpoint:
 
 
 def local_address(wanted: str, towards: Endpoint | None = None) -> str:
-    """The address to listen at.
+    """Return the address of this machine at which to listen.
 
     wanted:   an interface ("eth1"), a network ("10.1.0.0/16", "fd00::/8"), an address, or "": the one from
               which the system would reach ``towards``
@@ -53,7 +53,7 @@ def local_address(wanted: str, towards: Endpoint | None = None) -> str:
 
 
 def interface_name(address: str) -> str:
-    """The interface that has ``address``; "lo" for loopback addresses that none lists."""
+    """Return the network interface that has ``address``, or "lo" if none lists it, as for loopback ones."""
     return next((name for name, own in _addresses().items() if address in own), "lo")
 
 
@@ -98,7 +98,7 @@ def _towards(endpoint: Endpoint | None) -> str:
 
 
 def _addresses() -> dict[str, list[str]]:
-    """Addresses of each interface; those that need a scope to be reached are left out."""
+    """Return the addresses of each interface, without those that need a scope to be reached."""
     found: dict[str, list[str]] = {}
     for name, entries in psutil.net_if_addrs().items():
         for entry in entries:

@@ -40,7 +40,7 @@ class Timer:
 
 
 class Loop:
-    """``call`` may be used from any thread, everything else from the loop's own only."""
+    """An event loop for sockets and timers. Any thread may use ``call``; the rest is for the loop's own."""
 
     def __init__(self) -> None:
         self._selector = closed_in_children(selectors.DefaultSelector())
@@ -175,4 +175,4 @@ class Loop:
 
 
 def _nothing() -> None:
-    """The default callback."""
+    """Do nothing. This is the default of ``Loop.on_pause``."""

@@ -20,7 +20,7 @@ def is_numeric(host: str) -> bool:
 
 
 def addresses(host: str, port: int) -> list[str]:
-    """All addresses of ``host``, in the system's order. Raises OSError that names the host."""
+    """Return all addresses of ``host``, in the system's order. Raises OSError that names the host."""
     if is_numeric(host):
         return [host]
     try:

@@ -14,7 +14,7 @@ BLOCK: Final = 64 << 10
 
 
 class Splice:
-    """Holds at most one block for each direction. When either socket ends, it closes both."""
+    """Copies bytes both ways between two sockets, one block at a time. When either ends, it closes both."""
 
     def __init__(
         self, loop: Loop, one: socket.socket, other: socket.socket, closed: Callable[[Splice], object]

@@ -37,14 +37,14 @@ class CpuStream:
     def launch(
         self, kernel: Any, blocks: int, arguments: tuple[Any, ...], constants: Mapping[str, Any]
     ) -> None:
-        """``kernel`` is ignored: the thread implements its operations."""
+        """Queue a launch for the thread. It implements the operations itself, and ignores ``kernel``."""
         assert blocks == 1, "one thread is one block"
         with self._lock:
             self._running += 1
         self._inbox.put((arguments, constants))
 
     def follow(self) -> None:
-        """CPU work is synchronous, so there is nothing to wait for."""
+        """Do nothing: CPU work is synchronous, so there is nothing to wait for."""
 
     @property
     def idle(self) -> bool:

@@ -68,7 +68,7 @@ class InterpreterStream:
             inbox.put((kernel, arguments, constants))
 
     def follow(self) -> None:
-        """CPU work is synchronous, so there is nothing to wait for."""
+        """Do nothing: CPU work is synchronous, so there is nothing to wait for."""
 
     def _run(self, block: int) -> None:
         from .interpreted import run

@@ -73,7 +73,8 @@ class EtcdBackend:
         self._writer.sit(seat)
 
     def publish(self, report: Report) -> None:
-        """A report that is too large is sent without its history, so status still shows why the job waits."""
+        """Store a status report. One that is too large loses its history, but still says why the job
+        waits."""
         key = self._book.keys.key("look", *report.key)
         try:
             self._asking.transact([], [self._book.put(key, report)])
@@ -87,8 +88,9 @@ class EtcdBackend:
         return self._view(), (*(self._book.report(kv) for kv in found.kvs), *self._write_refusal())
 
     def _write_refusal(self) -> tuple[Report, ...]:
-        """Leaders cannot report through an etcd that is full. It checks quota and permissions for both
-        branches of a transaction, so a write in the branch that is never taken finds that out."""
+        """Return a report if etcd refuses writes, which leaders cannot then report. etcd checks quota and
+        permissions for both branches of a transaction, so a write in the branch that is never taken finds
+        out."""
         try:
             self._asking.transact([], [], [self._book.put(self._book.keys.key("probe"))])
         except StoreUnavailable as refused:
@@ -112,7 +114,7 @@ class EtcdBackend:
             self._watching.range(self._book.keys.head.encode(), count_only=True, serializable=True)
 
     def _news(self) -> Iterator[Changed | RankEndpoints]:
-        """The changes after the last delivered revision, until this watch stream ends."""
+        """Yield the changes after the last delivered revision, until this watch stream ends."""
         for response in self._watching.watch(*self._range, self._revision + 1):
             if response.canceled:
                 reason = response.cancel_reason or "the history was compacted"
@@ -123,7 +125,8 @@ class EtcdBackend:
             yield from (message for message in news if message is not None)
 
     def _read(self, event: Any) -> Changed | RankEndpoints | None:
-        """A foreign value stays in etcd's history after deletion, so restart from the current state."""
+        """Decode a watch event. After a foreign value, which stays in etcd's history, the watch starts
+        anew."""
         try:
             return self._book.news(event)
         except Unsealed:

@@ -36,7 +36,7 @@ _report = msgspec.msgpack.Decoder(Report).decode
 
 
 class Book:
-    """The values of ``job``. Reading one that was written without its token raises Unsealed."""
+    """Encodes and decodes a job's values in etcd. Reading one written without its token raises Unsealed."""
 
     def __init__(self, job: str, token: bytes) -> None:
         self.keys, self._seal = Keys(job), Seal(token)
@@ -44,7 +44,7 @@ class Book:
     # -- writing -------------------------------------------------------------------------------
 
     def put(self, key: str, body: object = None, lease: int = 0) -> Any:
-        """The operation that writes ``body``."""
+        """Return the etcd operation that writes ``body`` to ``key``, sealed with the job's token."""
         value = self._seal.close(key, _encode(body))
         return rpc.RequestOp(request_put=rpc.PutRequest(key=key.encode(), value=value, lease=lease))
 
@@ -54,7 +54,7 @@ class Book:
     # -- reading -------------------------------------------------------------------------------
 
     def opened(self, kv: Any) -> bytes:
-        """The verified body of ``kv``. Even a key whose value is unused needs a valid seal (!)."""
+        """Verify the seal of ``kv`` and return its body. Even a key whose value is unused needs one (!)."""
         return self._seal.open(kv.key.decode(errors="replace"), kv.value)
 
     def written(self, kv: Any) -> Written:
@@ -64,7 +64,7 @@ class Book:
         return _report(self.opened(kv))
 
     def stands(self, kvs: Iterable[Any], watches: bool = True) -> CurrentState:
-        """Decode keys into the current state. ``watches``: include the register, not only endpoints."""
+        """Decode etcd's keys into the current state: the endpoints, and with ``watches`` the register too."""
         head, records, leased, seats = None, [], [], []
         for kv in kvs:
             body = self.opened(kv)

@@ -16,7 +16,7 @@ from .line import Line
 
 
 def history(endpoints: Sequence[Endpoint], token: bytes, job: str) -> Iterator[tuple[float, s.Change]]:
-    """(time, change) from the beginning until now, on this machine's monotonic clock.
+    """Yield each change of a job in etcd from its beginning, with its time on this machine's monotonic clock.
 
     Records and leases get the time of the preceding head. Raises StoreUnavailable, also if the history was
     compacted.
@@ -38,7 +38,8 @@ def history(endpoints: Sequence[Endpoint], token: bytes, job: str) -> Iterator[t
 
 
 def _events(line: Line, first: bytes, end: bytes, revision: int) -> Iterator[Any]:
-    """The events of one watch stream."""
+    """Yield the events of one watch stream from ``revision`` on. Raises StoreUnavailable if it is
+    compacted."""
     for response in line.watch(first, end, revision):
         if response.canceled:
             before = response.compact_revision

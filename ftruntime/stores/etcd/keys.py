@@ -26,19 +26,19 @@ class Keys:
         return self._root + "/".join((folder, *(f"{n:08}" if isinstance(n, int) else n for n in names)))
 
     def folder(self, folder: str, *names: int | str) -> tuple[bytes, bytes]:
-        """The range of all keys in that folder."""
+        """Return the range of all keys in the folder with this path."""
         inside = self.key(folder, *names)
         return f"{inside}/".encode(), f"{inside}0".encode()
 
     def before(self, folder: str, *names: int | str) -> tuple[bytes, bytes]:
-        """The keys of earlier lives than that of the last of ``names``."""
+        """Return the range of the keys of earlier lives than the one that the last of ``names`` numbers."""
         return self.folder(folder, *names[:-1])[0], self.key(folder, *names).encode()
 
     def after(self, folder: str, *names: int | str) -> tuple[bytes, bytes]:
-        """The keys of later lives."""
+        """Return the range of the keys of later lives than the one that the last of ``names`` numbers."""
         return self.key(folder, *names[:-1], int(names[-1]) + 1).encode(), self.folder(folder, *names[:-1])[1]
 
     def named(self, key: bytes) -> tuple[str, tuple[int, ...]]:
-        """The kind of ``key`` ("head", "lease", "life", "record" or "seat"), and its numbers."""
+        """Return the kind of ``key`` ("head", "lease", "life", "record" or "seat"), and its numbers."""
         names = key.decode().removeprefix(self._root).removeprefix("register/").split("/")
         return names[0], tuple(map(int, names[1:]))

@@ -30,7 +30,8 @@ OPTIONS: Final = (
 
 
 class Line:
-    """``endpoints`` in turn, from the one with number ``first`` on."""
+    """A connection to etcd. It begins with number ``first`` of ``endpoints``, and moves on after a
+    failure."""
 
     def __init__(self, endpoints: Sequence[Endpoint], first: int) -> None:
         self._endpoints, self._turn = endpoints, first
@@ -42,7 +43,7 @@ class Line:
         return self._endpoints[self._turn % len(self._endpoints)]
 
     def _dial(self) -> grpc.Channel:
-        """Certificates are read again each time, as they may have been renewed. Raises ConfigError."""
+        """Open a channel, and read the certificates again, as they may be renewed. Raises ConfigError."""
         secret = credentials()
         disconnect_port_in_children(self.at.port)
         if secret is None:
@@ -51,7 +52,7 @@ class Line:
 
     @contextmanager
     def _reaching(self) -> Iterator[grpc.Channel]:
-        """Whatever fails, the next attempt goes to the next server. Raises StoreUnavailable."""
+        """Yield the channel. After any failure, turn to the next server and raise StoreUnavailable."""
         if self._closed:
             raise StoreUnavailable("closed")
         try:
@@ -75,7 +76,7 @@ class Line:
             return rpc.KVStub(channel).Range(request, CALL_S, LED)
 
     def was(self, key: bytes, revision: int) -> Any:
-        """``key`` as it was at ``revision``; None if that revision is compacted or in the future."""
+        """Return ``key`` as it was at ``revision``, or None if that is compacted or in the future."""
         with self._reaching() as channel:
             try:
                 return rpc.KVStub(channel).Range(rpc.RangeRequest(key=key, revision=revision), CALL_S, LED)
@@ -95,7 +96,7 @@ class Line:
             return int(rpc.LeaseStub(channel).LeaseGrant(rpc.LeaseGrantRequest(TTL=seconds), CALL_S, LED).ID)
 
     def keep(self, lease: int) -> bool:
-        """Renew ``lease``; False: it has ended."""
+        """Renew ``lease``, and return False if it has ended."""
         with self._reaching() as channel:
             asked = iter([rpc.LeaseKeepAliveRequest(ID=lease)])
             return any(

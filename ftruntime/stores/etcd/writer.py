@@ -50,7 +50,7 @@ class Writer:
     # -- the head ------------------------------------------------------------------------------
 
     def cas(self, request: s.Cas) -> s.CasDone:
-        """Takes one transaction if this client has already seen the expected head."""
+        """Compare and set the head. That takes one transaction if this client has seen the expected one."""
         if not self._fits(request):
             self.known = self._learn(self._line.range(self._keys.head.encode()))
         while self._fits(request):
@@ -77,7 +77,7 @@ class Writer:
         return Known(found.kvs[0].mod_revision, self._book.written(found.kvs[0]).head)
 
     def _stands(self) -> Any:
-        """The condition that the head is still the known one."""
+        """Return the transaction's condition that the head is still the known one."""
         return rpc.Compare(
             key=self._keys.head.encode(), target=rpc.Compare.MOD, mod_revision=self.known.revision
         )
@@ -91,7 +91,7 @@ class Writer:
         ]
 
     def _fence(self, lives: list[MemberId]) -> list[Any]:
-        """Operations that end the leases of earlier incarnations and block their writes."""
+        """Return the operations that end the leases of earlier incarnations and block their writes."""
         out = []
         for life in lives:
             out.append(self._book.put(self._keys.key("register", "life", *_pair(life))))
@@ -111,7 +111,7 @@ class Writer:
         return s.PutDone(not self._as_latest(member, [write, older]).succeeded)
 
     def renew(self, request: s.Renew) -> s.Renewed:
-        """An etcd lease holds the member's key; it is kept alive as long as the key is there."""
+        """Keep alive the etcd lease that holds the member's key, or take a new one if the key is gone."""
         member, seconds = request.member, math.ceil(request.ttl)
         key = self._keys.key("register", "lease", *_pair(member))
         asked = self._as_latest(member, [self._get(key, keys_only=True)])
@@ -139,7 +139,7 @@ class Writer:
         self._unless([self._keys.after("seat", *place)], [write, _delete(self._keys.before("seat", *place))])
 
     def _as_latest(self, member: MemberId, then: list[Any]) -> Any:
-        """``then``, unless a later life is known: registered, with a record or with a lease."""
+        """Run the operations ``then``, unless a later life has registered or has a record or a lease."""
         kinds = ("life", "record", "lease")
         return self._unless([self._keys.after("register", kind, *_pair(member)) for kind in kinds], then)
 
@@ -156,7 +156,7 @@ class Writer:
 
 
 def _none(keys: tuple[bytes, bytes]) -> Any:
-    """The condition that there is none of ``keys``: a key that is not there has version 0."""
+    """Return the condition that no key in the range ``keys`` exists. A missing key has version 0."""
     return rpc.Compare(key=keys[0], range_end=keys[1], target=rpc.Compare.VERSION, version=0)
 
 

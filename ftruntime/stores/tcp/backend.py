@@ -40,7 +40,7 @@ class Patience:
         self._seen: dict[MemberId, tuple[int, float]] = {}  # the newest beat, and seconds without another
 
     def over(self, beats: dict[MemberId, int], ttls: dict[MemberId, float], passed: float) -> list[MemberId]:
-        """The members whose lease has expired, ``passed`` seconds after the last check."""
+        """Return the members whose lease has expired, ``passed`` seconds after the last check."""
         before, self._seen = self._seen, {}
         for member, beat in beats.items():
             known, quiet = before.get(member, (beat, 0.0))
@@ -73,7 +73,7 @@ class TcpBackend:
         self._line.set(f"look/{report.source}/{report.replica}", _encode(report))
 
     def look(self) -> tuple[s.View, tuple[Report, ...]]:
-        """A TCPStore does not list its keys: reports are looked for by name."""
+        """Return the store's content and its reports, which are read by name: a TCPStore lists no keys."""
         content = self._table.state()[1].content
         replicas = 0 if content.head is None else len(content.head.incarnations)
         names = [f"look/{source}/{r}" for source in ("launcher", "leader") for r in range(replicas)]

@@ -28,7 +28,7 @@ _SIGNATURE: Final = struct.Struct("=H2x4s120xBBH4x80s")
 
 
 class GuardedStore:
-    """Listens ``at`` once it is made; clients wait until ``serve`` is called. Raises OSError.
+    """A TCPStore behind a gate. It listens ``at`` at once, but clients wait for ``serve``. Raises OSError.
 
     token:        for sponsors; empty: there are none
     descendants:  whether those of this process are admitted

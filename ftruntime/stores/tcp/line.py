@@ -58,14 +58,14 @@ class Line:
             raise StoreUnavailable(f"TCPStore at {self._endpoint}: {reason}") from None
 
     def close(self) -> None:
-        """Safe from any thread. TCPStore disconnects once no call in progress holds a reference to it."""
+        """Close the connection, from any thread. TCPStore disconnects once no call in progress holds it."""
         self._closed, self._store = True, None
 
     def key(self, name: str) -> str:
         return f"fthsdp/{self._job}/{name}"
 
     def get(self, name: str) -> tuple[bytes, bytes] | None:
-        """The stored value and its verified body; None if there is none. Raises Unsealed."""
+        """Return the stored value and its verified body, or None if there is none. Raises Unsealed."""
         key = self.key(name)
         with self._reaching() as store:
             value = bytes(store.get(key)) if store.check([key]) else None
@@ -76,7 +76,7 @@ class Line:
             store.set(self.key(name), self._seal.close(self.key(name), body))
 
     def swap(self, name: str, before: bytes, body: bytes) -> bool:
-        """Write ``body`` if the value is still ``before``; b"": if there is none."""
+        """Write ``body`` if the value is still ``before``, where b"" stands for no value."""
         after = self._seal.close(self.key(name), body)
         with self._reaching() as store:
             return bytes(store.compare_set(self.key(name), before, after)) == after

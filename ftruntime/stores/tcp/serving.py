@@ -13,7 +13,7 @@ BACKLOG: Final = 2048  # thousands of ranks may come at once
 
 
 def listening(host: str, port: int = 0) -> socket.socket:
-    """A listening socket. Raises OSError if the address cannot be bound."""
+    """Return a listening socket. Raises OSError if the address cannot be bound."""
     own = socket.socket(family(host), socket.SOCK_STREAM)
     try:
         own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -26,14 +26,14 @@ def listening(host: str, port: int = 0) -> socket.socket:
 
 
 def serve_at(host: str, port: int = 0, seconds: float = 300.0) -> Any:
-    """A TCPStore that listens at ``host`` alone; port 0: any free one, see its ``port``. Raises OSError.
+    """Start a TCPStore that listens at ``host`` alone. With port 0 it takes a free one. Raises OSError.
 
     It checks no token: any process that reaches the address can read and write."""
     return serve_on(listening(host, port), seconds, host)
 
 
 def serve_on(own: socket.socket, seconds: float, host: str) -> Any:
-    """A TCPStore that takes over the listening socket ``own``, reached at ``host``. Raises OSError."""
+    """Start a TCPStore on the listening socket ``own``, which is reached at ``host``. Raises OSError."""
     from torch.distributed import TCPStore
 
     port = own.getsockname()[1]

@@ -38,7 +38,7 @@ _news = msgspec.msgpack.Decoder(News).decode
 
 
 class Table:
-    """The register, accessed over one connection."""
+    """Reads and changes the head, records and leases in a TCPStore, over one connection."""
 
     def __init__(self, line: Line) -> None:
         self._line = line
@@ -70,6 +70,6 @@ class Table:
             self._line.delete(f"news/{number - KEPT}")
 
     def news(self, number: int) -> News | None:
-        """The messages of change ``number``; None if it is not published yet, or already deleted."""
+        """Return the messages of change ``number``, or None if it is not published yet or was deleted."""
         found = self._line.get(f"news/{number}")
         return None if found is None else _news(found[1])
