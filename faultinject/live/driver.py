@@ -72,7 +72,7 @@ class FaultyClock:
         return gained_s
 
     def _rate(self) -> float:
-        return math.prod(fault.rate for fault in self._injector.active("clock_skew"))
+        return math.prod(float(fault.rate) for fault in self._injector.active("clock_skew"))
 
 
 class StrikingDriver(PointedDriver):
