@@ -43,7 +43,7 @@ from .checkpoints import (
 from .job import CrashTestJob, program_of, with_launch_options, words
 from .log import TestFault, read_records
 from .operator import Operator
-from .records import ENOUGH, HOLD, LOG, READ_FAILED, SETTINGS_VARIABLE, ProbeSettings
+from .records import ENOUGH, HOLD, LOG, READ_FAILED, SETTINGS_VARIABLE, ProbeSettings, Update
 from .run import Run, Submission
 from .scratch import mirror, mirror_home, writable_folders
 from .servers import Servers, Started
@@ -127,6 +127,11 @@ class Scheduler:
         with contextlib.closing(self._operator):
             self._submit_until_done()
         run.last_checkpoint = max(map(step_of, recorded_checkpoints(self._job_folder)), default=0)
+        # The answer to a stop may be lost with the job. It has acted if there was more to train afterwards.
+        last = max((each.submission for each in run.records if isinstance(each, Update)), default=0)
+        for stopped in (each for each in run.submissions[:last] if each.stopped):
+            for order in (fault for fault in stopped.struck if isinstance(fault, v.Order)):
+                self._acted(order)
         run.idle = frozenset(index for index in range(len(run.faults)) if not self._has_acted(index))
         return run
 
