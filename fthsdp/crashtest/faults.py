@@ -158,7 +158,8 @@ class Menu:
         self._first_listed = self._saves[0] if self._saves else min(listed, default=0)
         operations = _common(runs, lambda each: isinstance(each, Operation) and (each.step, each.number))
         self._operations = sorted(each for each in operations if each[0] <= last)
-        self._onsets = sorted(self._find_onsets(reached, _writers(runs[0])))
+        self._writers = _writers(runs[0])
+        self._onsets = sorted(self._find_onsets(reached, self._writers))
         self.shape = JobShape(
             replicas=1 + max((rank[0] for rank in self._ranks), default=0),
             ranks_per_replica=1 + max((rank[1] for rank in self._ranks), default=0),
@@ -244,6 +245,8 @@ class Menu:
             yield (v.Zombie(replica=rank[0], delay=1.5, **early),)
             donor = v.CorruptRange(rank=(0, rank[1]), **self._at(1))
             yield donor, v.Crash(rank=rank, **early)
+            if self._steps in self._all_saves:  # another replica must then write the same checkpoint
+                yield (v.Crash(rank=(self._writers.get(self._steps, 0), 0), step=self._steps, point=SAVING),)
 
     def _kills_in(self, step: int) -> list[Case]:
         numbers = [number for each, number in self._operations if each == step]

@@ -54,8 +54,9 @@ MOST_SLOWDOWN: Final = 8.0
 CATCHING_UP_S: Final = 0.03
 # For the same reason, the second step after a save waits this long at most for the save to end.
 SAVING_S: Final = 2.0
-# A test's state is copied in microseconds. Each copy begins so late that an update could overtake it.
-COPYING_S: Final = 0.05
+# A test's state is copied in microseconds. So that an update could overtake a copy, the copy waits at most
+# the first time for one to begin, and then the second time.
+COPYING_S: Final = (0.3, 0.05)
 WEIGHT: Final = 1  # its place in the bucket of totals
 
 
@@ -70,6 +71,7 @@ class TrainerProbe:
         self._training = training
         self._files = files
         self._draws = False
+        self._updating = threading.Event()
         self._has_looped = False
         self._given: Any = None
         self._objects: dict[str, Any] = {}
@@ -80,7 +82,7 @@ class TrainerProbe:
         vars(shrunk)["Driver"] = ObservedDriver  # a shrunk replica makes one driver for each position
         wrap(Job, "_begin", self._create)
         wrap(Job, "steps", self._steps)
-        wrap(StateCopy, "make", _make_late)
+        wrap(StateCopy, "make", self._copy_late)
 
     def _create(self, create: Callable[..., None], job: Job, given: Arguments) -> None:
         if self._has_looped:
@@ -159,9 +161,11 @@ class TrainerProbe:
             sizes = job.config.ftar.buckets
             update.sums = [_summarise_bucket(job.trainee, *each) for each in zip(sums, sizes, strict=False)]
         self._training.applying = self._state_of(job, update)
+        self._updating.set()
         try:
             apply(sums, plan, *more)
         finally:
+            self._updating.clear()
             self._training.applying = None
         update.after = self._state_of(job, Update(index=update.index))
         self.recorder.write(update)
@@ -180,10 +184,10 @@ class TrainerProbe:
         assert self._training.applying is not None, "gradients are set in an update"
         self._training.applying.mean = got, summed / weight * clip
 
-
-def _make_late(make: Callable[..., Any], copy: StateCopy) -> Any:
-    time.sleep(COPYING_S)
-    return make(copy)
+    def _copy_late(self, make: Callable[..., Any], copy: StateCopy) -> Any:
+        if self._updating.wait(COPYING_S[0]):
+            time.sleep(COPYING_S[1])
+        return make(copy)
 
 
 def _summarise_bucket(trainee: Any, block: Any, size: int) -> Summary:
