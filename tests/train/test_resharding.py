@@ -150,19 +150,20 @@ def test_one_stored_rank_with_a_tensor_of_its_own_is_found_by_some_rank(tmp_path
 
 @pytest.mark.parametrize(("kind", "refused"), [("optimizer", True), ("state", False)])
 def test_plain_tensors_of_an_optimizer_are_not_dealt_to_another_layout(tmp_path, monkeypatch, kind, refused):
-    def read(folder, mesh, position):
+    def read(folder, mesh, position, swapped=False):
         rank = Rank(mesh, position, float(position), kind)
         loaded = []
         monkeypatch.setattr(restoring, "Names", lambda trainee: rank)
         monkeypatch.setattr(restoring, "copy_of", lambda trainee: np.zeros_like(rank.state()))
         place = SimpleNamespace(load=lambda views, state: loaded.append(state))
         trainee = SimpleNamespace(place=place, state=list, installed=list)
-        restoring.load_state(trainee, folder, position, mesh.ranks, all_buffers=True)
+        restoring.load_state(trainee, folder, position, mesh.ranks, all_buffers=True, other_mesh=swapped)
         assert np.array_equal(loaded[0], rank.state())
 
     write(tmp_path, Mesh(1, 2, 1), lambda mesh, position: Rank(mesh, position, float(position), kind))
     assert not refusals(tmp_path, Mesh(1, 2, 1), read)
     assert ["another layout" in line for line in refusals(tmp_path, Mesh(1, 1, 2), read)] == [True] * refused
+    assert len(refusals(tmp_path, Mesh(1, 2, 1), lambda *given: read(*given, swapped=True))) == refused
 
 
 def test_the_ranks_share_out_the_search_for_shapes(tmp_path):

@@ -32,17 +32,22 @@ from .state_dicts import Names, keys_of
 OTHERS = "`others`"  # what messages call the plain values
 
 
-def load_state(trainee: TorchTrainee, path: Path, position: int, ranks: int, all_buffers: bool) -> None:
+def load_state(
+    trainee: TorchTrainee, path: Path, position: int, ranks: int, all_buffers: bool, other_mesh: bool = False
+) -> None:
     """Make the checkpoint at ``path`` the state of ``trainee``, which has not trained yet (design 3.9).
 
     Without ``all_buffers``, or if the checkpoint has another layout, buffers that are not persistent stay as
-    the script has made them. All ranks of the replica must call it. Raises BadCheckpoint.
+    the script has made them. An index of all ranks does not show that they have only swapped places, so the
+    caller says if they were in an ``other_mesh``. All ranks must call it. Raises BadCheckpoint.
     """
     names = Names(trainee)
     state = copy_of(trainee)
     with _failing_together():
         reader = CheckpointReader(path)
-        is_cut_anew = reader.ranks == ranks and not _has_own_shards(reader, names, state, position)
+        is_cut_anew = reader.ranks == ranks and (
+            other_mesh or not _has_own_shards(reader, names, state, position)
+        )
     is_cut_anew = bool(largest(is_cut_anew))
     skip = "" if all_buffers and not is_cut_anew else NOT_PERSISTENT
     with _failing_together():

@@ -66,7 +66,7 @@ from ftruntime.wire import checked_token
 
 from .changes import SHARED_SETTINGS, Change, Kind, config_changes, listed, script_changes
 from .phases import Phase
-from .script_program import NEW_JOB, OTHER_DATA, ScriptProgram
+from .script_program import NEW_JOB, OTHER_DATA, ScriptProgram, mesh_in
 from .script_settings import ScriptSettings
 
 POLL_S: Final = 1.0
@@ -381,11 +381,13 @@ class Resumption:
             )
         # As with load_state_dict, another job's buffers that are not persistent are not loaded.
         all_buffers = own and run is not None and run.config.ranks_per_replica == me.ranks
+        layouts = filter(None, (recorded_layout, script.values.get(LAYOUT)))
+        other_mesh = self._looks and len(set(map(mesh_in, layouts))) > 1
         before = None if run is None else run.script
         constants = self._constants(run)
         kept = self._program.keeping(constants) if self._program and constants else contextlib.nullcontext()
         with script.loading(before or {}), kept:
-            load_state(self._trainee, path, me.position, me.ranks, all_buffers)
+            load_state(self._trainee, path, me.position, me.ranks, all_buffers, other_mesh)
         edits = script_changes(before or script.before_edit(trained=True), script.values)
         script.impose({change.name for change in edits}, origin.step)
         if me.position == 0 and own:

@@ -192,6 +192,11 @@ def layout_of(trainee: TorchTrainee, layout: ReplicaLayout) -> str:
     return f"{mesh or 'one rank'} (placements {digest[:8]})"
 
 
+def mesh_in(layout: str) -> str:
+    """Return the part of a result of ``layout_of`` that names the mesh's axes, in their order."""
+    return layout.partition(" (placements")[0]
+
+
 def _place_of(tensor: Tensor) -> list[tuple[str, int, int]]:
     """Return how each dimension of its mesh cuts ``tensor``, into how many shards, and this rank's one."""
     if not isinstance(tensor, DTensor):
