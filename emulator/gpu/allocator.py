@@ -40,7 +40,7 @@ class Use:
 
 @dataclass(slots=True, eq=False)
 class Block:
-    """A part of a segment.
+    """Describes one part of a segment of GPU memory, which is either free or holds one allocation.
 
     requested:   bytes that were asked for; 0 while it is free
     has_values:  False: only accounted, never read or written; None: the first kernel decides

@@ -38,7 +38,7 @@ class FailedCase:
 
 
 class Result(NamedTuple):
-    """How one case ended. ``struck``: whether all its faults have acted."""
+    """Holds how one case ended. ``struck`` says whether all its faults have acted."""
 
     case: str
     findings: list[Finding]

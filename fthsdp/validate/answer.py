@@ -44,7 +44,7 @@ class Lever(msgspec.Struct, frozen=True):
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
-    """What ``summary.json`` holds. Equal for equal jobs and seeds, on every machine.
+    """Holds the verdict on a job, as ``summary.json`` has it. It depends only on the job and its seeds.
 
     go:           whether every check passed
     reasons:      one line for each failed check

@@ -80,7 +80,7 @@ class _Walk:
         self._visited = 0
 
     def visit(self, node: Any, place: KeyPath) -> None:
-        """Raises ConfigError for a document that is too large, and for what YAML would misread."""
+        """Check a node. Raises ConfigError for a document that is too large, or that YAML would misread."""
         self._visited += 1
         where = f", line {node.start_mark.line + 1}"
         if self._visited > MOST_VALUES or len(place) > MOST_DEPTH:

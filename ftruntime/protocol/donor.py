@@ -70,7 +70,7 @@ class Donor:
         return len(self._waiting)
 
     def clone(self) -> Donor:
-        """An independent copy."""
+        """Return an independent copy."""
         twin = copy.copy(self)
         twin._waiting = dict(self._waiting)
         return twin

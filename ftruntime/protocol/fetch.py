@@ -155,7 +155,7 @@ class Fetch:
         return {member: len(source.asked) for member, source in self._donors.items()}
 
     def clone(self) -> Fetch:
-        """An independent copy."""
+        """Return an independent copy."""
         twin = copy.copy(self)
         twin._donors = {member: source.clone() for member, source in self._donors.items()}
         twin._retry = dict(self._retry)

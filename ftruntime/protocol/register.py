@@ -41,7 +41,7 @@ class Register:
         self.backups: deque[Backup] = deque(maxlen=BACKUPS)
 
     def clone(self) -> Register:
-        """An independent copy; heads and records are never modified."""
+        """Return an independent copy. It shares the heads and records, which are never modified."""
         other = copy.copy(self)
         other.records, other.leases = dict(self.records), dict(self.leases)
         other.changes, other.backups = list(self.changes), self.backups.copy()

@@ -91,7 +91,7 @@ class TapSource:
         return all(learner.posted == self._total for learner in self._learners.values())
 
     def clone(self) -> TapSource:
-        """An independent copy."""
+        """Return an independent copy."""
         twin = copy.copy(self)
         twin._learners = {member: learner.clone() for member, learner in self._learners.items()}
         return twin
@@ -200,7 +200,7 @@ class TapSink:
         return self._stored
 
     def clone(self) -> TapSink:
-        """An independent copy."""
+        """Return an independent copy."""
         return copy.copy(self)
 
     def start(self, out: list[Effect]) -> None:

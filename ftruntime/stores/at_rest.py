@@ -39,7 +39,7 @@ class Pulse(msgspec.Struct, frozen=True):
 
 
 class Remains(NamedTuple):
-    """What a store's folder shows.
+    """Holds what can be read from a store's folder without its server.
 
     written:  the Unix time at which the server last wrote to the folder
     served:   whether the server seems to be alive

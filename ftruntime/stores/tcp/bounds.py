@@ -46,5 +46,5 @@ def bounded(port: int, connecting: float, calls: float) -> Iterator[None]:
 
 
 def _connections(port: int) -> set[int]:
-    """Find the descriptors of this process's connections to ``port`` on any host."""
+    """Return the descriptors of this process's connections to ``port`` on any host."""
     return {s.descriptor for s in internet_sockets() if s.remote and s.remote[1] == port}
