@@ -15,8 +15,7 @@ from typing import Final
 import torch
 
 from ftruntime.ftar import backends
-from ftruntime.ftar.device.cuda_driver import RDMA_DEVICES
-from ftruntime.ftar.transport import ucx
+from ftruntime.ftar.transport import libfabric, ucx
 from ftruntime.ftar.transport.nixl_wire import ucx_library
 from ftruntime.ftar.waiting import first_line
 from ftruntime.wire.nccl_settings import nccl_settings
@@ -107,12 +106,14 @@ def limits(device: str) -> Finding:
 
 def transport(device: str) -> Finding:
     """Ask UCX how gradients would travel, under the settings that a rank would have."""
+    if libfabric.is_chosen():
+        return Finding("transport", "warning", f"{libfabric.UNEXAMINED}; judge it by the ring's speed", {})
     found = ucx.transports(ucx_library())
     ports = {
         f"{port.parents[1].name}:{port.name}": [
             _read(port / name) for name in ("state", "rate", "link_layer")
         ]
-        for port in sorted(RDMA_DEVICES.glob("*/ports/*"))
+        for port in sorted(ucx.RDMA_DEVICES.glob("*/ports/*"))
     }
     settings = {name: value for name, value in os.environ.items() if name.startswith(("UCX_", "NCCL_"))}
     facts = {"transports": found, "ports": ports, "settings": {**nccl_settings(), **settings}}

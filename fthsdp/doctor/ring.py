@@ -41,7 +41,6 @@ class Ring:
     """One member of a ring of two, with the all-reduce ``sums`` that a job would create."""
 
     def __init__(self, site: Site, sums: str, direct: bool = False) -> None:
-        self._site = site
         self._index = index = site.request.index
         self._device = torch.device(site.device)
         large = max(16, site.request.size_bytes // LARGE_BUCKETS // 16 * 16)

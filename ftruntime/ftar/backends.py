@@ -7,6 +7,7 @@ import importlib.util
 import os
 import socket
 from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from ftruntime import plugins
@@ -19,7 +20,7 @@ from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import AllReduce, AllReduceFactory, AllReduceOptions
 
 from .device.cuda_driver import Flush, remote_write_flush, require_supported
-from .transport import ucx
+from .transport import libfabric, ucx
 from .transport.wire import Wire, WireError
 
 if TYPE_CHECKING:
@@ -33,6 +34,10 @@ LOOP_VARIABLE: Final = "FTHSDP_FTAR_LOOP"
 DIRECT_VARIABLE: Final = "FTHSDP_FTAR_DIRECT"
 OVERLAP_VARIABLE: Final = "FTHSDP_NCCL_OVERLAP"
 NEEDS: Final = {"ftar": ("triton", "nixl")}
+ONE_QUEUE: Final = (
+    "with CUDA_DEVICE_MAX_CONNECTIONS=1, the backward pass may queue behind FTAR's waiting kernel: "
+    "run fthsdp doctor with that setting, or set FTHSDP_SUMS=nccl"
+)
 MISSING: Final = "sums by ftar need {}, which is not here: pip install 'fthsdp[cuda,rdma]', or choose nccl"
 
 
@@ -44,6 +49,7 @@ def chosen(config: JobConfig, dtype: str, host: str, device: str) -> Callable[[M
     options = AllReduceOptions(dtype, host, device, config)
     if config.ftar.sums == "ftar":
         _check_system(device)
+        libfabric.check(config.replicas)
     for name in (DIRECT_VARIABLE, OVERLAP_VARIABLE):
         if os.environ.get(name, "") not in ("", "0", "1"):
             raise ConfigError(f"{name} is {os.environ[name]!r}: write 0 or 1")
@@ -88,6 +94,15 @@ def _gpu_index(device: str) -> int:
     return int(device.partition(":")[2] or 0)
 
 
+def _pci_folder(index: int) -> Path:
+    import torch
+
+    gpu = torch.cuda.get_device_properties(index)
+    return Path(
+        f"/sys/bus/pci/devices/{gpu.pci_domain_id:04x}:{gpu.pci_bus_id:02x}:{gpu.pci_device_id:02x}.0"
+    )
+
+
 class Platform:
     """The parts of FTAR that depend on the hardware. A rehearsal puts its own in ``platform``."""
 
@@ -110,8 +125,11 @@ class Platform:
         return None if device == "cpu" else remote_write_flush(_gpu_index(device))
 
     def wire(self, me: MemberId, engine: Engine) -> Wire:
-        from .transport.nixl_wire import NixlWire
+        from .transport.nixl_wire import NixlWire, ucx_library
 
+        if engine.device.type == "cuda" and not libfabric.is_chosen():
+            index = engine.device.index
+            ucx.keep_to_nearest_nic(ucx.transports(ucx_library()), _pci_folder(index), index)
         return NixlWire(me, engine.sent, engine.received)
 
     def loop(self, me: MemberId, device: torch.device) -> NativeLoop | None:
@@ -123,8 +141,13 @@ class Platform:
         """Print how this rank's gradients travel, and warn if a GPU has to do without RDMA."""
         from .transport.nixl_wire import ucx_library
 
-        found = ucx.transports(ucx_library())
         rank = f"rank {me.replica}/{os.environ.get('RANK', '0')} ({device} of {socket.gethostname()})"
+        if os.environ.get("CUDA_DEVICE_MAX_CONNECTIONS") == "1":
+            say(f"WARNING: {rank}: {ONE_QUEUE}")
+        if libfabric.is_chosen():
+            say(f"{rank} sums by ftar over {libfabric.UNEXAMINED}")
+            return
+        found = ucx.transports(ucx_library())
         say(f"{rank} sums by ftar over {ucx.describe(found)}")
         if warning := ucx.warning(found, ucx_library()):
             say(f"WARNING: {rank}: {warning}")

@@ -59,8 +59,32 @@ def test_a_rank_whose_nics_cannot_reach_gpu_memory_is_warned(monkeypatch, driver
     assert os.environ[ucx.GPU_DIRECT] == setting
 
 
-def test_a_rank_whose_efa_devices_are_not_used_is_sent_to_nccl(tmp_path):
+def test_a_rank_whose_efa_devices_are_not_used_is_sent_to_libfabric_or_nccl(tmp_path):
     (tmp_path / "rdmap0/device").mkdir(parents=True)
     (tmp_path / "efa").mkdir()
     (tmp_path / "rdmap0/device/driver").symlink_to("../../efa")
-    assert "FTHSDP_SUMS=nccl" in ucx.warning([ucx.Transport("tcp", "eth0")], None, tmp_path)
+    assert "=libfabric or FTHSDP_SUMS=nccl" in ucx.warning([ucx.Transport("tcp", "eth0")], None, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("switch", "index", "given", "expected"),
+    [
+        ("0000:10:01.0", 0, None, "mlx5_0:1"),
+        ("0000:20:01.0", 2, None, "mlx5_1:1"),
+        ("0000:20:01.0", 3, None, "mlx5_2:1"),
+        ("0000:20:01.0", 3, "mlx5_0:1", "mlx5_0:1"),
+        ("0000:30:01.0", 4, None, None),
+    ],
+)
+def test_a_rank_keeps_to_one_nic_at_the_switch_of_its_gpu(
+    tmp_path, monkeypatch, switch, index, given, expected
+):
+    monkeypatch.setattr(os, "environ", {"UCX_NET_DEVICES": given} if given else {})
+    for number, above in enumerate(["0000:10:01.0", "0000:20:01.0", "0000:20:01.0"]):
+        (tmp_path / f"mlx5_{number}").mkdir()
+        (tmp_path / f"mlx5_{number}/device").symlink_to(
+            tmp_path / "pci0000:00" / above / f"0000:4{number}:00.0"
+        )
+    found = [ucx.Transport("rc_mlx5", f"mlx5_{number}:1") for number in range(3)]
+    ucx.keep_to_nearest_nic(found, tmp_path / "pci0000:00" / switch / "0000:50:00.0", index, tmp_path)
+    assert os.environ.get("UCX_NET_DEVICES") == expected

@@ -6,9 +6,9 @@ import ctypes
 import functools
 import os
 import weakref
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from ftruntime.ftar.transport.ucx import RDMA_DEVICES
 from ftruntime.protocol.errors import ConfigError
 
 # Values of cuda.h.
@@ -22,7 +22,6 @@ ALL_DEVICES: Final = 200
 CAPTURE_MODE_RELAXED: Final = 2
 REGISTER_PORTABLE: Final = 1
 
-RDMA_DEVICES: Final = Path("/sys/class/infiniband")
 REMEDY: Final = "set FTHSDP_SUMS=nccl"
 
 

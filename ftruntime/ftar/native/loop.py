@@ -15,6 +15,7 @@ import numpy as np
 import torch
 
 from ftruntime.ftar.device import flags
+from ftruntime.ftar.transport import libfabric
 from ftruntime.ftar.transport.nixl_wire import agent_name, c_library
 from ftruntime.ftar.transport.wire import WireError
 from ftruntime.ftar.waiting import Pace
@@ -127,7 +128,12 @@ class NativeLoop:
         compiled, and WireError if nixl cannot be used."""
         error = ctypes.create_string_buffer(512)
         index = -1 if device.type == "cpu" else device.index
-        handle = _call("on_nixl", bytes(c_library()), agent_name(me).encode(), index, error, len(error))
+        handshake_ms = 0
+        if libfabric.is_chosen():
+            libfabric.guard()
+            handshake_ms = int(1000 * libfabric.LIMIT_S)
+        name = agent_name(me).encode()
+        handle = _call("on_nixl", bytes(c_library()), name, index, handshake_ms, error, len(error))
         if not handle:
             raise WireError(error.value.decode(errors="replace"))
         return cls(handle, max(0, index))

@@ -236,9 +236,10 @@ using namespace ftar;
 
 extern "C" {
 
-Loop* ftar_on_nixl(const char* library, const char* name, int64_t device, char* error, int64_t error_bytes) {
+Loop* ftar_on_nixl(const char* library, const char* name, int64_t device, int64_t handshake_ms, char* error,
+                   int64_t error_bytes) {
   try {
-    return new Loop(std::make_unique<NixlTransport>(library, name, device));
+    return new Loop(std::make_unique<NixlTransport>(library, name, device, handshake_ms));
   } catch (const std::exception& exception) {
     std::snprintf(error, error_bytes, "%s", exception.what());
     return nullptr;

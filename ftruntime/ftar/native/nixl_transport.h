@@ -4,7 +4,9 @@
 #include <dlfcn.h>
 
 #include <cstdlib>
+#include <future>
 #include <map>
+#include <set>
 #include <stdexcept>
 
 #include "transport.h"
@@ -13,22 +15,29 @@ namespace ftar {
 
 class NixlTransport final : public Transport {
  public:
-  // `device` is the index of a GPU, or -1 for host memory. Throws std::runtime_error.
-  NixlTransport(const char* library, const char* name, int64_t device)
-      : library_(open(library)), memory_type_(device >= 0), device_(device >= 0 ? device : 0) {
+  // `device` is the index of a GPU, or -1 for host memory. With a `handshake_ms` other than 0 it uses libfabric in
+  // place of UCX (transport/libfabric.py). Throws std::runtime_error.
+  NixlTransport(const char* library, const char* name, int64_t device, int64_t handshake_ms)
+      : library_(open(library)), memory_type_(device >= 0), device_(device >= 0 ? device : 0),
+        handshake_ms_(handshake_ms) {
     Handle parameters = nullptr;
     AgentConfig config;
+    if (on_libfabric()) {
+      config.progress_thread = true;
+      config.locking = 0;  // a handshake that was given up would hold the lock
+    }
     require(create_configured_agent(name, &config, &agent_), "create an agent");
     require(create_params(&parameters), "create parameters");
-    int status = create_backend(agent_, "UCX", parameters, &backend_);
+    int status = create_backend(agent_, on_libfabric() ? "LIBFABRIC" : "UCX", parameters, &backend_);
     destroy_params(parameters);
-    require(status, "start its UCX back end");
+    require(status, "start its back end");
     require(create_notif_map(&inbox_), "create a notification map");
     require(create_xfer_dlist(memory_type_, &source_), "create a descriptor list");
     require(create_xfer_dlist(memory_type_, &target_), "create a descriptor list");
   }
 
   ~NixlTransport() override {
+    late_handshakes_.clear();  // waits for them
     while (!agents_.empty()) disconnect(agents_.begin()->first);
     for (Handle region : regions_) {
       deregister_mem(agent_, region, nullptr);
@@ -63,15 +72,18 @@ class NixlTransport final : public Transport {
   }
 
   bool connect(Member peer, const std::string& card) override {
-    char* name = nullptr;
-    if (load_remote_md(agent_, card.data(), card.size(), &name)) return false;
-    agents_[peer] = name;
-    std::free(name);
-    return true;
+    if (on_libfabric() && !answered_.count(peer)) {
+      if (!greet(card)) return false;
+      answered_.insert(peer);
+    }
+    std::string name = add_agent(card);
+    if (!name.empty()) agents_[peer] = name;
+    return !name.empty();
   }
 
   void disconnect(Member peer) override {
-    if (auto entry = agents_.extract(peer)) invalidate_remote_md(agent_, entry.mapped().c_str());
+    auto entry = agents_.extract(peer);
+    if (entry && !on_libfabric()) invalidate_remote_md(agent_, entry.mapped().c_str());
   }
 
   bool send(Member peer, std::string_view message) override {
@@ -131,6 +143,32 @@ class NixlTransport final : public Transport {
     bool telemetry = false;
   };
 
+  bool on_libfabric() const { return handshake_ms_ > 0; }
+
+  // Returns the agent's name, or "" if nixl refuses it.
+  std::string add_agent(const std::string& card) {
+    char* given = nullptr;
+    if (load_remote_md(agent_, card.data(), card.size(), &given)) return {};
+    std::string name = given;
+    std::free(given);
+    return name;
+  }
+
+  // Does what Handshakes.greet does in transport/libfabric.py.
+  bool greet(const std::string& card) {
+    if (std::string name = add_agent(card); !name.empty()) {
+      auto status = std::async(std::launch::async, [this, name] {
+        return agent_make_connection(agent_, name.c_str(), nullptr);
+      });
+      if (status.wait_for(std::chrono::milliseconds(handshake_ms_)) != std::future_status::ready)
+        late_handshakes_.push_back(std::move(status));
+      else if (status.get() == 0)
+        return true;
+    }
+    invalidate_remote_md(agent_, add_agent(card).c_str());
+    return false;
+  }
+
   static void* open(const char* path) {
     if (void* library = dlopen(path, RTLD_NOW)) return library;
     throw std::runtime_error(dlerror());
@@ -147,7 +185,9 @@ class NixlTransport final : public Transport {
 
   void* library_;
   int memory_type_;  // 0: host, 1: GPU
-  int64_t device_;
+  int64_t device_, handshake_ms_;
+  std::set<Member> answered_;
+  std::vector<std::future<int>> late_handshakes_;  // fewer than the 255 peers that an agent can know
   Handle agent_ = nullptr, backend_ = nullptr, inbox_ = nullptr, source_ = nullptr, target_ = nullptr;
   std::vector<Handle> regions_;
   std::map<Member, std::string> agents_;
@@ -168,6 +208,7 @@ class NixlTransport final : public Transport {
   FUNCTION(deregister_mem, Handle, Handle, Handle);
   FUNCTION(get_local_md, Handle, void**, size_t*);
   FUNCTION(load_remote_md, Handle, const void*, size_t, char**);
+  FUNCTION(agent_make_connection, Handle, const char*, Handle);
   FUNCTION(invalidate_remote_md, Handle, const char*);
   FUNCTION(gen_notif, Handle, const char*, const void*, size_t, Handle);
   FUNCTION(get_notifs, Handle, Handle, Handle);

@@ -1,7 +1,7 @@
 """A wire on NVIDIA's nixl. It makes one-sided writes over RDMA if the host has an RDMA NIC, and otherwise
 over shared memory or TCP.
 
-Observed behaviour of nixl 1.5.1 with its UCX back end, and how it is handled:
+Observed behaviour of nixl 1.5.1 with its UCX back end, and how it is handled (see also ``libfabric.py``):
 
 * A killed peer is detected only by the next transfer or message to it: hence ``feel``. A stopped peer is
   never detected. Timeouts are left to the protocol.
@@ -36,7 +36,7 @@ from ftruntime.protocol.errors import ErrorClass
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Ack
 
-from . import ucx
+from . import libfabric, ucx
 from .nixl_credits import CELLS, Credits
 from .wire import Done, Failed, Gone, Heard, WireError, WireEvent, WireMessage, decode, encode
 from .wire_errors import UNREACHABLE, error_class
@@ -126,14 +126,14 @@ class NixlWire:
     Raises WireError when nixl is missing, or cannot register the slots.
     """
 
-    def __init__(
-        self, me: MemberId, sent: torch.Tensor, received: torch.Tensor, backend: str = "UCX"
-    ) -> None:
+    def __init__(self, me: MemberId, sent: torch.Tensor, received: torch.Tensor, backend: str = "") -> None:
         if me.replica >= CELLS:
             raise WireError(f"replica {me.replica} is one too many: rings have room for {CELLS}")
         self.me = me
         self._sent = sent
-        self._agent = _agent(agent_name(me), backend)
+        on_libfabric = backend == "LIBFABRIC" if backend else libfabric.is_chosen()
+        self._agent = _libfabric_agent(me) if on_libfabric else _agent(me, backend or "UCX")
+        self._handshakes = libfabric.Handshakes(self._agent) if on_libfabric else None
         self._peers: dict[MemberId, _Peer] = {}
         self._names: dict[str, MemberId] = {}
         self._numbers = itertools.count()
@@ -193,6 +193,8 @@ class NixlWire:
                 f"{seen.chunk_bytes} bytes, this rank version {VERSION} and {len(self._sent)} of "
                 f"{self._sent.shape[1]}"
             )
+        if self._handshakes is not None:
+            self._handshakes.greet(seen.agent, seen.metadata)
         if known is not None:
             self._release(peer, known)
         try:
@@ -233,7 +235,8 @@ class NixlWire:
         if known is not None:  # its messages are still delivered: it may not have noticed the failure
             self._release(peer, known)
             with suppress(Exception):
-                self._agent.remove_remote_agent(known.agent)
+                if self._handshakes is None:
+                    self._agent.remove_remote_agent(known.agent)
         self._events.append(Gone(peer, status))
 
     def _release(self, peer: MemberId, known: _Peer) -> None:
@@ -398,6 +401,8 @@ class NixlWire:
         for peer in list(self._peers):
             self.part(peer)
         self._events.clear()
+        if self._handshakes is not None:
+            self._handshakes.close()
         with suppress(Exception):
             self._credits.close()
         with suppress(Exception):
@@ -440,9 +445,19 @@ def _shipped(pattern: str, otherwise: str) -> Path:
     return next(package.parent.glob(f"*{package.name}*.libs/{pattern}"), Path(otherwise))
 
 
-def _agent(name: str, backend: str) -> Any:
+def _agent(me: MemberId, backend: str, threaded: bool = False) -> Any:
     nixl = _nixl()
-    return nixl.nixl_agent(name, nixl.nixl_agent_config(enable_prog_thread=False, backends=[backend]))
+    config = nixl.nixl_agent_config(enable_prog_thread=threaded, backends=[backend])
+    return nixl.nixl_agent(agent_name(me), config)
+
+
+def _libfabric_agent(me: MemberId) -> Any:
+    libfabric.guard()
+    agent = None
+    with suppress(Exception):  # reported in the next line, with the remedy
+        agent = _agent(me, "LIBFABRIC", threaded=True)
+    libfabric.require_guarded(agent is not None)
+    return agent
 
 
 def _status(error: Exception) -> str:

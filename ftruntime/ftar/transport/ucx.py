@@ -24,6 +24,8 @@ DEFAULTS: Final = {
     "UCX_MAX_RMA_RAILS": "1",
 }
 RDMA_TRANSPORTS: Final = ("rc_", "dc_", "srd")  # those with one-sided writes; "srd" is AWS's EFA
+RDMA_DEVICES: Final = Path("/sys/class/infiniband")
+PCI_ADDRESS: Final = re.compile(r"\w{4,}:\w\w:\w\w\.\d")
 GPU_DIRECT: Final = "UCX_IB_GPU_DIRECT_RDMA"
 LEAST_LOCKED_BYTES: Final = 64 << 20  # a rough floor for the queues and registered buffers of one rank
 
@@ -91,6 +93,25 @@ def reaches_gpus(library: Path) -> bool:
         os.environ[GPU_DIRECT] = before
 
 
+def keep_to_nearest_nic(found: list[Transport], gpu: Path, index: int, devices: Path = RDMA_DEVICES) -> None:
+    """Confine UCX to a NIC at the PCIe switch of the GPU whose folder in /sys is ``gpu``, unless the user has
+    chosen. GPUs that share several NICs take them in turn, by their ``index``.
+
+    UCX would choose the NIC for a write by the GPU, and that for its announcement by the rank's cores. Only
+    one NIC keeps the two in order (!).
+    """
+
+    def shared_bridges(port: str) -> int:
+        nic = devices / port.partition(":")[0] / "device"
+        common = Path(os.path.commonpath([nic.resolve(), gpu.resolve()]))
+        return sum(PCI_ADDRESS.fullmatch(part) is not None for part in common.parts)
+
+    nearness = {port: shared_bridges(port) for port in sorted({one.device for one in found if one.is_rdma})}
+    nearest = [port for port, bridges in nearness.items() if bridges == max(nearness.values()) > 0]
+    if nearest:
+        os.environ.setdefault("UCX_NET_DEVICES", nearest[index % len(nearest)])
+
+
 def describe(found: list[Transport]) -> str:
     """Say in a few words how gradients reach other hosts."""
     nics = sorted({transport.device for transport in found if transport.is_rdma})
@@ -100,7 +121,7 @@ def describe(found: list[Transport]) -> str:
     return f"TCP on {', '.join(interfaces)}" if interfaces else "shared memory only"
 
 
-def warning(found: list[Transport], library: Path, devices: Path = Path("/sys/class/infiniband")) -> str:
+def warning(found: list[Transport], library: Path, devices: Path = RDMA_DEVICES) -> str:
     """Return why a rank on a GPU will not get RDMA's speed, with the remedy, or "" if nothing is wrong.
     ``found`` are the transports of the UCX in ``library``."""
     locked_bytes = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
@@ -114,7 +135,7 @@ def warning(found: list[Transport], library: Path, devices: Path = Path("/sys/cl
     if not any(devices.glob("*")):
         reason = "this host or container has no RDMA NIC: ask the scheduler for one"
     elif any(driver.resolve().name == "efa" for driver in devices.glob("*/device/driver")):
-        reason = "UCX does not use this host's EFA devices: set FTHSDP_SUMS=nccl, with AWS's plug-in for NCCL"
+        reason = "UCX does not use this host's EFA: set FTHSDP_NIXL_BACKEND=libfabric or FTHSDP_SUMS=nccl"
     elif too_little and not _may_lock_all():
         reason = unlock
     else:
