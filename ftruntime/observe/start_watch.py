@@ -46,7 +46,9 @@ class StartWatch:
             threading.Thread(target=self._run, args=(path, note_s), name="ft-start", daemon=True).start()
 
     def _run(self, path: Path, note_s: float) -> None:
-        seen = noted = counted = None
+        seen: Activity | None = None  # at the last look
+        counted: Activity | None = None  # the same with its collectives, once it has stood still
+        noted: Activity | None = None
         moved_at = noted_at = time.monotonic()
         while (rank := self._look()) is not None:
             now = time.monotonic()

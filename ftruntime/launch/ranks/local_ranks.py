@@ -171,9 +171,9 @@ class LocalRanks:
     def take_failure(self, replica: Replica, position: Position) -> FailureRecord | None:
         """Return the record that a rank which has exited left of its failure, if any, and delete its file."""
         path = self._failure_files.get((replica, position))
-        return path and take_failure(path)
+        return None if path is None else take_failure(path)
 
     def take_start_note(self, replica: Replica, position: Position) -> Activity | None:
         """Do the same for its note of a long start."""
         path = self._failure_files.get((replica, position))
-        return path and take_start_note(path)
+        return None if path is None else take_start_note(path)
