@@ -25,8 +25,13 @@ COMMUNICATION: Final = (
     "torch.distributed.rendezvous",
 )
 SYNCHRONIZES: Final = re.compile(r"synchronize\w*\(|\.(item|tolist)\(")
-# One recorder is gloo's and one NCCL's. A build without NCCL lacks the second.
-DUMPS: Final = ("_dump_fr_trace_json", "_dump_nccl_trace_json")
+# The functions that dump each recorder, with their arguments. A build without NCCL lacks the second. From
+# torch 2.16 on, NCCL's new groups have recorders of their own, which earlier versions cannot be asked for.
+DUMPS: Final[tuple[tuple[str, dict[str, str]], ...]] = (
+    ("_dump_fr_trace_json", {}),
+    ("_dump_nccl_trace_json", {}),
+    *(("_dump_fr_trace_json", {"backend": name}) for name in ("nccl2", "nccl2-lazy", "nccl-lazy")),
+)
 
 
 def place_of(frame: FrameType) -> str:
@@ -93,11 +98,15 @@ def recorded_entries() -> list[Entry]:
     """Return the last operations of this process. There are none without torch, or if the recorder is off."""
     library = sys.modules.get("torch._C._distributed_c10d")
     entries = []
-    for name in DUMPS:
+    for name, arguments in DUMPS:
         if (dump := getattr(library, name, None)) is not None:
             try:
-                entries += msgspec.json.decode(dump(), type=_Dump).entries
-            except (RuntimeError, msgspec.DecodeError):  # a broken GPU, or another torch: no evidence
+                entries += msgspec.json.decode(dump(**arguments), type=_Dump).entries
+            except (
+                RuntimeError,
+                TypeError,
+                msgspec.DecodeError,
+            ):  # a broken GPU, or another torch: no evidence
                 continue
     return entries
 
