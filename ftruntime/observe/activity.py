@@ -67,7 +67,7 @@ def _source_line(frame: FrameType) -> str:
 
 
 class Entry(msgspec.Struct):
-    """One operation in the recorder. gloo only retires an entry, while NCCL completes it first."""
+    """Describes one collective in torch's flight recorder. gloo only retires it; NCCL completes it first."""
 
     process_group: tuple[str, str]  # its name and its description
     collective_seq_id: int
@@ -85,7 +85,7 @@ class Entry(msgspec.Struct):
 
     @property
     def operation(self) -> str:
-        """With its size where all members must give the same, so that two all-reduces can be told apart."""
+        """The collective's name. That of an all-reduce has its size, so that two can be told apart."""
         is_sized = self.profiling_name.endswith("all_reduce") and self.input_sizes
         return f"{self.profiling_name} of {self.input_sizes[0]}" if is_sized else self.profiling_name
 

@@ -100,7 +100,7 @@ def take_start_note(failure_file: Path) -> Activity | None:
 
 
 def _write(path: Path, rank: Activity) -> None:
-    """The rank may be killed at any moment, and half a note would count as silence."""
+    """Write a rank's activity atomically. It may be killed at any moment, and half a note counts as none."""
     draft = path.with_suffix(".draft")
     with contextlib.suppress(OSError):
         draft.write_bytes(msgspec.msgpack.encode(rank))

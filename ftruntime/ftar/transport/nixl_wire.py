@@ -419,7 +419,7 @@ def agent_name(me: MemberId) -> str:
 
 
 def _nixl() -> Any:
-    """The ``nixl`` package loads its build for the CUDA version of the installed torch."""
+    """Configure UCX and import ``nixl``, which loads its build for torch's CUDA version. Raises WireError."""
     ucx.configure()
     try:
         nixl = importlib.import_module("nixl")
