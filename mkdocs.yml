@@ -73,6 +73,7 @@ nav:
           - benchmarks/comparison/vs_stores.md
           - benchmarks/comparison/vs_torchft.md
           - benchmarks/crashtest/README.md
+          - benchmarks/crashtest/mutants.md
           - benchmarks/forecasts/gpu_loss.md
           - benchmarks/frameworks/stock.md
           - benchmarks/ftar/README.md
