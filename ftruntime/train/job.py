@@ -217,7 +217,8 @@ class Job:
             self.driver.journal.facts = audit_facts(self._feed, self.trainee, whole)
 
     def _phase_after_last_loop(self) -> Phase | None:
-        """Return the phase of a script's later Trainer. Raises SystemExit if that needs a new life."""
+        """Return the phase that follows the script's last loop, or None for its first Trainer. Raises
+        SystemExit if the process must restart to begin that phase."""
         if not (Job._next_phase and launched()):
             return None
         me = environment()

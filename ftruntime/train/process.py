@@ -323,7 +323,7 @@ class RankProcess:
         return self.drivers[0].worker.works()
 
     def _warming_up(self, until: int) -> Iterator[Work]:
-        """Yield the work before joining with the memory of a real step occupied, and then free its
+        """Yield the warm-up's work while as much memory is occupied as in a real step, and then free its
         gradients."""
         done = []
         with room_for_sums(self.trainee.place, self.config.ftar):
@@ -383,7 +383,7 @@ class RankProcess:
         return None if leader is None else leader.session.client.head
 
     def is_main(self) -> bool:
-        """See ``Trainer.is_main``."""
+        """Return whether this is the one rank of the job that should export the model."""
         return trained_last(self.drivers[0]) if self.drivers else self.phase.is_main
 
     def is_main_after_break(self) -> bool:

@@ -45,12 +45,12 @@ class Update(_UpdateFields):
 
 
 def stored_update(update: Update) -> list[Any]:
-    """Return what of ``update`` is equal at all replicas, as plain values for their state."""
+    """Return ``update`` as plain values for the state, without ``is_main``, which differs between ranks."""
     return [list(update[:-1]), dict(update.metrics), dict(update.sums)]
 
 
 def loaded_update(stored: list[Any]) -> Update:
-    """Return the update that a state came with. Another process has applied it, and was the main one."""
+    """Rebuild an update from ``stored_update``. ``is_main`` is false, since another process applied it."""
     fields, metrics, sums = stored
     update = Update(*[*fields, False])
     update.metrics = metrics

@@ -190,7 +190,7 @@ class TorchShelf:
                 raise OSError(str(error)) from None
 
     def _layout(self, own: list[Stage]) -> list[Stage]:
-        """Return the stages of all ranks, given the ``own``. Ranks compare only digests."""
+        """Return the pipeline stages of all ranks, given this process's ``own``. Equal ones are sent once."""
         by_digest = {checksum_of(msgspec.json.encode(stage.tensors)): stage for stage in own}
         if self._group is None:
             return list(by_digest.values())
@@ -213,7 +213,7 @@ class TorchShelf:
 
 
 def indexes_for(ranks: int) -> int:
-    """Return ``ranks`` if each of so many writes an index of its own, and otherwise 0."""
+    """Return how many ranks write an index of their own: all in a large replica, and 0 in a small one."""
     return ranks if ranks > ONE_INDEX_RANKS else 0
 
 

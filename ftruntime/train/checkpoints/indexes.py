@@ -39,7 +39,7 @@ def write_alone(writer: TensorWriter, content: dict[str, Any], position: int) ->
 
 
 def joined(indexes: Iterable[Metadata]) -> Metadata:
-    """Return one index for all ``indexes``. Of equal shards, the first is listed."""
+    """Merge ``indexes`` into one. A shard that several of them list is taken from the first."""
     whole = Metadata({}, planner_data={}, storage_data={})
     for index in indexes:
         whole.storage_meta = whole.storage_meta or index.storage_meta

@@ -72,8 +72,8 @@ class CheckpointReader:
         return map(self.index, ranks if self._format.indexes else [0])
 
     def fill(self, tensors: Mapping[str, Tensor], near: int) -> None:
-        """Fill the flat ``tensors`` wholly. The search for their shards begins at the stored rank ``near``,
-        which must have those that belong to a single rank."""
+        """Read the stored values of ``tensors`` into them, by their flat keys. The search for shards begins
+        at the stored rank ``near``, which must have the tensors that are stored for each rank separately."""
         search = ShardSearch(tensors)
         search.take(self.index(near), near)
         if self._format.indexes and not any(map(is_of_one_rank, search.missing)):
@@ -101,8 +101,8 @@ class CheckpointReader:
             read_pieces(self._folder, pieces)
 
     def _likely(self, search: ShardSearch, near: int) -> Iterator[int]:
-        """Yield ranks while ``search`` misses something: those that the layout names, and then all, the
-        nearest first."""
+        """Yield the ranks whose indexes to read next, until ``search`` is complete: first those that the
+        stored layout names, and then all others, the nearest first."""
         if search.missing and self._format.has_layout:
             yield from search.holders(msgspec.json.decode(self._content(LAYOUT, 0), type=list[Stage]))
         for distance in range(1, self.ranks):

@@ -95,7 +95,7 @@ def _of_all_ranks(own: dict[str, list[int]]) -> dict[str, list[int]]:
 
 
 def _share(reader: CheckpointReader, position: int, ranks: int) -> tuple[int, int]:
-    """Return the stored ranks that stand where rank ``position`` of ``ranks`` and the next one do."""
+    """Divide the stored ranks among the present ``ranks``, and return the start and end for ``position``."""
     return position * reader.ranks // ranks, (position + 1) * reader.ranks // ranks
 
 

@@ -26,7 +26,8 @@ from ftruntime.train.model.boxes import Box, Sharding, axes_of, splits_of
 
 
 class Stage(NamedTuple):
-    """The part of a layout for all ranks that hold the same ``tensors``. ``rank`` is one of them."""
+    """Says how ``tensors`` are sharded in one pipeline stage of a checkpoint. ``rank`` is one of its
+    ranks."""
 
     rank: int
     tensors: dict[str, Sharding]
@@ -48,7 +49,7 @@ def shardings_in(content: Mapping[str, Any]) -> dict[str, Sharding]:
 
 
 def has_shards(index: Metadata, tensors: Mapping[str, Tensor]) -> bool:
-    """Return whether ``index`` lists each local shard of ``tensors`` as it is."""
+    """Return whether ``index`` lists each local shard of ``tensors`` with the same offsets and sizes."""
     for key, tensor in tensors.items():
         stored = getattr(index.state_dict_metadata.get(key), "chunks", ())
         if not set(_boxes(tensor)) <= set(map(_box, stored)):
@@ -69,7 +70,7 @@ class ShardSearch:
         self._seen_at: dict[str, int] = {}
 
     def take(self, index: Metadata, rank: int) -> None:
-        """Keep what is missing of ``index``, which ``rank`` has written."""
+        """Move the missing shards that the ``index`` of ``rank`` lists from ``missing`` to ``found``."""
         for key in list(self.missing):
             entry = index.state_dict_metadata.get(key)
             if not isinstance(entry, TensorStorageMetadata):

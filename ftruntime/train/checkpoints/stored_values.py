@@ -1,4 +1,4 @@
-"""Tells an adapter what it has noted in a stored job, before it makes the job's loader and schedule."""
+"""Lets an adapter read what it stored in a job's state, before it builds the loader and the schedule."""
 
 from __future__ import annotations
 

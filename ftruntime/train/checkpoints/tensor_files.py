@@ -100,7 +100,7 @@ class _HashedItem:
                 self._block.reset()
 
     def flush(self) -> None:
-        """torch needs this method; the file is flushed at its end."""
+        """Do nothing. torch requires this method, and the file is flushed when it is complete."""
 
     def sums(self) -> bytes:
         """Return ``Blocks.sums``, or raise the error with which a write has failed."""
@@ -120,8 +120,8 @@ class TensorWriter(StorageWriter):
         self.sums: dict[str, str] = {}
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> Future[list[WriteResult]]:
-        """Write the items of ``plan``. The small ones stand together, so that other ranks get the replicated
-        ones with one request."""
+        """Write the items of ``plan`` into this rank's files. They are sorted by size, so that other ranks
+        can read the small, replicated ones with one request."""
         items = sorted(plan.items, key=_size_bytes)
         count = min(MAX_STREAMS, 1 + sum(map(_size_bytes, items)) // STREAM_BYTES)
 

@@ -120,7 +120,7 @@ class Feed(ABC):
         raise ConfigError("a batch that ramps up needs a map-style dataset: give accumulation= one number")
 
     def is_trained(self, stream: int, index: int) -> bool:
-        """Return whether a ramp leaves a sample at this position of the ledger."""
+        """Return whether this position of the ledger holds a sample. A batch that ramps up leaves gaps."""
         return True
 
     def digest(self, ranges: Sequence[SampleRange]) -> int:

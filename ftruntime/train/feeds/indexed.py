@@ -141,7 +141,8 @@ class IndexedFeed(Feed):
         return self._fetched(ranges, plan, self._limit.skip)
 
     def reread(self, ranges: Sequence[SampleRange]) -> list[Batch]:
-        """Pass over unreadable samples, which the replica that trains them reports."""
+        """Return the batches of samples that another replica trains. Unreadable ones are left out silently,
+        because that replica reports them."""
         return self._fetched(ranges, None, lambda damages: None)
 
     def _fetched(
@@ -204,7 +205,7 @@ class IndexedFeed(Feed):
 
 
 class _Sampler(Dataset[Any]):
-    """Its only item has the hashes for ``IndexedFeed.sample``."""
+    """A dataset with one item, the hashes for ``IndexedFeed.sample``, so that a worker can compute them."""
 
     def __init__(self, dataset: Any, order: Order | ReplayedOrder) -> None:
         self._dataset = dataset

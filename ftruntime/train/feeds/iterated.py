@@ -162,7 +162,7 @@ class IteratedFeed(Feed):
         return stream * self._share.ranks + self._share.part
 
     def _folder_of(self, part: int | str) -> Path | None:
-        """Return a folder that only jobs with the same numbers for their batches share."""
+        """Return the folder for ``part``, a shard or "lengths". Its name says how batches are numbered."""
         order = "-strided" if self._stride > 1 else "-waiting" if self._waits else ""
         return self._folder / f"{part}-of-{self._shards}{order}" if self._folder else None
 
@@ -201,7 +201,7 @@ class IteratedFeed(Feed):
             )
 
     def _announce_end(self, batches: list[Batch]) -> None:
-        """Say that a shard waits or begins again. Of equally long shards, only the first to end does."""
+        """Print what a shard does after its last batch. Of equally long shards, only one prints it."""
         if self._waits and all(batch.samples for batch in batches):
             return
         then = "begins again, even if others have rows left"

@@ -36,8 +36,8 @@ class ShardLengths:
         self._count = count
 
     def of_others(self, shard: int, epoch: int, begins: int, length: int) -> Iterator[int]:
-        """Note that ``shard`` has ended after ``length`` batches, and yield numbers of batches that other
-        shards have at least. The largest is the length of the longest. Raises ConfigError."""
+        """Record that ``shard`` has ended after ``length`` batches, and yield lower bounds for the lengths of
+        the other shards. The largest bound is the length of the longest. Raises ConfigError."""
         self._note(shard, epoch, length)
         known = self._noted(epoch)
         for distance in range(1, self._shards):  # so that waiting ranks read different shards
@@ -66,7 +66,7 @@ class ShardLengths:
         self._note(shard, epoch, passed)
 
     def _noted(self, epoch: int) -> dict[int, int]:
-        """Return the lengths by shard that have a file. Raises ConfigError if a shard has two."""
+        """Return the length of each shard that has a file for ``epoch``. Raises ConfigError for two."""
         lengths: dict[int, int] = {}
         if self._folder is None:
             return lengths

@@ -22,7 +22,7 @@ _AUDITED = 8  # streams that an audit reads, and samples of each
 
 
 class SourceFeed(Feed):
-    """``whole_batch`` is the source's ``batch_size``, the samples of a rank in a step, or else 0."""
+    """Reads a ``SampleSource``. ``whole_batch`` is its ``batch_size`` (a rank's samples in a step), or 0."""
 
     def __init__(self, source: SampleSource, max_damaged: int) -> None:
         self._source = self.maker = source

@@ -84,8 +84,8 @@ class Body:
             work.waited_s = self._waits.begin()
 
     def _read(self, work: Work) -> list[Batch]:
-        """Return the batches of ``work``. Of two passes over them the first gets a copy, which it may
-        change."""
+        """Return the batches of ``work``. If it is computed twice, the first pass gets a copy, because the
+        script may change its batches."""
         kept = self._for_second_pass
         self._for_second_pass = None
         if work.repeated:
@@ -100,7 +100,7 @@ class Body:
 
     @contextmanager
     def attesting(self, work: Work, step: Step) -> Iterator[None]:
-        """Report the result of the block, which runs and completes ``step``, if the driver wants it."""
+        """Watch the block, which runs ``step``, and give the driver a sketch of its gradient if it asks."""
         works = work.parts if isinstance(work, JointWork) else [work]
         if works[0].attest is None:
             yield

@@ -241,7 +241,7 @@ class _Flow:
 
 
 class _Followed(Tensor):
-    """A tensor whose values come from one that ``flow`` follows."""
+    """Marks a tensor that ``flow`` tracks, or one computed from it. Its operations go through ``flow``."""
 
     flow: ClassVar[_Flow]
 

@@ -74,7 +74,7 @@ class LoopForm(Protocol):
 
 
 class DataForm:
-    """The form in which the script reports each loss with its weight."""
+    """The usual loop form, in which the script reports each loss with its weight."""
 
     adopts_state = True
     collector: type[SubmittedGradients] = Gradients
@@ -120,7 +120,7 @@ class DataForm:
 
 
 class SubmittedForm(DataForm):
-    """The form in which the script records its losses and submits their gradients."""
+    """The loop form of a ``Job``, whose script calls ``step.record`` and ``step.submit``."""
 
     collector = SubmittedGradients
 

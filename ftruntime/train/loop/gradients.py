@@ -194,7 +194,7 @@ class Gradients(SubmittedGradients):
 
     @property
     def in_unit_of_sums(self) -> bool:
-        """Whether gradients may be added that come from a sum."""
+        """Whether pending gradients are unscaled, so that those of a summed loss may be added to them."""
         return is_one(self._unit)
 
     def _change_unit(self, unit: Number) -> None:
@@ -298,7 +298,8 @@ class Gradients(SubmittedGradients):
         self._being_read = {}
 
     def so_far(self) -> list[tuple[Tensor, Tensor, Number]] | None:
-        """Return pieces whose sum over all ranks is that of the buckets, if the step were to end now."""
+        """Return this rank's gradients so far, as (parameter, elements, factor). Summed over all ranks, they
+        give what the buckets would if the step ended now. Returns None while FSDP holds unreduced ones."""
         work = self._work
         assert work is not None
         if any(sharded.unreduced() for sharded in self._sharded):

@@ -254,7 +254,7 @@ class Guards(StateGuards):
         self._take_norms()
 
     def _take_norms(self) -> None:
-        """Note the gradients as the last pass has left them."""
+        """Record the norms of the gradients after a pass, to notice if the script changes them."""
         for param in [p for p in self._collected if p.grad is None]:
             self._grads.pop(param, None)
         self._norms = self._present_norms() if self._compares_norms and self._grads else None

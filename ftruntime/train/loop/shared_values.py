@@ -10,7 +10,7 @@ from ftruntime.protocol.config import JobConfig
 
 
 class SharedValues:
-    """Queues values by name. The oldest of each rides in the totals of every attempt until one commits.
+    """Queues values by name. Every attempt sends the oldest of each in its totals, until one commits.
 
     A value is usually the result of a pause, during which the other replicas have trained on. The attempt in
     which it was found is then thrown away, and a later one must carry it.
@@ -26,7 +26,7 @@ class SharedValues:
             self._queues.setdefault(name, deque()).append(value)
 
     def for_attempt(self, work: Work, config: JobConfig) -> dict[str, float]:
-        """Return the values for the totals of ``work``. Passes that are compared must get equal ones."""
+        """Return the values to send in the totals of ``work``. Two passes that are compared get the same."""
         if work.plan is None or (work.discarded and not work.repeated):
             return {}
         if work.repeated or not config.duplicates(work.step):
@@ -35,7 +35,7 @@ class SharedValues:
         return self._sent
 
     def committed(self, step: int, names: Collection[str]) -> None:
-        """Note that this replica has contributed to ``step``, whose totals had values for ``names``."""
+        """Drop the sent values of ``names`` from the queues, now that ``step`` has committed with them."""
         if step == self._sent_at:
             for name in self._sent.keys() & names:
                 self._queues[name].popleft()

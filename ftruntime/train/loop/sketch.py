@@ -68,14 +68,14 @@ class Sketch:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Note the precision of the backward passes in the block. On a GPU, even float32 may be coarse."""
+        """Record whether the block's backward passes use less than float32. On a GPU that is assumed."""
         is_looked_for = self._works[0].discarded and self._place.on_cpu
         looking = before_backward(lambda root: self._precisions.append(has_coarse_nodes(root)))
         with looking if is_looked_for else nullcontext():
             yield
 
     def add_state(self) -> None:
-        """Let the result have a checksum of the state, by which other hooks and optimizers show."""
+        """Add a checksum of the state to the result, which reveals a different hook or optimizer."""
         trainee = self._trainee
         trainee.state()  # waits for copies of offloaded tensors
         samples = (sampled_elements(t) for t in trainee.tensors if type(t) in (Tensor, torch.nn.Parameter))
@@ -106,8 +106,9 @@ class Sketch:
         return self._part_of[self._trainee.content.param_names[param]], sums * factor
 
     def report_microbatch(self, gradients: SubmittedGradients, ranges: Ranges, is_separate: bool) -> bool:
-        """Report the first microbatch, which has ``ranges``, if it ``is_separate`` from the others at all
-        ranks. Otherwise ``report`` will report the whole attempt. Returns whether the rest is of no use."""
+        """Report the sketch of the first microbatch, which has ``ranges``, if it ``is_separate`` from the
+        others at all ranks. Otherwise ``report`` covers the whole attempt. Returns whether the attempt can
+        end here, because it was run only for this result."""
         pieces = gradients.so_far()
         addends = (self._addend(*piece) for piece in pieces or ())
         self._report(addends, ranges, is_separate and pieces is not None)

@@ -24,8 +24,8 @@ LIBRARIES: Final = ("torch", "ftruntime", "fthsdp", "contextlib", "importlib", "
 
 
 class LayoutError(ConfigError):
-    """What a whole life has stored does not fit a shrunk one, or cannot be read. It may be of an earlier
-    launch, and about to be replaced, so this does not go into the rules."""
+    """Raised when the files that a whole replica has stored do not fit a shrunk one, or cannot be read. They
+    may be stale and about to be replaced, so this refusal is not saved in the shrink rules."""
 
 
 class MisfitError(ConfigError):
@@ -51,11 +51,11 @@ class FailureReport:
         sys.excepthook = self
 
     def prepared(self, rank: str) -> None:
-        """The Trainer of ``rank`` is made. Whatever is refused from now on is the script's own doing."""
+        """Note that the Trainer of ``rank`` is made. Later refusals are the script's fault, and final."""
         self._rank = rank
 
     def working(self, rank: str, work: Work) -> None:
-        """``rank`` runs the body for ``work``, or the update that follows."""
+        """Note the step and samples of ``work``, so that a failure in its body or update can name them."""
         self._rank = rank
         if work.is_ordered and work.ranges:
             first = work.ranges[0]
@@ -63,7 +63,7 @@ class FailureReport:
             self._samples = (first.stream, first.start)
 
     def finished(self, rank: str, step: int) -> None:
-        """The loop is over. A restarted rank gets here without any work."""
+        """Note that the loop has ended at ``step``. A restarted rank may get here without any work."""
         self._rank = rank
         self._step = step
         self._samples = None
@@ -110,7 +110,7 @@ def final_refusals() -> Iterator[None]:
 
 
 def _line_of_script(trace: TracebackType | None) -> str:
-    """The innermost one outside ``LIBRARIES``."""
+    """Return " (FILE, line N)" for the innermost frame of ``trace`` outside ``LIBRARIES``, or ""."""
     found = ""
     for frame, line in traceback.walk_tb(trace):
         if frame.f_globals.get("__name__", "").partition(".")[0] in LIBRARIES:

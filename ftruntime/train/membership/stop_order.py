@@ -30,7 +30,8 @@ def order_stop(driver: Driver) -> Head | None:
 
 
 def _stop_once(head: Head) -> Head:
-    """Return the head with the order. Every replica may give it, and only the first changes anything."""
+    """Return ``head`` with an order to stop after the current step. Any replica may give the order, and all
+    but the first get ConfigError."""
     if 0 < head.until <= head.end.step + 1:
         raise ConfigError("the job ends by then anyway")
     return steering.stop(head, head.end.step + 1)

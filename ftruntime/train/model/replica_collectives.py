@@ -66,7 +66,7 @@ def _grouped(every: list[T]) -> list[Held[T]]:
 
 
 def first_given(own: str, group: dist.ProcessGroup | None = None) -> Held[str] | None:
-    """Return the first ``own`` that is not empty, with its rank, or None. All ranks must call it."""
+    """Return the first non-empty ``own`` of any rank, with that rank, or None. All ranks must call it."""
     if not dist.is_initialized() or dist.get_world_size() == 1:
         return Held(own, 0, 1) if own else None
     ranks = dist.get_world_size()

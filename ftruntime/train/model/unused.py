@@ -32,7 +32,7 @@ def markable(groups: Sequence[Group], names: dict[Tensor, str]) -> set[Tensor]:
 
 
 class UnusedParameters:
-    """Finds the marks in the summed buckets ``groups``."""
+    """Finds the parameters that no replica has used, by the negative zeros in the summed buckets."""
 
     def __init__(self, groups: Sequence[Group], device: torch.device) -> None:
         pieces = [[piece for piece in group.pieces if piece.numel] for group in groups]

@@ -84,7 +84,8 @@ def listed(changes: Collection[Change]) -> str:
 
 
 def _script_kind(name: str) -> Kind:
-    """A scheduler keeps the rate of the next step in the state, while ``lr`` is asked before each update."""
+    """Return the kind of a change to the script's setting ``name``. ``lr`` is called before each update, so
+    it is UPDATE. A scheduler keeps the next rate in the state, so it is STATE."""
     return Kind.UPDATE if name.startswith(("max_norm", RATE_AT)) and not name.endswith(FACTOR) else Kind.STATE
 
 

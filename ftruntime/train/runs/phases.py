@@ -65,7 +65,8 @@ class Phase:
         return len(self.earlier) + 1
 
     def locate(self, folder: Path | None, last: str | None, joins: bool = False) -> None:
-        """Find out where the job is, whose run is in ``folder`` and at the checkpoint ``last``.
+        """Set ``end`` or ``is_new`` according to the phase that the job has reached. Its run is in
+        ``folder``, at the checkpoint ``last``.
 
         ``last`` is "" if the newest state is not saved, and None if the store does not say. A replica that
         ``joins`` others in its own phase does not wait for a storage that is down.
@@ -99,7 +100,7 @@ class Phase:
             self._write(write)
 
     def pass_over(self, trainee: TorchTrainee) -> None:
-        """Give ``trainee`` the last state of this phase, which has ended."""
+        """Load the last checkpoint of this phase, which the job has already finished, into ``trainee``."""
         me = self._me
         end = self.end
         assert end is not None
@@ -133,7 +134,7 @@ class Phase:
             time.sleep(POLL_S)
 
     def note_stop(self, head: Head) -> None:
-        """Note that the script has stopped this phase, and not an operator the job. Only rank 0 calls it."""
+        """Record that the script ordered the stop, which then ends only this phase. Only rank 0 calls it."""
         if self._me.checkpoints is not None:
             with contextlib.suppress(OSError):  # the last checkpoint reports such a disk
                 write_note(folder_of(self._me.checkpoints, head.chain[0].lineage) / STOPPED, head.until)
@@ -195,7 +196,7 @@ class Phase:
 
 
 def _ends(folder: Path | None, last: str | None) -> tuple[PhaseEnd, ...]:
-    """Return the ends of all phases that the job is past. An end that it has gone back from is none."""
+    """Return the ends of the phases that the job has finished, without one that a rollback has undone."""
     if folder is None:
         return ()
     own = own_end(folder)

@@ -162,8 +162,8 @@ class Resumption:
     # -- what is there -------------------------------------------------------------------------
 
     def _find(self) -> Found:
-        """Look at the job. A lease can outlive its process, so before a running job makes this process give
-        up a change, one of its leaders must answer."""
+        """Return the job's present state. If it seems to run with other settings, wait until a leader answers
+        or the leases end, because a lease can outlive its process."""
         me = self._me
         told = False
         while True:
@@ -276,7 +276,7 @@ class Resumption:
         return [change for change in found if change.kind >= least]
 
     def _constants(self, run: Run | None) -> list[str]:
-        """Return the buffers that the script now computes otherwise. Shards of two layouts prove nothing."""
+        """Return the buffers whose initial values differ from those of ``run``; none in another layout."""
         if self._program is None or run is None or not self._has_layout_of(run):
             return []
         return self._program.edited_constants(run.program)

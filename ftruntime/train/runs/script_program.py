@@ -1,4 +1,4 @@
-"""Finds out what a script runs and what it has made, and compares that with a job (docs/resume.md)."""
+"""Describes a script's code, data and initial weights, and compares them with a job's (docs/resume.md)."""
 
 from __future__ import annotations
 
@@ -129,8 +129,9 @@ class ScriptProgram:
     def refuse_other_data(
         self, of_job: Program, of_replicas: Mapping[int, Program], is_running: bool
     ) -> None:
-        """Raise ConfigError if a sample differs. While the job runs, this host alone may have another copy
-        of the data, so that another life is worth trying. ``of_replicas`` are their last lives' programs."""
+        """Raise ConfigError if a sample differs from the job's. While the job runs, that is not final,
+        because only this host's copy of the data may differ. ``of_replicas`` has the program of each
+        replica's last life."""
         data = of_job.data
         if self.own.own_data and of_replicas:
             # The script may augment differently in each replica, unless two have shown that it does not.
@@ -198,7 +199,7 @@ def mesh_in(layout: str) -> str:
 
 
 def _place_of(tensor: Tensor) -> list[tuple[str, int, int]]:
-    """Return how each dimension of its mesh cuts ``tensor``, into how many shards, and this rank's one."""
+    """Return for each mesh dimension that shards ``tensor``: how, into how many shards, and this rank's."""
     if not isinstance(tensor, DTensor):
         return []
     return [
@@ -247,7 +248,7 @@ def _bytes(tensor: Tensor) -> bytes:
 
 
 def _processor(device: torch.device) -> str:
-    """Name what the kernels are chosen for. Another one rounds, and may draw random numbers, otherwise."""
+    """Return the GPU's name or the CPU's instruction set, on which rounding and random numbers depend."""
     if device.type == "cuda":
         return torch.cuda.get_device_name(device)
     return torch.backends.cpu.get_cpu_capability() if device.type == "cpu" else device.type
@@ -278,7 +279,7 @@ def _variables(sources: Iterable[bytes]) -> dict[str, str]:
 
 
 def _is_own_code(maker: object) -> bool:
-    """Return whether a function or an object of a class in the script's own files makes the samples."""
+    """Return whether ``maker``, which makes the samples, is defined in the script's own files."""
     name = getattr(maker, "__module__", "")
     if is_own_module(name, getattr(sys.modules.get(name), "__file__", None)):
         return True

@@ -93,7 +93,7 @@ class ScriptSettings:
         self._reached = [_steps_in(stand_ins[one]) for one in self._schedulers if is_replaced]
 
     def impose(self, changed: Collection[str], step: int) -> None:
-        """Give the script's values of the settings ``changed`` to the loaded state, which is of ``step``.
+        """Overwrite the ``changed`` settings in the state just loaded, of ``step``, with the script's values.
 
         If the schedule has changed, it continues where the new one is after as many steps. Raises
         ConfigError.

@@ -114,7 +114,7 @@ def state_like(value: Any, param: Tensor) -> Any:
 
 
 def parameters_of_parts(trainee: TorchTrainee) -> list[Tensor | None]:
-    """Return, for each part of the training state, the parameter that it is or belongs to, or None."""
+    """Return the parameter that each part of the training state belongs to, or None for other parts."""
     return trainee.content.owners
 
 

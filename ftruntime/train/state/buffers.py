@@ -167,7 +167,7 @@ class Buffers:
         return [buffer.part() for buffer in self._stored]
 
     def computed(self) -> dict[str, Tensor]:
-        """Return this rank's shards of the buffers that are in no state_dict, by name."""
+        """Return this rank's shards of the non-persistent buffers, which the script computes, by name."""
         return {buffer.name: buffer.shard() for buffer in self._all if not buffer.persistent}
 
     def digests(self) -> dict[str, str]:

@@ -129,7 +129,8 @@ class StateObject:
             self.target.load_state_dict(content)
 
     def _filled(self, key: str, new: Any) -> Any:
-        """Return the object that ``key`` had at first, with the content of ``new``, or else ``new``."""
+        """Copy ``new`` into the object that ``key`` held at first, and return that object, to which the
+        script may still refer. Returns ``new`` itself if there is none, or if an update has replaced it."""
         if isinstance(new, dict):
             for name, item in new.items():
                 new[name] = self._filled(f"{key}.{name}", item)

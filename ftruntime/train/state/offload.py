@@ -57,7 +57,7 @@ class Offload:
         self._leaving: deque[tuple[State, Copied]] = deque()  # state that is on its way home
 
     def _at_home(self, bucket: int) -> State:
-        """Return the homes of the tensors that the optimizer has by now for the parameters of ``bucket``."""
+        """Return the host copies of the state that the optimizer has so far for ``bucket``."""
         return [
             (param, key, home)
             for param in self._buckets[bucket]
@@ -73,13 +73,13 @@ class Offload:
             self._here[bucket] = here, self._queue.copy(_pairs(here, home))
 
     def settle(self) -> None:
-        """Wait until all state is at home, where the host may read or replace it."""
+        """Wait until all state is back in host memory, where it may be read or replaced."""
         for _, gone in tuple(self._leaving):
             gone.wait()
         self._leaving.clear()
 
     def forget(self) -> None:
-        """Drop what was prefetched, because the state at home was replaced."""
+        """Drop what was prefetched, because the state in host memory was replaced."""
         for _, arrived in self._here.values():
             arrived.before_next()
         self._here.clear()
@@ -93,7 +93,7 @@ class Offload:
             self._update(bucket, grads[bucket])
 
     def _update(self, bucket: int, grads: Sequence[Tensor | None]) -> None:
-        """Step the parameters of ``bucket``, and have their state taken home."""
+        """Step the parameters of ``bucket``, and start copying their state back to the host."""
         self.prefetch(bucket)
         here, arrived = self._here.pop(bucket)
         arrived.before_next()

@@ -221,7 +221,7 @@ class OptimizerState:
     # -- an update -----------------------------------------------------------------------------
 
     def begin_update(self, step: int) -> bool:
-        """Make the optimizers as new as the script made them, if ``step`` is a job's first.
+        """Reset the optimizers to the state in which the script made them, if ``step`` is a job's first.
 
         Returns whether their tensors may have changed by that.
         """

@@ -50,7 +50,7 @@ def slot_key(cell: Cell, path: str, tensor: Tensor) -> tuple[Any, ...]:
 
 
 def address_of(tensor: Tensor) -> tuple[Any, ...]:
-    """Return a key that is equal for two names of one tensor."""
+    """Return a key that is equal for tensors which view the same memory in the same way."""
     shard = local(next(inner_tensors(tensor))[1])
     return shard.data_ptr() or id(tensor), shard.shape, shard.stride(), shard.dtype
 

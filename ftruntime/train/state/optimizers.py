@@ -138,7 +138,7 @@ def _within(holder: Any, seen: set[int]) -> Iterator[optim.Optimizer]:
 
 
 def is_torch_optimizer(optimizer: object) -> bool:
-    """Return whether it is one of torch's own, which keep nothing but tensors, and those in ``state``."""
+    """Return whether ``optimizer`` is one of torch's own, whose only state is the tensors in ``state``."""
     return type(optimizer).__module__.startswith("torch.optim.")
 
 

@@ -38,7 +38,7 @@ class ShardTrainee(TorchTrainee):
     def apply_in_turn(
         self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float], free: Callable[[int], None]
     ) -> None:
-        """Wait for the whole copy, since a framework changes the state in an unknown order."""
+        """Apply the update once the state's snapshot is complete, as a framework may write in any order."""
         free(ALL_VIEWS)
         self.apply(sums, plan, scalars)
 

@@ -235,15 +235,16 @@ class TorchTrainee:
         self._update(sums, plan, scalars, (self._offload or self.optimizers).step, _nothing_is_copied)
 
     def turns(self) -> list[int]:
-        """Return the order in which to copy the views. The plain values change last, but are small and go
-        first."""
+        """Return the order in which a snapshot should copy the views of the state, which is that in which an
+        update changes them. The plain values change last, but are small and go first."""
         return [self._values_view, *self._other_views, *(view for views in self._views for view in views)]
 
     @record_function("fthsdp.apply")
     def apply_in_turn(
         self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float], free: Callable[[int], None]
     ) -> None:
-        """Do what ``apply`` does, bucket by bucket if the optimizer allows that."""
+        """Apply one update while a snapshot is being copied, bucket by bucket if the optimizer allows that.
+        ``free(view)`` waits until that view of the state is copied."""
         step = (self._offload or self.optimizers).step
         single = self.optimizers.single
         first = self.turns()
@@ -386,7 +387,7 @@ class TorchTrainee:
 
 
 def _nothing_is_copied(view: int) -> None:
-    """Stand for ``free`` in an update that no copy of the state accompanies."""
+    """Do nothing. This is the ``free`` of an update during which no snapshot is being copied."""
 
 
 def _schedulers(given: Any, hooks: UpdateHooks) -> list[Any]:
