@@ -19,12 +19,24 @@ STORES(cuCtxGetCurrent, (void** out), *out = pushed ? pushed_contexts[pushed - 1
 STORES(cuCtxPushCurrent_v2, (void* context), pushed_contexts[pushed++] = context)
 STORES(cuCtxGetId, (void* context, long* out), *out = 1)
 STORES(cuGetErrorString, (int error, const char** out), *out = "stand-in")
-RETURNS(cuDeviceGetCount, GPUS)
 RETURNS(cuDriverGetVersion, CUDA_VERSION)
 RETURNS(cuCtxGetDevice, own_device())
 RETURNS(cuCtxGetFlags, 0)
-SUCCEEDS(cuInit) SUCCEEDS(cuCtxSetCurrent) SUCCEEDS(cuDevicePrimaryCtxRelease_v2)
+SUCCEEDS(cuCtxSetCurrent) SUCCEEDS(cuDevicePrimaryCtxRelease_v2)
 UNSUPPORTED(cuCtxGetLimit) UNSUPPORTED(cuCtxSetLimit) UNSUPPORTED(cuGetProcAddress_v2)
+
+// A real driver is unusable in the fork of a process that has initialised it.
+static pid_t initialised_in;
+
+int cuInit(unsigned flags) {
+  if (!initialised_in) initialised_in = getpid();
+  return initialised_in == getpid() ? SUCCESS : NOT_INITIALIZED;
+}
+
+int cuDeviceGetCount(int* out) {
+  *out = GPUS;
+  return initialised_in == getpid() ? SUCCESS : NOT_INITIALIZED;
+}
 
 int cuCtxPopCurrent_v2(void** out) {
   pushed--;
@@ -86,8 +98,7 @@ int cuIpcGetMemHandle() {
 }
 
 int cuFlushGPUDirectRDMAWrites(int target, int scope) {
-  static int flushes;
-  if (!flushes++) REPORT("flush with scope %d", scope);
+  ONCE(REPORT("flush with scope %d", scope));
   return SUCCESS;
 }
 

@@ -1,36 +1,57 @@
-"""A job of two replicas on GPUs. Replica 1 is killed, returns, and then hangs; replica 0 trains on."""
+"""A job of two replicas on GPUs. Replica 1 is killed, returns, and then hangs; replica 0 trains on.
+
+A replica of several ranks is sharded with FSDP, and its last rank is the one that fails.
+"""
 
 import os
 import signal
+import sys
 import time
 from pathlib import Path
 
-import torch
+is_fork = "torch" in sys.modules
 
-from fthsdp import Trainer, local_device, replica_mesh
-from ftruntime.ftar.device import cuda_driver
+import torch  # noqa: E402
+from torch.distributed.fsdp import fully_shard  # noqa: E402
+
+from fthsdp import Trainer, local_device, replica_mesh  # noqa: E402
+from ftruntime.ftar.device import cuda_driver  # noqa: E402
+from ftruntime.observe.activity import recorded_entries  # noqa: E402
 
 cuda_driver.RDMA_DEVICES = Path("nics")
-replica, life = int(os.environ["FTHSDP_REPLICA"]), int(os.environ["FTHSDP_LIFE"])
-print(f"replica {replica} is process {os.getpid()}", flush=True)
+replica, life, rank = (int(os.environ[name]) for name in ("FTHSDP_REPLICA", "FTHSDP_LIFE", "RANK"))
+print(f"rank {replica}/{rank} is process {os.getpid()}, {'forked' if is_fork else 'started'}", flush=True)
 contributors = []
 
 
 def record(update):
     contributors.append(update.replicas)
-    if replica == 0:
+    if (replica, rank) == (0, 0):
         print(f"step {update.step} had {update.replicas}", flush=True)
 
 
-replica_mesh()
-model = torch.nn.ParameterList([torch.zeros(1 << 16, device=local_device())])
+class Scale(torch.nn.Module):
+    """It multiplies no matrices, because the stand-in has no cuBLAS."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(1 << 16, device=local_device()))
+
+    def forward(self, x):
+        return self.weight * x[0]
+
+
+mesh = replica_mesh()
+torch.distributed.all_reduce(torch.zeros(1, device=local_device()))
+print(f"recorded: {[entry.profiling_name for entry in recorded_entries()]}", flush=True)
+model = fully_shard(Scale(), mesh=mesh) if mesh.size() > 1 else Scale()
 data = torch.utils.data.DataLoader(torch.ones(64, 1))
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 settings = {"timeouts": {"chunk": 4.0}, "stragglers": "ignore"}
 job = Trainer(model, optimizer, data=data, after_update=record, save_every=2, config=settings)
 for step in job.steps(until=1_000_000):
-    if replica == 1 and contributors[-3:] == [2, 2, 2]:
+    if (replica, rank) == (1, mesh.size() - 1) and contributors[-3:] == [2, 2, 2]:
         os.kill(os.getpid(), signal.SIGKILL) if life == 0 else time.sleep(1e4)
     time.sleep(0.3)
     for x in step:
-        step.backward((model[0] * x[0]).mean())
+        step.backward(model(x).mean())

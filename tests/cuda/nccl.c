@@ -19,9 +19,39 @@ int ncclCommInitRankConfig(Counters** out, int size, UniqueId id, int rank) {
   return close(file);
 }
 
+static int collective(Counters* counters, void* stream) {
+  *marker_of(stream) = (Marker){counters, ++counters->counts[counters->rank]};
+  return SUCCESS;
+}
+
 int ncclAllReduce(void* source, void* target, size_t count, int type, int operation, Counters* counters,
                   void* stream) {
-  *marker_of(stream) = (Marker){counters, ++counters->counts[counters->rank]};
+  return collective(counters, stream);
+}
+
+int ncclReduceScatter(void* source, void* target, size_t count, int type, int operation, Counters* counters,
+                      void* stream) {
+  ONCE(REPORT("reduce-scatter among %d ranks", counters->size));
+  return collective(counters, stream);
+}
+
+int ncclAllGather(void* source, void* target, size_t count, int type, Counters* counters, void* stream) {
+  return collective(counters, stream);
+}
+
+// The group of torch 2.16 calls these too.
+int ncclAllReduceConfig() __attribute__((alias("ncclAllReduce")));
+int ncclReduceScatterConfig() __attribute__((alias("ncclReduceScatter")));
+int ncclAllGatherConfig() __attribute__((alias("ncclAllGather")));
+SUCCEEDS(ncclCommRegister) SUCCEEDS(ncclCommDeregister)
+
+int ncclCommUserRank(Counters* counters, int* out) {
+  *out = counters->rank;
+  return SUCCESS;
+}
+
+int ncclCommCount(Counters* counters, int* out) {
+  *out = counters->size;
   return SUCCESS;
 }
 

@@ -6,10 +6,14 @@
 int has_context[GPUS];
 static __thread int current_device;
 
-RETURNS(cudaGetDeviceCount, GPUS)
 RETURNS(cudaGetDevice, current_device)
 RETURNS(cudaDriverGetVersion, CUDA_VERSION)
 RETURNS(cudaDeviceGetAttribute, 1024)
+
+int cudaGetDeviceCount(int* out) {
+  *out = GPUS;
+  return cuInit(0);
+}
 
 // From CUDA 12 on, choosing a device creates its context.
 int cudaSetDevice(int index) {
@@ -123,6 +127,8 @@ int cudaStreamIsCapturing(void* stream, int* status) {
 
 int cudaStreamGetCaptureInfo(void* stream, int* status) { return cudaStreamIsCapturing(stream, status); }
 int cudaStreamCreateWithPriority(void** out) { return new_marker(out); }
+int cudaEventCreate(void** out) { return new_marker(out); }
+RETURNS(cudaEventElapsedTime, 0)
 int cudaEventCreateWithFlags(void** out) { return new_marker(out); }
 int cudaEventRecordWithFlags(Marker* event, void* stream) { return cudaEventRecord(event, stream); }
 int cudaEventQuery(Marker* event) { return is_complete(*event) ? SUCCESS : NOT_READY; }

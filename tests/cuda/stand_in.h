@@ -14,13 +14,14 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
-enum { SUCCESS = 0, INVALID_VALUE = 1, NOT_FOUND = 500, NOT_READY = 600, NOT_SUPPORTED = 801 };
+enum { SUCCESS = 0, INVALID_VALUE = 1, NOT_INITIALIZED = 3, NOT_FOUND = 500, NOT_READY = 600, NOT_SUPPORTED = 801 };
 enum { GPUS = 8, CUDA_VERSION = 13000 };
 #define GPU_BYTES (80UL << 30)
 
 #define SUCCEEDS(name) int name() { return SUCCESS; }
 #define UNSUPPORTED(name) int name() { return NOT_SUPPORTED; }
 #define RETURNS(name, value) int name(int* out) { *out = (value); return SUCCESS; }
+#define ONCE(statement) { static int done; if (!done++) statement; }
 #define REPORT(text, ...) fprintf(stderr, "stand-in %d: " text "\n", getpid(), ##__VA_ARGS__)
 
 // One counter of finished operations for each rank of a communicator. FTAR's kernels have one of their own.
@@ -45,4 +46,5 @@ extern int has_context[GPUS];
 Marker* marker_of(void* stream);
 int new_marker(void** out);
 Allocation* allocation_at(const char* address);
+int cuInit(unsigned flags);
 int cudaMalloc(void** out, size_t bytes);

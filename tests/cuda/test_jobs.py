@@ -56,10 +56,11 @@ def phases(output):
     return counts.lstrip("1")
 
 
-def output_of_a_job(folder, variables):
+def output_of_a_job(folder, ranks, variables):
     """Run job.py until replica 0 trains alone for the second time, and return all that the job printed."""
     (folder / "nics/mlx5_0").mkdir(parents=True)
-    command = [sys.executable, "-m", "fthsdp", "launch", "--replicas", "2", "--", HERE / "job.py"]
+    sizes = ["--replicas", "2", "--ranks", str(ranks)]
+    command = [sys.executable, "-m", "fthsdp", "launch", *sizes, "--", HERE / "job.py"]
     environment = {
         **os.environ,
         **variables,
@@ -80,18 +81,23 @@ def output_of_a_job(folder, variables):
         launcher.wait()
 
 
-@pytest.mark.parametrize("sums", ["ftar", "nccl"])
-def test_a_replica_trains_on_through_a_kill_and_a_hang_of_the_other(stand_in, tmp_path, sums):
-    output = output_of_a_job(tmp_path, {**stand_in, "FTHSDP_SUMS": sums})
-    processes = re.findall(r"replica (\d) is process (\d+)", output)
-    assert sorted(replica for replica, _ in processes) == ["0", "1", "1"], output
-    for replica, process in processes:
-        assert set(re.findall(rf"stand-in {process}: context on GPU (\d)", output)) == {replica}
-    (survivor,) = (process for replica, process in processes if replica == "0")
+@pytest.mark.parametrize(("sums", "ranks"), [("ftar", 2), ("nccl", 1)], ids=["ftar-fsdp", "nccl"])
+def test_a_replica_trains_on_through_a_kill_and_a_hang_of_the_other(stand_in, tmp_path, sums, ranks):
+    output = output_of_a_job(tmp_path, ranks, {**stand_in, "FTHSDP_SUMS": sums})
+    assert re.search(r"recorded: .*nccl\w*:all_?reduce", output), "no hang could be examined"
+    processes = re.findall(r"rank (\d)/(\d) is process (\d+), forked", output)
+    assert sorted(replica for replica, _, _ in processes) == sorted("011" * ranks), output
+    for replica, rank, process in processes:
+        gpus = re.findall(rf"stand-in {process}: context on GPU (\d)", output)
+        own = str(int(replica) * ranks + int(rank))
+        # A rank that serves a returning replica can also get a context on GPU 0 (docs/ftar.md, Limits).
+        assert gpus == [own] or (replica == "0" and gpus == [own, "0"])
+    (survivor,) = (process for replica, rank, process in processes if replica == rank == "0")
     facts = re.findall(rf"stand-in {survivor}: (.*)", output)
     if sums == "nccl":
         assert "communicator aborted" in facts and "Watchdog" not in output
     else:
+        assert "reduce-scatter among 2 ranks" in facts
         assert facts.count("module loaded") == 1, "a second one would wait for the running kernel"
         assert "flush with scope 100" in facts and "CUDA IPC" not in output
         assert re.search(r"WARNING: rank 0/0 \(cuda:0 of .*do NOT travel by RDMA", output)
