@@ -89,7 +89,8 @@ class Manifest(msgspec.Struct, frozen=True):
 
 
 class Seal(Manifest, frozen=True, forbid_unknown_fields=True):
-    """The record that is written last, and that holds or covers all that a job reads to continue.
+    """The content of ``recorded.json``, which is written last and marks a checkpoint as valid. It holds
+    everything that a job reads to continue, or else a checksum of it.
 
     name:      under which the checkpoint was written, which tells it from a copy
     job:       the id of the job that wrote it
@@ -114,7 +115,7 @@ class Sums(msgspec.Struct, frozen=True):
 
 
 class Pointer(msgspec.Struct, frozen=True):
-    """Names the upload beside a checkpoint that holds the checkpoint's files."""
+    """Names the ``folder`` in an object store to which a checkpoint's files were uploaded."""
 
     folder: str
     format: int = POINTER_FORMAT
@@ -218,8 +219,8 @@ def with_checksum(value: object) -> bytes:
 
 
 def checked(content: bytes, needed: bool = False) -> bytes:
-    """Return the JSON object that was given to ``with_checksum``, or raise ValueError. Unless a checksum is
-    ``needed``, an object of format 1 may lack it."""
+    """Verify the result of ``with_checksum``, and return it without the checksum. Raises ValueError. Unless a
+    checksum is ``needed``, an object of format 1 may lack it."""
     body, key, rest = content.rstrip().rpartition(_CHECKSUM_KEY)
     if key and rest == checksum_of(body).encode() + b'"}':
         return body + b"}"
@@ -310,8 +311,8 @@ def recorded(path: Path) -> list[Path]:
 
 
 def is_original(path: Path) -> bool:
-    """Whether the job of its folder has written the checkpoint at ``path`` under that name. Raises
-    OSError."""
+    """Return whether the checkpoint at ``path`` still has the folder and name under which it was written, and
+    so is no copy. Raises OSError."""
     named = NAME.fullmatch(path.name)
     if named is None:
         return False
@@ -368,7 +369,8 @@ def newest(path: Path, era: Callable[[Path], tuple[int, ...]] = lambda checkpoin
 
 
 def _step_of(checkpoint: Path) -> Step:
-    """A damaged checkpoint is no obstacle to choosing another, but one of a newer format is."""
+    """Return the step of ``checkpoint``, from its name if the seal is damaged. Raises BadCheckpoint if its
+    format is too new, since an older checkpoint must not be chosen in its place."""
     check_format(checkpoint)
     try:
         return manifest(checkpoint).step
@@ -412,7 +414,8 @@ def _fitting(sizes: Sequence[int], budget: float) -> int:
 
 
 def _torch_damage(folder: Path, sizes: dict[str, int], hashed_bytes: float) -> str:
-    """The metadata is a pickle, so it is searched for the names of files and never loaded."""
+    """Return what is wrong with a checkpoint in torch's format, or "". Its metadata is a pickle, so it is
+    searched for the names of files and never loaded."""
     stored = format_of(folder)
     of_ranks = [(sums_of(rank), stored.index_of(rank), data_of(rank)) for rank in range(stored.indexes)]
     for name in itertools.chain(*of_ranks):
@@ -524,7 +527,7 @@ def checksum_of(content: bytes, like: str = FAST) -> str:
 
 
 def checksum_of_files(path: Path) -> str:
-    """Return ``Seal.files`` for the checkpoint at ``path``. Raises OSError and BadCheckpoint."""
+    """Return the checksum that a seal keeps of rank 0's ``Sums``. Raises OSError and BadCheckpoint."""
     try:
         return checksum_of((files_of(path) / sums_of(0)).read_bytes())
     except FileNotFoundError:  # raw states have their checksums in themselves

@@ -128,7 +128,7 @@ def other_jobs(folder: Path, place: Path) -> dict[str, JobHome]:
 
 
 def _inherited(folder: Path, place: Path, here: JobHome) -> set[str]:
-    """Return the ids of the job that continues in ``folder``, although it last ran elsewhere."""
+    """Return the ids of jobs that last ran elsewhere, and that the job in ``folder`` now continues."""
     others = other_jobs(folder, place)
     has_id = (folder / JOB_ID).exists()  # then it was moved, or the launcher runs on another host
     former = others.get(job_id_of(folder)) if has_id else _lost_home(here, place, others)
@@ -136,7 +136,7 @@ def _inherited(folder: Path, place: Path, here: JobHome) -> set[str]:
 
 
 def _lost_home(here: JobHome, place: Path, others: dict[str, JobHome]) -> JobHome | None:
-    """Return the home of that one of the ``others`` which a new folder continues, or None."""
+    """Return the former home of the job that a new folder continues, chosen among ``others``, or None."""
     homes = set(others.values())
     # A pod that is made anew has the same paths on another host. So has each job of a sweep, which only its
     # command tells apart.

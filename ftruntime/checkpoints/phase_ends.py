@@ -39,15 +39,15 @@ def earlier_ends(folder: Path) -> tuple[PhaseEnd, ...]:
 
 
 def write_earlier_ends(folder: Path, ends: tuple[PhaseEnd, ...]) -> None:
-    """Store what ``earlier_ends`` returns. Raises OSError."""
+    """Store the ``ends`` of all earlier phases in the ``folder`` of a run. Raises OSError."""
     write_note(folder / EARLIER, ends)
 
 
 def own_end(folder: Path) -> PhaseEnd | None:
-    """Return the end of its phase that the run in ``folder`` has reached. Raises OSError and ConfigError."""
+    """Return where the run in ``folder`` has ended its phase, or None. Raises OSError and ConfigError."""
     return read_note(folder / END, PhaseEnd)
 
 
 def write_end(folder: Path, end: PhaseEnd) -> None:
-    """Store what ``own_end`` returns. Raises OSError."""
+    """Record in the ``folder`` of a run that its phase has ended at ``end``. Raises OSError."""
     write_note(folder / END, end)

@@ -181,7 +181,8 @@ def _has_origin(initial: Path) -> bool:
 
 
 def era(checkpoint: Path) -> tuple[int, int]:
-    """Return the phase and the run of ``checkpoint``. A later one may have lower steps."""
+    """Return the numbers of the phase and the run of ``checkpoint``. They order checkpoints before the step
+    does, because a later run may have lower steps."""
     run = run_of(checkpoint)
     return len(earlier_ends(checkpoint.parent)), (0 if run is None else run.number)
 

@@ -82,7 +82,7 @@ def block_check(memory: ComputeMemory, block: Any, after: Any) -> bytes:
 
 
 class OnHost:
-    """The ``ComputeMemory`` of a rank that trains on a CPU."""
+    """Manages the gradients, sums and state of a rank that trains on a CPU, as NumPy arrays."""
 
     device = "cpu"
     on_cpu = True

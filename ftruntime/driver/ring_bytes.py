@@ -108,7 +108,7 @@ class RingBytes:
         return self.sums[spots[0].bucket][spots[0].start : spots[-1].end]
 
     def take(self, number: int) -> Bytes:
-        """Do what ``take_all`` does for one chunk, and return the chunk for sending on."""
+        """Add this member's gradient to received chunk ``number`` unless it is finished, and return it."""
         self.take_all(number, 1)
         return self.landing(number)
 

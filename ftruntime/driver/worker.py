@@ -46,9 +46,10 @@ class Trainee(Protocol):
 
 @runtime_checkable
 class UpdatesInParts(Protocol):
-    """An optional interface of a trainee: it updates its state part by part, each as soon as allowed.
+    """An optional interface of a trainee that can update its state one part at a time.
 
-    A step then runs behind the snapshot for a joiner, and does not wait for all of it.
+    While the state is being copied for a joining replica, the update then waits only for the part that it
+    changes next, and not for the whole copy.
     """
 
     def turns(self) -> Sequence[int]:
@@ -71,7 +72,7 @@ class ComputesNorm(Protocol):
 
 @runtime_checkable
 class ComparedInParts(Protocol):
-    """An optional interface of a trainee that names a difference between replicas finer than ``names``."""
+    """An optional interface of a trainee that splits its state finely, to name where replicas differ."""
 
     def compared(self) -> Sequence[tuple[str, Any]]:
         """Return the name and the bytes of each part of the state that replicas compare."""
@@ -145,7 +146,7 @@ class Work:
 
     @property
     def is_ordered(self) -> bool:
-        """Whether the job has asked for it. A warm-up comes before the process has joined."""
+        """Whether the protocol has asked for this work. It has not for the warm-up before joining."""
         return self.plan is not None or self.discarded
 
     def ready(self, bucket: int, event: Any = None) -> None:

@@ -31,7 +31,8 @@ class BucketViews(Sequence[Any]):
 
 
 def takes_scales(memory: ComputeMemory, config: JobConfig) -> bool:
-    """Return whether works may have ``Work.scales``. A plug-in may rely on gradients and sums being apart."""
+    """Return whether the loop may leave buckets unscaled (``Work.scales``), to be scaled and summed in place.
+    That needs a GPU and a built-in all-reduce: a plug-in may rely on gradients and sums being apart."""
     return not memory.on_cpu and config.ftar.sums in ("ftar", "nccl")
 
 

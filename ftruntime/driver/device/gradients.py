@@ -26,7 +26,7 @@ from .threads import DeviceThreads
 
 
 class GradientCallbacks(NamedTuple):
-    """Reports of one computation of gradients, all called on the loop.
+    """The callbacks by which one computation of gradients reports its progress. All run on the loop.
 
     ready:    gets the buckets that have become ready, which continue those reported before
     timed:    gets the time at which the last bucket was finished; None if the work is not timed

@@ -58,7 +58,7 @@ class RankState:
         self._record_change()
 
     def before_each_change(self, callback: Callable[[], object]) -> None:
-        """Call ``callback`` whenever a change is queued, so that it can drop what the old state gave."""
+        """Call ``callback`` whenever a change of the state is queued, so that it can drop stale results."""
         self._before_change.append(callback)
 
     def warm_up(self, done: Callable[[], object]) -> None:
@@ -107,7 +107,8 @@ class RankState:
     def apply(
         self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float], done: Callable[[], object]
     ) -> None:
-        """Queue the optimizer step from ``sums``. A trainee that updates in parts runs behind the copies."""
+        """Queue the optimizer step from ``sums``. It waits for unfinished copies of the state, or, if the
+        trainee updates in parts, only for the part that it changes next."""
         in_parts = self._in_parts
         copies = self.unfinished_copies()
         unapplied = [sums]  # emptied by the update, so that the sums are freed before the next round begins

@@ -1,4 +1,4 @@
-"""Keeps a donor's work for a fetch out of the end of each step.
+"""Pauses a donor's sending of its state around the end of each step, so that it does not slow the job.
 
 From the last gradient to the next launch the job waits for a chain of small messages. Each would queue behind
 ranges of a fetch: in the network, on the control thread, and for a core. Before that, computing hides delays.

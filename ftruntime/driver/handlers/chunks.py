@@ -30,7 +30,7 @@ SLOW_LINK: Final = 512 << 10  # bytes a second at which a joined frame still arr
 
 
 class Posts(f.Effect, frozen=True):
-    """Posts of one round that follow each other, and are carried out together."""
+    """Groups consecutive ``Post`` effects of one round, so that their chunks are handled together."""
 
     posts: list[f.Post]
 

@@ -22,7 +22,7 @@ from ftruntime.seams import Ranges
 
 
 class AuditFacts(NamedTuple):
-    """The fields of the entry ``audit``, which ``conformance/checker/entries.py`` explains."""
+    """Describes an audited rank's data and parameters, as ``conformance/checker/entries.py`` explains."""
 
     samples: dict[str, str]
     gradients: list[tuple[str, int, int, int]]
@@ -30,7 +30,7 @@ class AuditFacts(NamedTuple):
 
 
 class EventJournal:
-    """Has one method for each kind of entry.
+    """Writes a rank's journal for the checker, with one method for each kind of entry.
 
     source:  says where the staged state came from
     facts:   set before an audited rank starts, so that the checker can compare data and name parameters

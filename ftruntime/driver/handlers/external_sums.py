@@ -181,7 +181,7 @@ class ExternalSums:
                 self._met[peer] = card
 
     def _named(self, report: ErrorReport, wanted: Summing) -> ErrorReport:
-        """Accuse the lost members, which a back end that cannot detect deaths cannot do itself."""
+        """Return ``report`` with the lost members as accused, for a back end that cannot detect deaths."""
         lost = tuple(member.replica for member in wanted.members if member in self._lost)
         if report.accused or not lost or report.error_class in FATAL:
             return report

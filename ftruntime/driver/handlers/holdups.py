@@ -26,8 +26,8 @@ SILENT_TICKS: Final = 3  # after which a neighbour's last report no longer count
 
 
 class Holdups:
-    """Runs on the control thread. Time is counted in calls of ``tick``, so a rank that was itself frozen
-    does not take its neighbours for silent.
+    """Finds the ranks that hold a replica up. It runs on the control thread, and counts time in calls of
+    ``tick``, so that a rank that was itself frozen does not take its neighbours for silent.
 
     found:     why the replica's own ranks make no progress, if that is known
     late:      it has lasted long enough to be reported
@@ -96,8 +96,9 @@ class Holdups:
         return Survey(late=silent_s > patience_s, silent=(_silent(child, answer.host, silent_s),))
 
     def _judge(self, survey: Survey) -> None:
-        """Ranks are examined at different moments, so one that is merely on its way can look missing. A
-        verdict therefore counts when it has come twice in a row. Silence has lasted already."""
+        """Decide at the leader which ranks hold the replica up. Ranks are examined at different moments, so
+        one that is merely on its way can look missing. A verdict therefore counts only when it has come twice
+        in a row, or if a rank is silent, which has lasted for several ticks already."""
         before = self._candidate
         self._candidate = None
         if survey.late or survey.silent:
@@ -108,7 +109,7 @@ class Holdups:
         self.late = survey.late
 
     def _follow(self, inquiry: Inquiry, connected: bool, patience_s: float) -> None:
-        """Take over the leader's verdict. If the parent is silent, none comes, and it is the culprit."""
+        """Adopt the leader's verdict from ``inquiry``, or blame the parent if it has fallen silent."""
         silent_s = self._ticks - self._inquiry_tick
         above = parent(self._position, self._config.fan_out)
         assert above is not None

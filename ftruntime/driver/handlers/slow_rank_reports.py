@@ -21,7 +21,7 @@ SAMPLE_S: Final = 0.25
 
 
 class SlowRankReports:
-    """Runs on the control thread. At the leader it passes each change of its verdict to ``note``."""
+    """Finds a replica's slow ranks, on the control thread. The leader passes each change to ``note``."""
 
     def __init__(
         self, parts: DriverParts, holdups: Holdups, watchdog: Watchdog, note: Callable[[Note], object]
@@ -54,7 +54,7 @@ class SlowRankReports:
                 self._judge()
 
     def _judge(self) -> None:
-        """A verdict counts when two windows in a row give it, so that one long step names nobody."""
+        """Report the slow ranks once two windows in a row agree, so that one long step names nobody."""
         slow = slow_ranks(self._holdups.busiest, self._parts.settings.config.slow_seconds)
         positions = [one.position for one in slow]
         if positions == self._candidates and positions != self._named:

@@ -123,7 +123,7 @@ class StoreRequests:
             self._say_once(s.Expire(self._parts.me))
 
     def _say_once(self, request: s.Request) -> None:
-        """Send on a separate connection and loop, so that this process handles no other event."""
+        """Send ``request`` on a connection and loop of its own, so that no other event is handled."""
         loop = Loop()
         callbacks = StoreCallbacks(lambda call, answer: loop.stop(), None, lambda endpoints: None)
         client = self._dialled(loop, callbacks, (self._replica, self._parts.settings.position))
@@ -163,8 +163,9 @@ class StoreRequests:
         self.children.update_endpoints(endpoints)
 
     def _adopt(self, endpoints: tuple[RankEndpoint, ...]) -> None:
-        """Announce those of this life's ranks, which leave the store, for the case that it loses them. Each
-        is announced once, because a store may report every announcement as a change."""
+        """Announce the endpoints of this life's other ranks, so that the leader can restore them to a store
+        that loses them; those ranks disconnect from it. Each is announced only once, because a store may
+        report every announcement as a change."""
         assert self._client is not None
         life = (self._replica, self._parts.settings.life)
         for endpoint in endpoints:

@@ -161,7 +161,7 @@ class WaitReports:
         return "" if found is None else found.line
 
     def explained(self, effects: list[f.Effect]) -> list[f.Effect]:
-        """Add the culprit to an order to restart that comes while the replica is held up, and record it."""
+        """Return ``effects``, with the rank that hangs named in each order to restart. Records the hang."""
         return [
             msgspec.structs.replace(effect, reason=self.record_hang(effect.reason))
             if isinstance(effect, f.Exit) and effect.restart

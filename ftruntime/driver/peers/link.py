@@ -63,7 +63,7 @@ _decode = decoder(Registration)
 
 
 class LinkCallbacks(NamedTuple):
-    """A link's reports to its rank. All are called from the loop, never from within ``send``."""
+    """The callbacks by which a link reports to its rank. They run on the loop, never within ``send``."""
 
     lost: Callable[[Address, Incarnation, str], object]
     reconnected: Callable[[Address, str], object]

@@ -21,13 +21,13 @@ EVENTS: Final[dict[str, type[e.Event]]] = {"leave": e.Leave, "rebuild": e.Confir
 
 
 class OperatorRequest(msgspec.Struct, frozen=True, array_like=True, tag="Tell"):
-    """``word``: a key of ``EVENTS``. Answered by ``OperatorReply``."""
+    """An operator's command to a leader. ``word`` is a key of ``EVENTS``."""
 
     word: str
 
 
 class OperatorReply(msgspec.Struct, frozen=True, array_like=True, tag="Told"):
-    """``refusal``: why the command is refused; "" if the leader acts on it."""
+    """A leader's answer to a command: why it is refused, or "" if the leader acts on it."""
 
     refusal: str
 
@@ -51,7 +51,7 @@ def attend(connection: Connection, rank: Rank, handle: Callable[[e.Event], objec
 
 
 def refused(rank: Rank, word: str) -> str:
-    """Why ``rank`` cannot act on ``word``; "" if it can."""
+    """Return why ``rank`` cannot carry out the operator's command ``word``, or "" if it can."""
     if word not in EVENTS:
         return f"no word {word!r}; there are: {', '.join(EVENTS)}"
     if rank.leader is None:

@@ -31,7 +31,7 @@ Lookup = Callable[[StoreCallbacks, Address], Client]  # a client of the store th
 
 
 class Inquiry(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Goes down the tree once a second.
+    """The message that a rank sends to its children once a second, to find a rank that hangs.
 
     host:    the sender's
     late:    a rank is late, so all must say what they are doing
@@ -46,7 +46,7 @@ class Inquiry(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Goes up the tree once a second, from a rank on ``host``, with the ``busiest`` of its subtree."""
+    """A rank's report to its parent, once a second, on what the ranks of its subtree are doing."""
 
     host: str
     survey: Survey
