@@ -1,4 +1,5 @@
-"""Compile the core: ``python -m ftruntime.build FOLDER`` (see ``compiled/finder.py`` for its use).
+"""Compiles the protocol and the emulator's hot modules with mypyc: ``python -m ftruntime.build FOLDER``.
+``compiled/finder.py`` loads the result.
 
 Needs the extra ``compiled``, a C compiler and the headers of this Python.
 """

@@ -21,7 +21,7 @@ HEADER_BYTES: Final = _HEADER.size
 
 
 def refusal(number: object, known: int, key: str = "format") -> str:
-    """Why format ``number`` cannot be read, to be appended to the file's name; "" if it can.
+    """Return why format ``number`` cannot be read, to follow the file's name, or "" if it can.
 
     known: the highest format that the reader supports
     """
@@ -35,7 +35,8 @@ def refusal(number: object, known: int, key: str = "format") -> str:
 
 
 def refusal_of_json(content: bytes, known: int, key: str = "format") -> str:
-    """``refusal`` for the text of a JSON object. Other content gives "": the caller's parser reports it."""
+    """Return why the format number in the JSON object ``content`` cannot be read, or "" if it can. Content
+    that is no such object also gives "", because the caller's parser reports it."""
     try:
         number = msgspec.json.decode(content, type=dict[str, msgspec.Raw]).get(key)
     except (msgspec.DecodeError, RecursionError):
@@ -44,12 +45,12 @@ def refusal_of_json(content: bytes, known: int, key: str = "format") -> str:
 
 
 def header(number: int) -> bytes:
-    """The first bytes of a block log of format ``number``."""
+    """Return the bytes with which a block log of format ``number`` begins."""
     return _HEADER.pack(MARK, number)
 
 
 def refusal_of_blocks(start: bytes, known: int) -> str:
-    """``refusal`` for a block log, given its first ``HEADER_BYTES``."""
+    """Return why the format of the block log that begins with ``start`` cannot be read, or "" if it can."""
     if len(start) < HEADER_BYTES or not start.startswith(MARK):
         return ""
     return refusal(_HEADER.unpack_from(start)[1], known)

@@ -115,14 +115,17 @@ def _give_back_of(view: Bytes) -> weakref.finalize[Any, Any] | None:
 
 
 def _fresh(size: int) -> Block:
-    """A bytearray is zeroed under the GIL, which takes most of a second for a gigabyte (!). Mapped pages are
-    faulted in one by one, by the thread that writes them."""
+    """Allocate a block of ``size`` bytes. A large one is mapped, so that the thread that writes it faults its
+    pages in. A bytearray is zeroed under the GIL, which takes most of a second for a gigabyte (!)."""
     return bytearray(size) if size < MAPPED else mapped(size)
 
 
 def mapped(size: int) -> mmap.mmap:
-    """In huge pages where the system has them: they are faulted in, and pinned for a transfer, 512 times less
-    often. A forked child sees zeros there, so that no page is ever copied for it. Raises MemoryError."""
+    """Map ``size`` bytes of anonymous memory. Raises MemoryError.
+
+    It uses huge pages where the system has them: they are faulted in, and pinned for a transfer, 512 times
+    less often. A forked child sees zeros there, so that no page is ever copied for it.
+    """
     try:
         block = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
     except OSError as error:

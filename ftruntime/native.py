@@ -30,7 +30,7 @@ class BuildError(RuntimeError):
 
 
 def build_library(source: Path, flags: Sequence[str] = (), *, key: str = "") -> Path:
-    """The path of the shared library made of ``source``; compiles it unless the cache has it.
+    """Return the path of the shared library made from ``source``, and compile it unless it is cached.
 
     ``flags`` follow ``FLAGS`` and the source, so they can override the former and name libraries. The cache
     entry depends on the source, the ``*.h`` files beside it, the flags, the platform and ``key``, which names

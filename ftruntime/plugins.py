@@ -24,13 +24,13 @@ def exists(group: str, name: str) -> bool:
 
 
 def choices(group: str, built_in: Iterable[str]) -> str:
-    """All names that may be given, for an error message."""
+    """Return the built-in and installed names of ``group`` as text for an error message."""
     names = ", ".join(dict.fromkeys([*built_in, *installed(group)]))
     return f"one of {names}, or MODULE:NAME"
 
 
 def load(group: str, name: str, parameters: tuple[str, ...]) -> Callable[..., Any]:
-    """The factory called ``name``, which must accept ``parameters``. Raises ConfigError in one line."""
+    """Import and return the factory ``name``, which must accept ``parameters``. Raises ConfigError."""
     import inspect
     import pkgutil
 

@@ -6,7 +6,7 @@ Their operations that take time return the second at which they are done (infini
 | part of a real job | interface |
 |---|---|
 | what trains: the module, its optimizer and their state | ``ftruntime.driver.worker.Trainee`` |
-| where gradients and states lie: host or GPU memory | ``ftruntime.driver.compute_memory.Place`` |
+| where gradients and states lie: host or GPU memory | ``ftruntime.driver.compute_memory.ComputeMemory`` |
 | sums across replicas | ``AllReduce``, below |
 | a consensus store | ``ftruntime.stores.seam.Client`` |
 | samples | ``ftruntime.data.SampleSource`` |
@@ -36,8 +36,8 @@ class Corpus(NamedTuple):
 
 
 class Launched(NamedTuple):
-    """ready: when each bucket's gradient is complete. reused: nothing was computed. finite: False if the
-    gradient is NaN."""
+    """The result of ``Device.launch``. ``ready`` has the time at which each bucket is complete, ``reused``
+    says that nothing had to be computed, and ``finite`` is False if the gradient is NaN."""
 
     ready: tuple[float, ...]
     reused: bool
@@ -49,13 +49,13 @@ class Exchange(Protocol):
     content is opaque to the caller."""
 
     def produce(self, number: int) -> Any:
-        """This rank's contribution to chunk ``number``, sent in ring step 0."""
+        """Return this rank's contribution to chunk ``number``, which it sends in ring step 0."""
 
     def take(self, number: int, data: Any) -> Any:
         """Consume received chunk ``number``, in order. Returns the data to forward, if any."""
 
     def finished(self, index: int) -> Any:
-        """Finished chunk ``index``, in the order of finishing."""
+        """Return fully summed chunk ``index``, counted in the order in which chunks finish."""
 
 
 class HeldRound(Protocol):
@@ -73,33 +73,33 @@ class Device(Protocol):
     lineage: Lineage
 
     def digest(self) -> int:
-        """64 bits that are equal exactly when the state is."""
+        """Return a 64-bit hash of the state, which is equal exactly when the states are."""
 
     def can_reuse(self, ranges: Ranges) -> bool:
         """Whether gradients of ``ranges`` on the current state are retained."""
 
     def launch(self, ranges: Ranges, corpus: Corpus, reuse: bool, now: float) -> Launched:
-        """Forward and backward; allocates."""
+        """Allocate memory, and start the forward and backward pass on the samples in ``ranges``."""
 
     def computed(self) -> None:
-        """The last bucket is complete: free the activations."""
+        """Free the activations, now that the last bucket is complete."""
 
     def abort(self, now: float) -> None:
-        """Stop what was launched."""
+        """Stop the forward and backward pass that ``launch`` has started."""
 
     def warm_up(self, now: float) -> float:
-        """A throw-away step."""
+        """Run a step whose result is thrown away, and return the time at which it ends."""
 
     def exchange(
         self, round: Round, geometry: Geometry, index: int, tapped: bool = False, zeros: bool = False
     ) -> Exchange:
-        """Buffers of ``round`` for ring member ``index``; allocates."""
+        """Allocate and return the buffers with which ring member ``index`` sums ``round``."""
 
     def hold(self, round: Round, geometry: Geometry, index: int) -> HeldRound:
-        """A learner's buffer, fed by ring member ``index``; allocates."""
+        """Allocate and return the buffer in which a learner gets the sums from ring member ``index``."""
 
     def measure(self, round: Round) -> tuple[float, ...]:
-        """The scalars that are sent with the vote."""
+        """Return the scalars, such as the squared norm of the sums, that go with the vote on ``round``."""
 
     def apply(
         self,
@@ -110,37 +110,37 @@ class Device(Protocol):
         scalars: Sequence[float],
         now: float,
     ) -> float:
-        """The optimizer step from the sums of ``round``."""
+        """Run the optimizer step from the sums of ``round``, and return the time at which it ends."""
 
     def drop(self, round: Round) -> None:
         """Free the buffer of ``round``, if there is one."""
 
     def freeze(self, lineage: Lineage, now: float) -> float:
-        """Copy the state to the host; allocates."""
+        """Allocate host memory and copy the state there. Returns the time at which the copy is complete."""
 
     def release(self, lineage: Lineage) -> None:
         """Free a frozen copy, if there is one."""
 
     def range_data(self, lineage: Lineage, index: int) -> Any:
-        """A range of a frozen copy with its checksum; None when it is not here."""
+        """Return range ``index`` of a frozen copy with its checksum, or None if there is no such copy."""
 
     def intact(self, index: int, data: Any) -> bool:
         """Whether a received range matches its checksum."""
 
     def stage(self, lineage: Lineage, index: int, data: Any) -> None:
-        """Keep a range that has arrived; allocates."""
+        """Allocate memory for a range of a fetched state that has arrived, and keep it for ``install``."""
 
     def unstage(self, lineage: Lineage) -> None:
         """Free what is staged, if anything is."""
 
     def restore(self, lineage: Lineage, state: Any, now: float) -> float:
-        """Stage a whole snapshot; allocates."""
+        """Allocate memory for a whole ``state`` from a checkpoint, and keep it for ``install``."""
 
     def install(self, step: Step, lineage: Lineage, now: float) -> float:
         """Replace the current state with the staged one."""
 
     def snapshot(self) -> Any:
-        """The state, for a checkpoint."""
+        """Return the current state, to be written to a checkpoint."""
 
 
 class Summing(NamedTuple):
@@ -176,7 +176,7 @@ class Summing(NamedTuple):
         return len(self.sums) if self.events is None else len(self.events)
 
     def event(self, bucket: int) -> Any:
-        """The device event to wait for before reading a ready ``bucket``; None: no wait is needed."""
+        """Return the device event to wait for before reading a ready ``bucket``, or None if there is none."""
         return None if self.events is None else self.events[bucket]
 
 
@@ -237,7 +237,8 @@ class OffersSumBuffers(Protocol):
     """An ``AllReduce`` that is faster with sums in memory of its own."""
 
     def sum_buffers(self, sizes: Sequence[int]) -> Sequence[Any] | None:
-        """``Summing.sums`` for one round, free again when no view of them is left; None: use any memory."""
+        """Return buffers for one round's ``Summing.sums``, or None if any memory will do. They are free again
+        when no view of them is left."""
 
 
 class ConsensusStore(Protocol):

@@ -16,7 +16,7 @@ FILE: Final = "rules.json"
 
 
 class ShrinkRules(msgspec.Struct, frozen=True):
-    """The same for all replicas of a job.
+    """Says to which sizes a replica may shrink. The rules are the same for all replicas of a job.
 
     groups:   positions that leave together: single ones, or tensor-parallel groups
     counts:   numbers of groups with which the replica can train
@@ -29,7 +29,8 @@ class ShrinkRules(msgspec.Struct, frozen=True):
     format: int = FORMAT
 
     def left_out(self, lost: Collection[int]) -> tuple[int, ...]:
-        """The fewest positions that include ``lost`` and leave a layout that trains. Raises ValueError."""
+        """Return the fewest positions to drop, ``lost`` among them, for a layout that trains. Raises
+        ValueError if there is none."""
         if self.refusal:
             raise ValueError(self.refusal)
         intact = [group for group in self.groups if not any(position in lost for position in group)]
@@ -41,12 +42,12 @@ class ShrinkRules(msgspec.Struct, frozen=True):
 
 
 def write_rules(folder: Path, rules: ShrinkRules) -> None:
-    """Atomically, also when several replicas do it at once. Raises OSError."""
+    """Write ``rules`` into ``folder`` atomically, even if several replicas do so at once. Raises OSError."""
     durable(folder / FILE, msgspec.json.encode(rules))
 
 
 def read_rules(folder: Path) -> ShrinkRules:
-    """Rules that cannot be read are a refusal."""
+    """Return the rules in ``folder``. If they cannot be read, return rules that refuse to shrink."""
     path = folder / FILE
     try:
         content = path.read_bytes()

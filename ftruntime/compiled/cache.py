@@ -47,12 +47,12 @@ def cached_core() -> Iterator[None]:
 
 
 def core_folder() -> Path:
-    """Where the core of these sources and this Python belongs."""
+    """Return the cache folder for the compiled core of these sources and this Python."""
     return cache_folder() / f"core-{sysconfig.get_config_var('SOABI')}-{finder.fingerprint()[:20]}"
 
 
 def missing_tool() -> str:
-    """What a build needs and this machine lacks; empty if nothing."""
+    """Return which tool this machine lacks to compile the core, or "" if it has them all."""
     compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc").split()[0]
     if importlib.util.find_spec("mypyc") is None or importlib.util.find_spec("setuptools") is None:
         return "fthsdp's extra 'compiled' is not installed"

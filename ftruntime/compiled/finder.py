@@ -44,7 +44,7 @@ CORE = (
 
 
 def fingerprint(root: Path = ROOT) -> str:
-    """A digest of the core's sources, the packages that they depend on, and the build script."""
+    """Return a digest of the core's sources, the packages that they depend on, and the build script."""
     digest = hashlib.sha256()
     leant_on = [file for package in PACKAGES for file in sorted((root / package).rglob("*.py"))]
     for file in [*leant_on, root / BUILDER]:
@@ -59,14 +59,14 @@ class NoCore(ImportError):
 
 
 class CompiledCore:
-    """A finder of modules, first in ``sys.meta_path``."""
+    """Finds the compiled modules of ``CORE`` in ``folder``. It must be first in ``sys.meta_path``."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._fits = False
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        """The compiled module, if ``name`` is one. Raises NoCore where it is missing or outdated."""
+        """Return the spec of ``name`` if it is compiled. Raises NoCore for a missing or stale build."""
         if name not in CORE and name != f"{LIBRARY}__mypyc":
             return None
         if not self._fits:
@@ -90,7 +90,7 @@ class CompiledCore:
 
 
 def core_in_use() -> str:
-    """For output: "compiled" or "Python"."""
+    """Return "compiled" if the compiled core is in use, and otherwise "Python"."""
     return "compiled" if any(isinstance(finder, CompiledCore) for finder in sys.meta_path) else "Python"
 
 

@@ -12,7 +12,7 @@ from .command import launch
 
 
 def main(given: list[str] | None = None) -> int:
-    """Returns the exit status."""
+    """Run ``fthsdp launch`` with the arguments ``given``, and return its exit status."""
     try:
         return int(launch.main(given, "python -m ftruntime.launch", standalone_mode=False))
     except click.ClickException as error:

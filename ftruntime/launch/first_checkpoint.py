@@ -69,8 +69,8 @@ def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str
 
 
 def loses_nothing(folder: Path, checkpoints: Path, begin_with: str) -> bool:
-    """Whether the job in ``folder``, which begins with ``begin_with``, would leave no newer checkpoint of its
-    own unused."""
+    """Return whether the job in ``folder`` can start from ``begin_with`` without passing over a newer
+    checkpoint of its own."""
     try:
         last = last_saved(checkpoints, other_jobs(folder, checkpoints))
     except (BadCheckpoint, ConfigError, OSError):

@@ -40,7 +40,7 @@ def call_hook(function: str, *arguments: object) -> None:
 
 
 def free_names() -> None:
-    """Forget the public names of the packages that a script may have too, in a fork that will run one."""
+    """Remove ``emulator`` and our other generic names from ``sys.modules``, so a script can use its own."""
     for name in list(sys.modules):
         if name.partition(".")[0] in private_names().FREED:
             del sys.modules[name]

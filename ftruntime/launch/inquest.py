@@ -80,7 +80,7 @@ class Inquest:
         )
 
     def charge(self, replica: Replica, ranks: Collection[Position], failed: Statuses, joined: bool) -> Charge:
-        """Decide whom the life is charged to, once its ``ranks`` are all gone."""
+        """Decide which ranks caused the life to fail, and how. Call it once its ``ranks`` are all gone."""
         taken = self._taken.pop(replica, {}) if failed else {}
         ends = {
             position: RankEnd(

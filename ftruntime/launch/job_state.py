@@ -89,7 +89,8 @@ class Absences:
                     self._client.ask(WRITE, s.Put(record))
 
     def _has_ended(self, head: Head, member: MemberId) -> bool:
-        """A life's incarnation is its number plus one (``registry.register``)."""
+        """Return whether the life ``member`` has certainly ended. A life's incarnation is its number plus one
+        (``registry.register``)."""
         return not head.current(member) or self._is_over(member.replica, member.incarnation - 1)
 
     def close(self) -> None:

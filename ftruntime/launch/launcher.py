@@ -207,6 +207,7 @@ class Launcher:
             self._start(replica)
 
     def _start(self, replica: _Replica) -> None:
+        # A process that the last life has left behind could still hold a GPU, so it is ended first.
         self._hosts.sweep(replica.number, lambda: self._prepare(partial(self._start_prepared, replica)))
 
     def _start_prepared(self, replica: _Replica) -> None:
@@ -348,7 +349,7 @@ class Launcher:
             self._ended(replica)
 
     def _ended(self, replica: _Replica) -> None:
-        """Act on the exit statuses. A rank that ended well waits for the others."""
+        """Fail the life if a rank has exited with an error, and wind it up once all its ranks are gone."""
         failed = {p: status for p, x in replica.processes.items() if (status := x.poll())}
         if failed and replica.state is ProcessState.RUNNING:
             replica.failed = failed

@@ -251,6 +251,7 @@ class RankProcess:
         shelf = named()
         if shelf is None:
             return None
+        # Loading another initial state changes the digest, and so the folder: it is then named again.
         if resumption.joins:
             return named() if resumption.take_initial_state(self.config) else shelf
         if self._script.form.adopts_state and not self._script.standalone:

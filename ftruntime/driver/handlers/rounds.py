@@ -155,6 +155,7 @@ class Rounds:
 
         base = (self._state.lineage, self._state.digest)
         sums = self._sums.apply(plan, effect.scalars, changed)
+        # ``changed`` runs in a later turn of this loop, so ``entry`` is set by then.
         entry = self._parts.journal.applied(plan, effect.scalars, base, sums)
         if not effect.keep:
             self._chunks.close(plan.round)

@@ -1,4 +1,4 @@
-"""Keeps what is known against each host in the run's folder, so that it outlives nodes and launchers.
+"""Records each host's failures and exclusion in the run's folder, so that they outlive nodes and launchers.
 
     excluded by  when                                  until it is admitted, or
     -----------  ------------------------------------  -----------------------------------------
@@ -83,13 +83,13 @@ class HostRecords:
             self._take(unless_stalled(partial(self._read_changed, *hosts)))
 
     def write(self, host: str, **changes: object) -> None:
-        """Change the record of ``host`` for an operator. Raises OSError."""
+        """Change the record of ``host`` for an operator, and wait until it is stored. Raises OSError."""
         self._take(self._read_changed(host))
         self.all[host] = replace(self[host], **changes)
         self._store(host, self.all[host])
 
     def note(self, host: str, **changes: object) -> None:
-        """Change the record of ``host`` for a launcher."""
+        """Change the record of ``host`` for a launcher. A full or stalled disk only prints a warning."""
         self.refresh(host)
         self.all[host] = replace(self[host], **changes)
         try:
@@ -111,7 +111,7 @@ class HostRecords:
         )
 
     def joined(self, host: str) -> None:
-        """Remember the name, by which ``fthsdp tell`` can notice a misspelt one."""
+        """Record that ``host`` has joined, so that ``fthsdp tell`` can notice a misspelt name."""
 
         def append() -> None:
             self._folder.mkdir(exist_ok=True)
@@ -134,7 +134,8 @@ class HostRecords:
         durable(self._path(host), msgspec.json.encode(record))
 
     def _read_changed(self, *hosts: str) -> list[tuple[str, Version, HostRecord]]:
-        """This changes nothing in memory, because it may end long after its caller has given up."""
+        """Return the records whose files have changed, of ``hosts`` or of all. It changes nothing in memory,
+        because it may end long after its caller has given up."""
         changed = []
         for host in hosts or [unquote(path.stem) for path in self._folder.glob("*.json")]:
             path = self._path(host)
@@ -152,7 +153,7 @@ class HostRecords:
 
 
 def _decoded(path: Path, content: bytes) -> HostRecord:
-    """A record that cannot be understood may have excluded its host, so it does."""
+    """Parse a host's record. An unreadable one excludes the host, since it may have said so."""
     content = content.removeprefix(codecs.BOM_UTF8)  # an operator's editor may have added it
     try:
         problem = refusal_of_json(content, FORMAT)

@@ -219,7 +219,7 @@ class Node:
         self._signal(order)
 
     def _take_assignment(self) -> None:
-        """Follow the newest order, which may be another than the one for which the node has prepared."""
+        """Check the host and start the ranks of the newest order, which may have changed during the wait."""
         order = self._order
         if order is None or order.assignment == self._assignment or self._alive:
             return

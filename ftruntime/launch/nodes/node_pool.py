@@ -228,7 +228,7 @@ class NodePool:
         return self._part(replica, position).node
 
     def charge(self, replica: Replica, charge: Charge, reason: str) -> None:
-        """Note a failure against the hosts of ``charge``, and offer their seats to spares."""
+        """Record a failure against the hosts of ``charge``, so that spares replace them in the next life."""
         parts = {self._part(replica, position): position for position in charge.positions}
         # One broken link is reported at both of its ends, so several hosts are only suspects.
         is_proved = charge.cause == "hardware" and len(parts) == 1
@@ -408,8 +408,8 @@ class NodePool:
         return bool(self._records[node.host].excluded_by)
 
     def _exclude(self, node: str, by: Excluder, reason: str) -> None:
-        """Exclude a node's host. A check that fails also takes over the exclusion for a failure: it has seen
-        the fault, so it will see the repair."""
+        """Exclude a node's host. A failed check replaces an exclusion for a failure, so that the host returns
+        when the check passes: a check that sees the fault will also see the repair."""
         host = self._hosts[node]
         before = self._records[host].excluded_by
         if not before or (by == "check" and before in ("hardware", "failures")):

@@ -73,7 +73,8 @@ class Operator:
         print(f"the job goes on {f'to step {head.until}' if head.until else 'without an end'}")
 
     def go_back(self, step: Step, verify: bool) -> None:
-        """Read the checkpoint first, because the replicas drop their newer state for it."""
+        """Roll the job back to the checkpoint of ``step``. With ``verify`` it is read first, because the
+        replicas drop their newer state for it."""
         head = current_head(self._at, self._folder)[0]
         planned = steering.go_back(head, step).rollback
         assert planned is not None
@@ -181,7 +182,7 @@ class Operator:
         return folder_of(location(given), head.chain[0].lineage) if given else None
 
     def _existing_checkpoints(self, head: Head) -> Path:
-        """Return that folder, or raise OSError if it is unknown or not there."""
+        """Return the folder with the checkpoints of ``head``. Raises OSError if it is unknown or missing."""
         if (folder := self._checkpoints(head)) is None:
             raise OSError("FTHSDP_CHECKPOINTS is not set")
         if not folder.exists():

@@ -27,7 +27,7 @@ JANITOR_PAUSE_S: Final = 0.05
 
 
 def mark(pid: int, number: int) -> None:
-    """Mark a process and those that it will start. Where that is refused, its session must find them."""
+    """Tag a process and its future children with ``number``. If that fails, only its session finds them."""
     with contextlib.suppress(OSError, ValueError):
         resource.prlimit(pid, RLIMIT_LOCKS, (number, resource.RLIM_INFINITY))
 

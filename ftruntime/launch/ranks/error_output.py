@@ -115,7 +115,7 @@ class ErrorOutput:
                 sys.stderr.flush()
 
     def _unless_repeated(self, refusal: re.Match[str]) -> str:
-        """All ranks run one script, so they refuse alike. The terminal needs that line once."""
+        """Return the line ``refusal``, or "" if it repeats the last one. All ranks print the same one."""
         repeated = refusal[0] == self._refusal
         self._refusal = refusal[0]
         return "" if repeated else refusal[0]

@@ -45,7 +45,7 @@ class Families:
                 self._janitor = subprocess.Popen(command, start_new_session=True)
 
     def computes(self, replica: Replica) -> bool:
-        """Return whether the family has worked since the last call."""
+        """Return whether the processes of ``replica`` have used the CPU since the last call."""
         if replica not in self._sessions:
             return False
         then, before = self._last_look[replica]

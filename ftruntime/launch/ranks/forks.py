@@ -32,7 +32,7 @@ FORK_S: Final = 60.0  # a server that takes longer for a fork is stopped, or han
 
 
 class Request(NamedTuple):
-    """What a client gives to a new process."""
+    """Asks the server for a fork, and holds the ``argument`` and the variables that the fork gets."""
 
     argument: Any
     environment: dict[str, str]
@@ -86,7 +86,8 @@ def request_fork(connection: Connection, request: Request, stderr: int) -> Forke
 
 @contextlib.contextmanager
 def _adopting_orphans() -> Iterator[None]:
-    """Adopt orphans only for the moment, because nobody here would wait for those that ranks leave behind."""
+    """Make this process adopt orphaned descendants during the block. It does not do so for longer, because
+    nobody here would wait for those that ranks leave behind."""
     prctl = ctypes.CDLL(None).prctl
     before = ctypes.c_int()
     prctl(PR_GET_CHILD_SUBREAPER, ctypes.byref(before))

@@ -174,6 +174,6 @@ class LocalRanks:
         return None if path is None else take_failure(path)
 
     def take_start_note(self, replica: Replica, position: Position) -> Activity | None:
-        """Do the same for its note of a long start."""
+        """Return and delete the note in which a rank said what it was doing during a long start, if any."""
         path = self._failure_files.get((replica, position))
         return None if path is None else take_start_note(path)

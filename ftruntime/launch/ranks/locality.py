@@ -31,7 +31,7 @@ def own_place(given: str, variables: Mapping[str, str] = os.environ) -> Place:
 
 
 def _nvlink_domain() -> str:
-    """Hosts whose NVLink reaches no other host report zeros, or N/A."""
+    """Return the name of this host's NVLink domain, or "" if it has none and so reports zeros or N/A."""
     report = _smi("-q")
     cluster = re.search(r"Cluster ?UUID\s*: ([0-9a-fA-F-]{36})", report)
     clique = re.search(r"Clique ?Id\s*: (\d+)", report, re.IGNORECASE)

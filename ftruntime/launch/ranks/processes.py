@@ -65,7 +65,7 @@ class Hosts(Protocol):
         """Return the names of the nodes that run the newest life of ``replica``, if it runs on nodes."""
 
     def spares(self) -> tuple[list[str], dict[str, str]] | None:
-        """Return the idle nodes, and why each excluded host is. Without nodes, return None."""
+        """Return the idle nodes and the reason for each excluded host, or None in a job without nodes."""
 
 
 class ThisMachine:

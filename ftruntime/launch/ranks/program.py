@@ -129,7 +129,8 @@ class LibraryImports:
                 found.append(statement)
 
     def _is_library(self, name: str) -> bool:
-        """A module of the program's own, beside it or on PYTHONPATH, may have a library's name."""
+        """Return whether ``name`` is a library to import ahead, and is not hidden by a module of the
+        program's own, beside it or on PYTHONPATH."""
         if name in ALWAYS_LIBRARIES or name not in LIBRARIES or name not in self._libraries:
             return name in self._libraries
         listed = os.environ.get("PYTHONPATH", "").split(os.pathsep)

@@ -133,7 +133,8 @@ def _obstacle(read: set[str]) -> str:
 
 
 def _failure_of(library: str) -> str:
-    """A library whose import has failed half-way would fail otherwise when a fork imports it again."""
+    """Return "fails" if the import of ``library`` has failed half-way, or else "". A fork that imported it
+    again would get another error than a new process does."""
     has_parts = library not in sys.modules and any(
         name.startswith(f"{library}.") for name in list(sys.modules)
     )
@@ -171,7 +172,7 @@ def _uses_gpu() -> bool:
 
 
 def _file_of(module: object) -> str | None:
-    """Look in the module's own dictionary, because a lazy module imports whatever it is asked for."""
+    """Return the file of ``module`` from its dictionary, since asking a lazy module may start an import."""
     with contextlib.suppress(AttributeError):
         file = object.__getattribute__(module, "__dict__").get("__file__")
         return file if isinstance(file, str) else None

@@ -50,7 +50,7 @@ class Charge(NamedTuple):
 
 
 def charge(ends: Mapping[Position, RankEnd], failed: Mapping[Position, int]) -> Charge:
-    """Judge a life whose ranks are all gone.
+    """Decide which ranks caused the failure of a life, and how, once they are all gone.
 
     ``failed`` has the exit statuses of the ranks that failed by themselves, and not of those that the
     launcher killed afterwards.
@@ -80,7 +80,7 @@ def charge(ends: Mapping[Position, RankEnd], failed: Mapping[Position, int]) -> 
 
 
 def _holdup_of_start(ends: Mapping[Position, RankEnd], failed: Mapping[Position, int]) -> Holdup | None:
-    """Judge the notes of a life that has never joined, by the rules for a hang in a step."""
+    """Find the ranks that held up a life which never joined, by the rules for a hang in a step."""
     notes = {p: msgspec.structs.replace(end.start, position=p) for p, end in ends.items() if end.start}
     waiting = {position for position, note in notes.items() if note.waits}
     # A rank whose wait times out exits with an error, or NCCL aborts it. Any other failure is its own.

@@ -146,7 +146,7 @@ class Supervisor:
     # -- starting ------------------------------------------------------------------------------
 
     def started(self, number: Replica, now: float, missing: tuple[Position, ...] = ()) -> None:
-        """A life begins, without processes at the positions ``missing``."""
+        """Record that a life begins, without processes at the positions ``missing``."""
         replica = self[number]
         replica.move(ProcessState.RUNNING)
         replica.verdict = FINISHED
@@ -157,11 +157,11 @@ class Supervisor:
             replica.shrunk_failures = 0
 
     def registered(self, number: Replica) -> None:
-        """The present life has joined the job."""
+        """Record that the present life has joined the job."""
         self[number].registered = True
 
     def placed(self, number: Replica) -> None:
-        """The next life has been given hosts, or has found too few. Either way it takes no further spare."""
+        """Record that the next life has its hosts or has found too few. It then takes no further spare."""
         self[number].placed = True
 
     def stop_waiting(self, number: Replica) -> Verdict | None:
@@ -177,7 +177,8 @@ class Supervisor:
     # -- ending --------------------------------------------------------------------------------
 
     def failed(self, number: Replica, end: LifeEnd, now: float) -> Verdict:
-        """The present life has failed. The launcher kills what is left of it, and then calls ``gone``."""
+        """Record that the present life has failed, and decide whether the replica is restarted. The launcher
+        kills what is left of it, and then calls ``gone``."""
         replica = self[number]
         replica.move(ProcessState.ENDING)
         short = replica.age_s(now) < QUICK_S
@@ -224,7 +225,7 @@ class Supervisor:
         )
 
     def gone(self, number: Replica) -> Verdict:
-        """All processes of the present life have ended."""
+        """Record that all processes of the present life have ended, and return the verdict on it."""
         replica = self[number]
         replica.move(replica.verdict.state)
         replica.growing = False
@@ -244,7 +245,7 @@ class Supervisor:
         return min(backoff.longest_s, backoff.first_s * 2.0**exponent if short else backoff.rest_s)
 
     def closed(self) -> None:
-        """The launcher kills all processes and ends."""
+        """Mark all replicas that have processes as away, because the launcher kills them and ends."""
         for replica in self._replicas.values():
             if replica.state in ALIVE:
                 replica.move(ProcessState.AWAY)
@@ -284,8 +285,9 @@ class Supervisor:
         return f"{SHRUNK_TRIES} shrunk lives in a row have failed" if failed else ""
 
     def _count_shrunk_life(self, replica: ReplicaStatus, by_error: bool) -> None:
-        """An error does not count while all whole replicas are still starting. Until one has joined, shrunk
-        lives read the layout of an earlier launch, whose settings may differ."""
+        """Count a shrunk life that failed ``by_error``, or else reset the count. An error does not count
+        while all whole replicas are still starting: until one has joined, shrunk lives read the layout of an
+        earlier launch, whose settings may differ."""
         whole = [r for r in self._replicas.values() if r.state is ProcessState.RUNNING and not r.missing]
         if not by_error:
             replica.shrunk_failures = 0
@@ -309,7 +311,7 @@ class Supervisor:
 
 
 def _failed_at_once(how: Ended, registered: bool, short: bool) -> bool:
-    """Whether a life failed before it was of any use. A life that was killed after it had joined has not."""
+    """Return whether a life failed before it joined, or soon after with an error. A hang does not count."""
     if how in (Ended.LEFT, Ended.HUNG):
         return False
     return not registered or (how is Ended.ERROR and short)

@@ -99,6 +99,7 @@ class TorchShelf:
         final = self.folder / name
         status = self._status(final, state, why)
         self._agree("" if status == EXISTS else status)
+        # Only rank 0 has looked for the checkpoint, so it tells the others.
         if status == EXISTS if self._group is None else largest(status == EXISTS, self._group):
             return  # equal names are equal states, whoever wrote them
         assert state is not None, "a rank without a copy refuses"

@@ -272,6 +272,7 @@ class TorchTrainee:
         divisor = totals.weight
         if self._totals is not None:
             totals, changes = self._read_totals(sums)
+            # Named losses are divided by their own weights. Without ``fixed_replicas`` the factor is 1.
             divisor = (1.0 if self.losses else totals.weight) * (
                 self.fixed_replicas / self._shares(plan) or 1
             )
