@@ -166,7 +166,7 @@ def farthest_excess(distances: Sequence[float], floor: float, noise: Noise) -> i
     """Return the part that is farthest apart among those that ``floor`` and ``noise`` do not explain."""
     pairs = enumerate(zip_longest(distances, _evened(noise), fillvalue=0.0))
     unexplained = [part for part, (distance, own) in pairs if distance > floor + NOISE_MARGIN * own]
-    return max(unexplained, key=distances.__getitem__, default=None)
+    return max(unexplained, key=lambda part: distances[part], default=None)
 
 
 def _evened(noise: Noise) -> Noise:

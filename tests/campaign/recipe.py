@@ -179,6 +179,8 @@ def _with_numerics(recipe: Recipe, decks: _Decks) -> Recipe:
     excluded = ["noise", "all"] if needs_equal_bits else []
     if recipe.data == "source":  # it seeds from the lineage, so a step that is trained again draws otherwise
         excluded += ["dropout", "all"]
+    if recipe.model == "balanced":  # noise moves its router's gradient by more than two runs foretell
+        excluded += ["all"]
     if recipe.cluster == "gpu":
         excluded += ["bfloat16", "noise", "all"]
     return msgspec.structs.replace(recipe, numerics=decks.draw("numerics", NUMERICS, but=excluded))

@@ -147,6 +147,10 @@ class ScriptProgram:
 
     def refuse_other_job(self, of_job: Program, of_replicas: Mapping[int, Program]) -> None:
         """Raise MisfitError if the script is meant to begin with other weights than the job did."""
+        seeds = {program.seed for program in of_replicas.values()}
+        has_new_seed = len(seeds) == 1 and self.own.seed not in seeds
+        if has_new_seed and not self.own.edits(of_job):
+            return  # all replicas get one seed from outside, as from the scheduler's id of the submission
         weights = [program.weights for program in of_replicas.values()]
         if self._is_other_job(of_job, len(set(weights)) == 1 if len(weights) > 1 else None):
             edits = "".join(f", and {edit}" for edit in self.own.edits(of_job))
