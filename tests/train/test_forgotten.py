@@ -11,6 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from fthsdp import ConfigError, Trainer
+from ftruntime.train.state.reachable import reachable_tensors
 
 
 def train(body, after=lambda it: None, state=lambda it: None, **arguments):
@@ -114,3 +115,12 @@ def test_a_copy_of_the_model_and_sums_that_no_loss_uses_are_named_once(capfd):
     said = capfd.readouterr().err
     assert said.count("training changes") == 1
     assert "it.teacher.weight" in said and "it.held['centre']" in said
+
+
+def test_the_search_leaves_a_scripts_locals_as_they_are():
+    def main(rate, teacher):
+        settings = locals()
+        assert "teacher" in reachable_tensors(torch.nn.Identity(), {})
+        return settings["rate"]
+
+    assert main(0.1, torch.ones(1)) == 0.1

@@ -61,8 +61,11 @@ def _variables(frame: FrameType | None) -> Iterator[tuple[str, Any]]:
         if _is_own_code(frame.f_globals):
             names = frame.f_locals
             yield from _public(names) + _public(frame.f_globals)
-            if sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
-                names.clear()  # the frame keeps this copy, and with it this step's tensors
+            # Before Python 3.13 the frame keeps this copy, and with it this step's tensors. It is also what
+            # locals() returns, so it must stay if anybody but the frame, ``names`` and this call holds it.
+            is_copy = sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED
+            if is_copy and sys.getrefcount(names) <= 3:
+                names.clear()
         frame = frame.f_back
 
 
