@@ -100,5 +100,6 @@ def _holdup_of_start(ends: Mapping[Position, RankEnd], failed: Mapping[Position,
 def describe_exit(status: int) -> str:
     """Describe the exit status of a process in words."""
     if status < 0:
-        return f"was ended by {signal.Signals(-status).name}"
+        names = {known.value: known.name for known in signal.Signals}  # most real-time signals have none
+        return f"was ended by {names.get(-status, f'signal {-status}')}"
     return {AGAIN: "left to be started anew", FOR_GOOD: "left for good"}.get(status, f"exited with {status}")
