@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 import torch
 from msgspec.structs import replace
@@ -46,6 +48,14 @@ def test_a_phase_is_passed_begun_or_joined_by_where_the_job_is(me, folder, last,
     phase = Phase(me, earlier)
     phase.locate(me.checkpoints / folder, last)
     assert (phase.end, phase.is_new) == (end, is_new)
+
+
+def test_a_first_trainer_does_not_take_a_later_phase_for_its_own_if_the_storage_fails(me):
+    (me.checkpoints / "second").mkdir()
+    with mock.patch("ftruntime.train.runs.phases.earlier_ends", side_effect=OSError("stale file handle")):
+        Phase(me).locate(me.checkpoints / "second", "", noted=1)
+        with pytest.raises(ConfigError, match="phases cannot be read: stale file handle"):
+            Phase(me).locate(me.checkpoints / "second", "", noted=2)
 
 
 @pytest.mark.parametrize("by_script", [False, True])

@@ -64,18 +64,22 @@ class Phase:
         """The number of the phase, counted from 1."""
         return len(self.earlier) + 1
 
-    def locate(self, folder: Path | None, last: str | None, joins: bool = False) -> None:
+    def locate(self, folder: Path | None, last: str | None, joins: bool = False, noted: int = 0) -> None:
         """Set ``end`` or ``is_new`` according to the phase that the job has reached. Its run is in
         ``folder``, at the checkpoint ``last``.
 
         ``last`` is "" if the newest state is not saved, and None if the store does not say. A replica that
-        ``joins`` others in its own phase does not wait for a storage that is down.
+        ``joins`` others in its own phase does not wait for a storage that is down. ``noted`` is the phase
+        that the run's settings name, or 0. Raises ConfigError.
         """
 
         def read() -> tuple[PhaseEnd, ...]:
             try:
                 return within(JOIN_S, lambda: _ends(folder, last)) if joins else _ends(folder, last)
-            except OSError:  # such a host can still join, and the run's settings refuse another phase
+            except OSError as error:
+                if noted > self.number:  # or this Trainer would go on with the later phase's checkpoint
+                    raise ConfigError(f"the ends of the job's phases cannot be read: {error}") from None
+                # Such a host can still join, and the run's settings refuse another phase.
                 return self.earlier if joins else ()
 
         self._joins = joins

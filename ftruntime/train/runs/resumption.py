@@ -207,12 +207,12 @@ class Resumption:
         head = self._found.head
         run = self._found.run
         path = self._me.begin_with
+        phase = 0 if run is None or run.script is None else int(run.script.get("the phase", 0))
         if head is not None:
-            phase = None if run is None or run.script is None else run.script.get("the phase")
-            joins = self._found.running and phase == self._script.values.get("the phase")
-            self._phase.locate(self._folder_of(head), head.stored(head.end.lineage), joins)
+            joins = self._found.running and phase == self._phase.number
+            self._phase.locate(self._folder_of(head), head.stored(head.end.lineage), joins, phase)
         elif run is not None:
-            self._phase.locate(self._folder(run.config), None)
+            self._phase.locate(self._folder(run.config), None, noted=phase)
         elif path is not None and self._is_own(path):
             self._phase.locate(path.parent, path.name)
         else:
