@@ -241,9 +241,10 @@ def outcome(results: Results, revisions: list[str], name: str) -> str:
     """Return what the last of ``revisions`` has made of a mutant, as a cell of the table."""
     if row := results.finding(revisions, name):
         return "found" if row["of"] is not None else "found by the campaign"
-    ended, cases = results.progress(revisions[-1], name)
-    if not ended:
-        return "not judged"
+    begun = [progress for revision in revisions if (progress := results.progress(revision, name))[0]]
+    if not begun:
+        return "no verdict"
+    ended, cases = begun[-1]
     return "**survives**" if ended >= cases else f"**passes** {ended} of {cases} cases"
 
 
@@ -264,8 +265,12 @@ def write_page(results: Results, revisions: list[str], page: Path) -> None:
     lines += ["", "| part | mutant | first | final | case | finding |", "|---" * 6 + "|"]
     for name, mutant in TABLE.items():
         cells = [outcome(results, judged, name) for judged in columns.values()]
-        row = results.finding(revisions, name) or {"case": "", "findings": [""]}
-        finding = re.sub(r"(?<= )/\S*/", "", row["findings"][0]).partition("; ")[0].replace("|", "/")
+        row = results.finding(revisions, name) or {"case": "", "findings": [""], "of": 0}
+        finding = (
+            re.sub(r"(?<= )/\S*/", "", row["findings"][-1 if row["of"] is None else 0])
+            .partition("; ")[0]
+            .replace("|", "/")
+        )
         lines.append(f"| {mutant.section} | `{name}` | {' | '.join(cells)} | {row['case']} | {finding} |")
     page.write_text("\n".join(lines) + "\n")
 
