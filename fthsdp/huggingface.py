@@ -24,6 +24,7 @@ from typing import Any, ClassVar, TypeVar, cast
 from unittest.mock import patch
 
 import torch
+from torch.utils.data import DataLoader
 
 from ftruntime.train import ConfigError, Step, Trainer, Update, final_refusals
 
@@ -100,9 +101,12 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
 
     def set_initial_training_values(self, args: Any, dataloader: Any, *more: Any, **named: Any) -> Any:
         """Count steps, epochs and samples for the whole job."""
-        # transformers asks its loader only for the length, so a range stands in for it.
+        # transformers asks its loader only for the number of rounds, and its dataset for that of samples.
+        rounds: Any = range(self._epochs.rounds)
+        if not self._epochs.is_stream:
+            rounds = DataLoader(dataloader.dataset, batch_sampler=rounds)
         with self._losses.as_whole_job(), patch.object(args, "max_steps", self._epochs.steps):
-            return super().set_initial_training_values(args, range(self._epochs.rounds), *more, **named)
+            return super().set_initial_training_values(args, rounds, *more, **named)
 
     def _prepare_for_training(self, *args: Any, **kwargs: Any) -> Any:
         with patch.object(self.accelerator, "prepare", partial(self._prepare, self.accelerator.prepare)):
