@@ -8,7 +8,7 @@ import os
 import socket
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from ftruntime import plugins
 from ftruntime.native import BuildError
@@ -97,7 +97,7 @@ def _gpu_index(device: str) -> int:
 def _pci_folder(index: int) -> Path:
     import torch
 
-    gpu = torch.cuda.get_device_properties(index)
+    gpu: Any = torch.cuda.get_device_properties(index)  # torch's stubs lack the PCI address
     return Path(
         f"/sys/bus/pci/devices/{gpu.pci_domain_id:04x}:{gpu.pci_bus_id:02x}:{gpu.pci_device_id:02x}.0"
     )
