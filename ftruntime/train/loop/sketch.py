@@ -58,7 +58,9 @@ class Sketch:
         self._place = trainee.place
         self._layout = layout
         self._parts = len(parts)
-        self._part_of = {name: part for part, names in enumerate(parts) for name in names}
+        by_name = {name: part for part, names in enumerate(parts) for name in names}
+        named = trainee.content.param_names.items()
+        self._part_of: dict[Tensor, int] = {param: by_name[name] for param, name in named if name in by_name}
         self._addends: dict[tuple[int, int], list[Addend]] = {}  # by work and bucket
         self._is_reported = False
         self._state: int | None = None
@@ -103,7 +105,7 @@ class Sketch:
         rest = len(flat) % STRIDE
         sums = flat[: len(flat) - rest].view(-1, STRIDE).sum(0, dtype=torch.float32)
         sums[:rest] += flat[len(flat) - rest :]
-        return self._part_of[self._trainee.content.param_names[param]], sums * factor
+        return self._part_of[param], sums * factor
 
     def report_microbatch(self, gradients: SubmittedGradients, ranges: Ranges, is_separate: bool) -> bool:
         """Report the sketch of the first microbatch, which has ``ranges``, if it ``is_separate`` from the
