@@ -50,7 +50,7 @@ class End(HubMessage, frozen=True, array_like=True, tag=True):
 
 
 class Inject(HubMessage, frozen=True, array_like=True, tag=True):
-    """Faults that waited for a phase take effect."""
+    """Carry out ``faults``, whose phase or fault point has been reached."""
 
     faults: tuple[AnyFault, ...]
 
@@ -62,7 +62,7 @@ class Detach(HubMessage, frozen=True, array_like=True, tag=True):
 
 
 class AskToLeave(HubMessage, frozen=True, array_like=True, tag=True):
-    """The operator takes the replica of ``life`` out."""
+    """Ask the replica of ``life`` to leave the job, as an operator does."""
 
     life: Life
 

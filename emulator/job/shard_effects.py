@@ -26,7 +26,7 @@ def restore(process: ProcessState, effect: f.Restore, now: float) -> None:
 
 
 def install(process: ProcessState, effect: f.InstallStaged, now: float) -> None:
-    """What is staged becomes the state; logged when the device has it."""
+    """Make the staged state the rank's state. That is logged when the device has completed it."""
     done = process.device.install(effect.step, effect.lineage, now)
     member, digest = process.member, process.device.digest()
     who = [member.replica, member.incarnation, process.address[1]]
@@ -35,7 +35,7 @@ def install(process: ProcessState, effect: f.InstallStaged, now: float) -> None:
 
 
 def sum_up(process: ProcessState, effect: f.Checksum, now: float) -> None:
-    """Checksums of the state, read once at the speed of the device's memory."""
+    """Compute the checksum of the state, which takes as long as reading it from the device's memory."""
     sums = process.device.digest().to_bytes(8, "little")
     done = now + process.device.shared.memory.state / MEMORY_BPS
     process.job.kernel.at(done, process.handler, e.Checksummed(effect.lineage, sums, ("the state",)))
@@ -48,8 +48,8 @@ def recompute(process: ProcessState, effect: f.Recompute, now: float) -> None:
 
 
 def prove(process: ProcessState, effect: f.Try, now: float) -> None:
-    """Only the leader's device takes the time. Its result stands for the replica's, and would not wait for
-    another rank, which would then begin the first round with the trial still in its queue."""
+    """Recompute the samples of a proof on the leader's device, whose result stands for the replica's. Other
+    ranks are left out, or they would begin the first round with the trial still in their queues."""
     if process.address[1] == 0:
         ranges = effect.ranges
         _, done = process.device.recompute(ranges, process.job.read(ranges).corpus, max(now, process.warm_at))

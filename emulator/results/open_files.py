@@ -18,7 +18,7 @@ MOST = 1 << 16  # at most this many are opened as a test
 
 
 def check_descriptors(settings: RunSettings, first: bool = True) -> str:
-    """The line for the user if this process cannot open what the run needs; "" if it can."""
+    """Return a message if this process cannot open as many files as the run needs, and otherwise ""."""
     opened: list[int] = []
     try:
         for _ in range(min(needed(settings, first), MOST)):
@@ -32,7 +32,7 @@ def check_descriptors(settings: RunSettings, first: bool = True) -> str:
 
 
 def needed(settings: RunSettings, first: bool = True) -> int:
-    """Files that a process opens at most, measured over 2 to 8 workers. ``first``: it starts the others."""
+    """Return the most files that a worker opens, as measured with 2 to 8. The ``first`` starts the others."""
     workers = settings.workers
     if workers == 1:
         return OF_ONE

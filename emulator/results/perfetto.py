@@ -55,18 +55,18 @@ class TraceWriter:
     def span(
         self, replica: int, name: str, start: float, end: float, args: Mapping[str, Any] | None = None
     ) -> None:
-        """Something took from ``start`` to ``end`` (virtual seconds) in ``replica``."""
+        """Write that ``replica`` did ``name`` from ``start`` to ``end``, in virtual seconds."""
         lane = self._lane(replica, LANES.get(name, "other"), start, end)
         event = {"ph": "X", "name": name, **_track(replica, lane), "ts": _us(start)}
         self._put({**event, "dur": max(0.0, _us(end) - _us(start)), "args": dict(args or {})})
 
     def instant(self, replica: int, name: str, time: float, args: Mapping[str, Any]) -> None:
-        """Something happened at ``time``; JOB for what belongs to no replica."""
+        """Write that ``name`` happened at ``time``. ``replica`` is JOB for what belongs to none."""
         event = {"ph": "i", "name": name, **_track(replica, 0), "ts": _us(time), "s": "p"}
         self._put({**event, "args": dict(args)})
 
     def entry(self, entry: Any) -> None:
-        """An entry of the event log; those that are neither fault nor rollback are passed over."""
+        """Write an instant for a log entry about a fault or a rollback, and ignore other entries."""
         kind, time = entry[0], entry[1]
         if kind == "fault":
             self.instant(_track_of(entry[2]), f"fault: {entry[2].get('kind', '?')}", time, entry[2])
@@ -106,7 +106,7 @@ class TraceWriter:
         self._put({"ph": "M", "name": name, **_track(replica, lane), "args": args})
 
     def _lane(self, replica: int, name: str, start: float, end: float) -> int:
-        """The first lane of this name that is free at ``start``; a new one is named when it is made."""
+        """Return the first lane for ``name`` that is free at ``start``, and add one if there is none."""
         ends = self._ends.setdefault((replica, name), [])
         number = next((n for n, free in enumerate(ends) if free <= start + 1e-9), len(ends))
         lane = 1 + NAMES.index(name) * MOST_LANES + min(number, MOST_LANES - 1)
@@ -132,7 +132,7 @@ class TraceWriter:
 
 
 def _track(replica: int, lane: int) -> dict[str, int]:
-    """No process is 0, which Perfetto takes for the idle one, and no thread is in two processes."""
+    """Return a lane's ids. They avoid process 0, which Perfetto takes for idle, and no two are equal."""
     process = replica + 2
     return {"pid": process, "tid": process * THREADS + lane}
 
