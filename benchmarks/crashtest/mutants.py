@@ -259,7 +259,7 @@ def write_page(results: Results, revisions: list[str], page: Path) -> None:
             f"- {title.capitalize()}, up to `{judged[-1]}`: **{len(rows)} of {len(TABLE)}** are found, "
             f"{by_campaign} of them by the campaign."
         )
-    controls = results.of(revisions[-1], UNCHANGED)
+    controls = [row for revision in revisions for row in results.of(revision, UNCHANGED)]
     passed = sum(not row["findings"] for row in controls)
     lines.append(f"- The unchanged runtime passes {passed} of the {len(controls)} cases that it was given.")
     lines += ["", "| part | mutant | first | final | case | finding |", "|---" * 6 + "|"]
