@@ -13,11 +13,13 @@ ROOT = Path(__file__).resolve().parent.parent
 # Files, and folders of them, whose tests take seconds each: they compile, or start processes. Longest first.
 LONG = (
     "tests/test_compiled.py",
+    "tests/gpu",
     "tests/emulator/test_every_kind.py",
     "tests/train",
     "tests/emulator/test_wall_clock.py",
     "tests/emulator/workers",
     "tests/driver",
+    "tests/crashtest",
     "tests/emulator/test_folding.py",
     "tests/emulator/test_alike.py",
     "tests/emulator/test_wall_network.py",
