@@ -3,6 +3,7 @@
 A replica of several ranks is sharded with FSDP, and its last rank is the one that fails.
 """
 
+import gc
 import os
 import signal
 import sys
@@ -18,6 +19,8 @@ from fthsdp import Trainer, local_device, replica_mesh  # noqa: E402
 from ftruntime.ftar.device import cuda_driver  # noqa: E402
 from ftruntime.observe.activity import recorded_entries  # noqa: E402
 
+# The collector runs on any thread, and could by chance make a context on GPU 0 (docs/ftar.md, Limits).
+gc.disable()
 cuda_driver.RDMA_DEVICES = Path("nics")
 replica, life, rank = (int(os.environ[name]) for name in ("FTHSDP_REPLICA", "FTHSDP_LIFE", "RANK"))
 print(f"rank {replica}/{rank} is process {os.getpid()}, {'forked' if is_fork else 'started'}", flush=True)
