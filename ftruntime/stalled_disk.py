@@ -1,8 +1,4 @@
-"""Keeps a launcher's loop running while the disk of the run's folder stalls, as a network mount can.
-
-The calls are made in order, on other threads. The loop waits for each only briefly, and not at all while an
-earlier one is overdue. Both functions then raise TimeoutError, which callers treat like a full disk.
-"""
+"""Keeps a loop running while a disk stalls, as a network mount can."""
 
 from __future__ import annotations
 
@@ -14,28 +10,38 @@ from .checkpoints.deadline import within
 
 WAIT_S: Final = 2.0
 T = TypeVar("T")
-_newest_ended = threading.Event()
-_newest_ended.set()
 
 
-def unless_stalled(act: Callable[[], T]) -> T:
-    """Return the result of ``act``. It is not called while the disk stalls, so the caller may repeat it."""
-    if not _newest_ended.is_set():
-        raise TimeoutError("the storage does not answer")
-    return sooner_or_later(act)
+class DiskCalls:
+    """Makes calls to one disk in order, on other threads.
+
+    The caller waits for each only briefly, and not at all while an earlier one is overdue. Both methods then
+    raise TimeoutError, which callers treat like a full disk.
+    """
+
+    def __init__(self) -> None:
+        self._newest_ended = threading.Event()
+        self._newest_ended.set()
+
+    def unless_stalled(self, act: Callable[[], T]) -> T:
+        """Return the result of ``act``. It is not called while the disk stalls, so it may be repeated."""
+        if not self._newest_ended.is_set():
+            raise TimeoutError("the storage does not answer")
+        return self.sooner_or_later(act)
+
+    def sooner_or_later(self, act: Callable[[], T]) -> T:
+        """Return the result of ``act``. After a TimeoutError it still takes effect when the disk answers."""
+        earlier_ended = self._newest_ended
+        ended = self._newest_ended = threading.Event()
+
+        def in_turn() -> T:
+            earlier_ended.wait()
+            try:
+                return act()
+            finally:
+                ended.set()
+
+        return within(WAIT_S if earlier_ended.is_set() else 0.0, in_turn)
 
 
-def sooner_or_later(act: Callable[[], T]) -> T:
-    """Return the result of ``act``. After a TimeoutError it still takes effect when the disk answers."""
-    global _newest_ended
-    earlier_ended = _newest_ended
-    ended = _newest_ended = threading.Event()
-
-    def in_turn() -> T:
-        earlier_ended.wait()
-        try:
-            return act()
-        finally:
-            ended.set()
-
-    return within(WAIT_S if earlier_ended.is_set() else 0.0, in_turn)
+RUN_FOLDER: Final = DiskCalls()  # a launcher has one folder, whose files all stall together

@@ -28,7 +28,7 @@ from ftruntime.protocol.head import Head, Status
 from ftruntime.protocol.ids import MemberId, Position, Replica
 from ftruntime.protocol.leader import GROWS
 from ftruntime.protocol.steering import proceed
-from ftruntime.stalled_disk import sooner_or_later, unless_stalled
+from ftruntime.stalled_disk import RUN_FOLDER
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
 from ftruntime.wire import Loop, PeerIdentity, Timer
 
@@ -200,7 +200,7 @@ class Launcher:
             replica.counted = lives  # also if it comes late, or a disk that is always slow would start nobody
 
         if replica.counted != lives:
-            unless_stalled(write)
+            RUN_FOLDER.unless_stalled(write)
 
     def _start_all(self) -> None:
         for replica in self._replicas.values():
@@ -579,6 +579,6 @@ class Launcher:
         if self._journal is not None and incarnation:
             try:
                 entry = [kind, self._journal.now(), replica, incarnation, *fields]
-                sooner_or_later(partial(self._journal, entry))
+                RUN_FOLDER.sooner_or_later(partial(self._journal, entry))
             except OSError as error:  # the job is worth more than its log
                 say(f"the launcher's journal may lack the {kind} of replica {replica}: {error}")

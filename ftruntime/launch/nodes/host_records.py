@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.formats import refusal_of_json
 from ftruntime.observe import say, short
-from ftruntime.stalled_disk import sooner_or_later, unless_stalled
+from ftruntime.stalled_disk import RUN_FOLDER
 
 FORMAT: Final = 1
 FOLDER: Final = "hosts"
@@ -80,7 +80,7 @@ class HostRecords:
     def refresh(self, *hosts: str) -> None:
         """Read the files that have changed, of ``hosts`` or of all. What cannot be read stays as it was."""
         with contextlib.suppress(OSError):
-            self._take(unless_stalled(partial(self._read_changed, *hosts)))
+            self._take(RUN_FOLDER.unless_stalled(partial(self._read_changed, *hosts)))
 
     def write(self, host: str, **changes: object) -> None:
         """Change the record of ``host`` for an operator, and wait until it is stored. Raises OSError."""
@@ -93,7 +93,7 @@ class HostRecords:
         self.refresh(host)
         self.all[host] = replace(self[host], **changes)
         try:
-            sooner_or_later(partial(self._store, host, self.all[host]))
+            RUN_FOLDER.sooner_or_later(partial(self._store, host, self.all[host]))
         except OSError as error:
             say(f"the record of host {host} may end with this launcher: {error}")
 
@@ -119,7 +119,7 @@ class HostRecords:
                 file.write(f"{host}\n")
 
         with contextlib.suppress(OSError):
-            sooner_or_later(append)
+            RUN_FOLDER.sooner_or_later(append)
 
     def known(self) -> set[str]:
         """Return the hosts that have joined or have a record."""

@@ -22,7 +22,7 @@ from typing import Final, Protocol
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.shrink_rules import read_rules
-from ftruntime.stalled_disk import sooner_or_later, unless_stalled
+from ftruntime.stalled_disk import RUN_FOLDER
 
 LAYOUTS: Final = "layouts"  # in the job's folder
 GPU_ERROR: Final = re.compile(
@@ -90,7 +90,7 @@ class GpuLoss:
             path.write_text(f"rank {replica}/{position} {reason}\n")
 
         try:
-            unless_stalled(write)
+            RUN_FOLDER.unless_stalled(write)
         except OSError as error:
             say(
                 f"the GPU of rank {replica}/{position} is used again, as its loss cannot be recorded: {error}"
@@ -102,7 +102,7 @@ class GpuLoss:
         """Count the GPUs of ``replica`` as repaired, since it has run a warm-up step on all of them."""
         for gpu in self._on_trial.pop(replica, ()):
             with contextlib.suppress(OSError):
-                sooner_or_later((self._files / gpu).unlink)
+                RUN_FOLDER.sooner_or_later((self._files / gpu).unlink)
 
     def missing(self, replica: Replica, first: bool, veto: str = "") -> tuple[Position, ...]:
         """Return the positions that get no process in the life that is about to start.
@@ -130,7 +130,7 @@ class GpuLoss:
 
     def _unusable(self, replica: Replica) -> dict[Position, str]:
         with contextlib.suppress(OSError):  # if the folder cannot be read, the last list stays valid
-            self.lost = unless_stalled(self._list_files)
+            self.lost = RUN_FOLDER.unless_stalled(self._list_files)
         gpus = self._gpus.next_gpus(replica, self.lost)
         return {position: gpu for position, gpu in enumerate(gpus) if not gpu or gpu in self.lost}
 

@@ -6,7 +6,6 @@ Bookmarks only make seeking faster. The ledger alone decides which batches are t
 
 from __future__ import annotations
 
-import threading
 import uuid
 from contextlib import suppress
 from pathlib import Path
@@ -19,11 +18,11 @@ from ftruntime import formats
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.stalled_disk import DiskCalls
 
 FORMAT = 2  # 1 has no checksum at its end
 _SUM_BYTES = 8
 _KEPT_PER_LEVEL = 2
-_WRITE_S = 2.0  # the loader waits no longer for a write, which then goes on in the background
 
 
 class Bookmark(NamedTuple):
@@ -51,7 +50,7 @@ class Bookmarks:
         self.folder = folder
         self.every = every
         self._warned = False
-        self._writing = threading.Lock()
+        self._disk = DiskCalls()
 
     def due(self, number: int) -> bool:
         return self.folder is not None and number > 0 and number % self.every == 0
@@ -59,10 +58,8 @@ class Bookmarks:
     def save(self, mark: Bookmark) -> None:
         """Write a bookmark and thin out older ones. If the storage fails or stalls, that is printed once, and
         training goes on."""
-        if not self._writing.acquire(blocking=False):
-            return  # the storage has not answered the last write yet
         try:
-            within(_WRITE_S, lambda: self._write(mark))
+            self._disk.unless_stalled(lambda: self._write(mark))
         except OSError as error:
             if not self._warned:
                 say(f"fthsdp: cannot save the loader's position ({error}): a restart will read more again")
@@ -84,8 +81,6 @@ class Bookmarks:
             with suppress(OSError):
                 partial.unlink()
             raise
-        finally:
-            self._writing.release()
 
     def newest(self, at_most: float) -> Bookmark | None:
         """Return the latest intact bookmark at or before batch ``at_most``, or None, also if the storage
