@@ -2,8 +2,8 @@
 
     python -m benchmarks.training.checkpoints [--gbytes 0.5 5] [--repeats 2] [--disk-only] [--write]
 
-It needs s3fs, SeaweedFS (tests/checkpoints/s3.py), memory of four times the largest size, and disk space of
-twice that. ``--write`` puts the table into checkpoints.md.
+It needs s3fs, SeaweedFS (tests/checkpoints/s3.py), memory of four times the largest size, and as much
+disk space. ``--write`` puts the table into checkpoints.md.
 """
 
 from __future__ import annotations
@@ -106,25 +106,20 @@ def one_round(trainee: TorchTrainee, state: Any, place: Path, torch_first: bool)
         dcp.load(nested(names.parts(restored[0]), 0), checkpoint_id=theirs, no_dist=True)
 
     restored: list[Any] = []
-    works: dict[str, list[Callable[[], object]]] = {
-        "save": [lambda: shelf.write("step-1-a", snapshot()), save_with_torch],
-        "restore": [restore, restore_with_torch],
-    }
-    costs = {}
-    for work, sides in works.items():
-        measured = {}
-        for side in reversed(sides) if torch_first else sides:
-            measured[side] = cost_of(side, len(state))
-            if restored:  # the plain values at the end are not among torch's tensors
-                tensors = slice(-names.values_bytes)
-                is_equal = xxh3_64_digest(restored.pop()[tensors]) == xxh3_64_digest(state[tensors])
-                assert is_equal, "the restored state differs"
-        costs[work] = [measured[side] for side in sides]
-    if is_url(place):
-        s3fs.S3FileSystem().rm(str(place), recursive=True)
-    else:
-        shutil.rmtree(place)
-    return costs
+    sides = [(lambda: shelf.write("step-1-a", snapshot()), restore), (save_with_torch, restore_with_torch)]
+    measured = {}
+    for side in reversed(sides) if torch_first else sides:
+        measured[side] = [cost_of(work, len(state)) for work in side]
+        tensors = slice(-names.values_bytes)  # the plain values at the end are not among torch's tensors
+        is_equal = xxh3_64_digest(restored.pop()[tensors]) == xxh3_64_digest(state[tensors])
+        assert is_equal, "the restored state differs"
+        # Two checkpoints of the largest size do not fit into the page cache, and a side would pay for
+        # evicting the other's.
+        if is_url(place):
+            s3fs.S3FileSystem().rm(str(place), recursive=True)
+        else:
+            shutil.rmtree(place)
+    return {work: [measured[side][at] for side in sides] for at, work in enumerate(("save", "restore"))}
 
 
 def rows(storage: str, place: Path, trainee: TorchTrainee, repeats: int) -> Iterator[str]:

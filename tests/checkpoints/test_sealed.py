@@ -101,8 +101,8 @@ def test_a_loader_goes_on_without_its_positions_while_their_storage_stalls(tmp_p
         return glob(*arguments)
 
     monkeypatch.setattr(Path, "glob", stalling)
-    for name in ("_WRITE_S", "JOIN_S"):
-        monkeypatch.setattr(f"ftruntime.train.feeds.bookmarks.{name}", 0.05)
+    for name in ("stalled_disk.WAIT_S", "train.feeds.bookmarks.JOIN_S"):
+        monkeypatch.setattr(f"ftruntime.{name}", 0.05)
     for number in (8, 12, 16):
         marks.save(Bookmark(number, 0, number, b"", "hash"))
     assert marks.newest(16) is None and len(calls) <= 2, "no thread is left behind for each bookmark"
@@ -183,6 +183,17 @@ def test_of_the_checkpoints_with_skipped_updates_only_the_newest_stays(job):
     assert job.steps() == [1, 2, 4]
     job.save(5)
     assert job.steps() == [2, 5]
+
+
+def test_small_tensors_of_every_length_are_restored_without_unpickling(tmp_path, monkeypatch):
+    model = torch.nn.Linear(2, 2)
+    for size in range(1, 200):  # one of them is as long as each other part of torch's archive
+        model.register_buffer(f"bytes{size}", torch.randint(256, (size,), dtype=torch.uint8))
+    model.register_buffer("scalar", torch.tensor(3.5))
+    job = Saving(tmp_path, TorchTrainee(model, torch.optim.SGD(model.parameters())))
+    path = job.save(1)
+    monkeypatch.delattr(torch, "load")
+    assert np.array_equal(job.shelf.read(path.name, len(job.state)), job.state)
 
 
 def test_large_tensors_in_several_files_move_once_and_torch_reads_them(tmp_path, monkeypatch):

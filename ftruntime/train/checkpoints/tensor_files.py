@@ -70,10 +70,10 @@ class Blocks(NamedTuple):
 class _HashedItem:
     """The stream into which one item is saved. It passes the bytes on to ``write``, and hashes them."""
 
-    def __init__(self, write: Write, whole_file: xxhash.xxh3_128, tensor_bytes: int) -> None:
+    def __init__(self, write: Write, whole_file: xxhash.xxh3_128, tensor: Tensor | None) -> None:
         self._write = write
         self._whole_file = whole_file
-        self._tensor_bytes = tensor_bytes
+        self._tensor = tensor
         self._block = xxhash.xxh3_64()
         self._sums: list[bytes] = []
         self._error: Exception | None = None
@@ -87,7 +87,7 @@ class _HashedItem:
                 self._write(view)
         except Exception as error:  # torch would replace it by an error about its archive
             self._error = error
-        if len(view) == self._tensor_bytes >= BLOCK_BYTES:  # no other part of the archive is so large
+        if self._are_elements(view):
             self.elements = self.length
         while view:
             part = view[: BLOCK_BYTES - self.length % BLOCK_BYTES]
@@ -98,6 +98,14 @@ class _HashedItem:
             if self.length % BLOCK_BYTES == 0:
                 self._sums.append(self._block.digest())
                 self._block.reset()
+
+    def _are_elements(self, view: memoryview) -> bool:
+        """Whether this part of torch's archive is the tensor's own memory. Its size alone would not show
+        that: the pickle before a small tensor can be just as long."""
+        tensor = self._tensor
+        if tensor is None or not view or len(view) != tensor.nbytes or not tensor.is_contiguous():
+            return False
+        return np.frombuffer(view, np.uint8).ctypes.data == tensor.data_ptr()
 
     def flush(self) -> None:
         """Do nothing. torch requires this method, and the file is flushed when it is complete."""
@@ -135,7 +143,7 @@ class TensorWriter(StorageWriter):
             finally:
                 set_crc32_options(has_crc)
 
-        with ThreadPoolExecutor(count) as threads:
+        with ThreadPoolExecutor(count, "ft-write") as threads:
             files = list(threads.map(write_file, range(count))) if count > 1 else [write_file(0)]
         written: Future[list[WriteResult]] = Future()
         written.set_result(list(itertools.chain(*files)))
@@ -153,10 +161,10 @@ class TensorWriter(StorageWriter):
                 data = data.detach().cpu()
                 if data.untyped_storage().nbytes() != data.nbytes:  # torch saves the whole storage
                     data = data.clone()
-                stream: Any = _HashedItem(write, whole_file, data.nbytes if data.is_contiguous() else 0)
+                stream: Any = _HashedItem(write, whole_file, data)
                 torch.save(data, stream)
             else:
-                stream = _HashedItem(write, whole_file, 0)
+                stream = _HashedItem(write, whole_file, None)
                 stream.write(data.getbuffer())
             entry: Any = StorageInfo(name, offset, stream.length)
             dtype = getattr(data, "dtype", torch.uint8)
@@ -219,8 +227,9 @@ def pieces_of(entry: Any, stored: Box, wanted: Box, target: Tensor) -> Iterator[
     """Yield what must be read to fill ``target`` with the box ``wanted`` of the item ``entry``, which holds
     the box ``stored``. Of a large item, that is only the blocks with the wanted rows."""
     blocks = _blocks(entry)
-    if blocks is None or not blocks.elements:
-        yield Piece(entry.offset, entry.offset + entry.length, entry, 0, stored, wanted, target)
+    if blocks is None or not blocks.elements or entry.length <= BLOCK_BYTES:
+        at = entry.offset + blocks.elements if blocks is not None and blocks.elements else 0
+        yield Piece(entry.offset, entry.offset + entry.length, entry, at, stored, wanted, target)
         return
     row_bytes = math.prod(stored.shape[1:]) * blocks.dtype.itemsize
     count = max(1, READ_BYTES // row_bytes)
@@ -251,7 +260,7 @@ def read_pieces(folder: Path, pieces: Iterable[Piece]) -> None:
             own.buffer = np.empty(max(size, READ_BYTES + 2 * BLOCK_BYTES), np.uint8).data
         _read_range(own.buffer, folder, pieces)
 
-    with ThreadPoolExecutor(THREADS) as threads:
+    with ThreadPoolExecutor(THREADS, "ft-read") as threads:
         list(threads.map(read, ranges))
 
 
