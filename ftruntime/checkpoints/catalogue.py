@@ -279,7 +279,7 @@ def delete(path: Path) -> None:
 
 def _unlink_all(files: list[Path]) -> None:
     try:
-        with ThreadPoolExecutor(THREADS) as threads:
+        with ThreadPoolExecutor(THREADS, "ft-delete") as threads:
             list(threads.map(lambda file: file.unlink(missing_ok=True), files))
     except RuntimeError:  # an interpreter that is exiting starts no pool
         for file in files:

@@ -64,7 +64,7 @@ class EventLog:
         self._hashes: dict[int, list[bytes]] = {}
         self._sums: Sums = {}
         self._file: BinaryIO | None = _open(path) if path else None
-        self._writer = ThreadPoolExecutor(1, "event-log") if path else None
+        self._writer = ThreadPoolExecutor(1, "ft-event-log") if path else None
         self._writing: deque[Future[int]] = deque()
 
     def __call__(self, entry: Entry) -> None:

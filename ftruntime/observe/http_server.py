@@ -31,7 +31,7 @@ class BoundedServer(ThreadingTCPServer):
         closed_in_children(self.socket)
 
     def start(self) -> None:
-        threading.Thread(target=self.serve_forever, name="http", daemon=True).start()
+        threading.Thread(target=self.serve_forever, name="ft-http", daemon=True).start()
 
     def close(self) -> None:
         self.shutdown()

@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 is_fork = "torch" in sys.modules
@@ -19,8 +20,6 @@ from fthsdp import Trainer, local_device, replica_mesh  # noqa: E402
 from ftruntime.ftar.device import cuda_driver  # noqa: E402
 from ftruntime.observe.activity import recorded_entries  # noqa: E402
 
-# The collector runs on any thread, and could by chance make a context on GPU 0 (docs/ftar.md, Limits).
-gc.disable()
 cuda_driver.RDMA_DEVICES = Path("nics")
 replica, life, rank = (int(os.environ[name]) for name in ("FTHSDP_REPLICA", "FTHSDP_LIFE", "RANK"))
 print(f"rank {replica}/{rank} is process {os.getpid()}, {'forked' if is_fork else 'started'}", flush=True)
@@ -44,6 +43,18 @@ class Scale(torch.nn.Module):
         return self.weight * x[0]
 
 
+def collect_an_event():
+    """Let a thread of the runtime free an event, as the garbage collector does by chance."""
+    gc.disable()
+    cycle = [torch.Event(local_device())]
+    cycle[0].record()
+    cycle.append(cycle)
+    del cycle
+    with ThreadPoolExecutor(1, "ft-disk") as thread:
+        thread.submit(gc.collect).result()
+    gc.enable()
+
+
 mesh = replica_mesh()
 torch.distributed.all_reduce(torch.zeros(1, device=local_device()))
 print(f"recorded: {[entry.profiling_name for entry in recorded_entries()]}", flush=True)
@@ -52,6 +63,7 @@ data = torch.utils.data.DataLoader(torch.ones(64, 1))
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 settings = {"timeouts": {"chunk": 4.0}, "stragglers": "ignore"}
 job = Trainer(model, optimizer, data=data, after_update=record, save_every=2, config=settings)
+collect_an_event()
 for step in job.steps(until=1_000_000):
     if (replica, rank) == (1, mesh.size() - 1) and contributors[-3:] == [2, 2, 2]:
         os.kill(os.getpid(), signal.SIGKILL) if life == 0 else time.sleep(1e4)

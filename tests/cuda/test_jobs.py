@@ -90,8 +90,7 @@ def test_a_replica_trains_on_through_a_kill_and_a_hang_of_the_other(stand_in, tm
     for replica, rank, process in processes:
         gpus = set(re.findall(rf"stand-in {process}: context on GPU (\d)", output))
         own = str(int(replica) * ranks + int(rank))
-        # A rank that saves many checkpoints can also get a context on GPU 0 (docs/ftar.md, Limits).
-        assert gpus == {own} or (replica == "0" and gpus == {own, "0"})
+        assert gpus == {own}
     (survivor,) = (process for replica, rank, process in processes if replica == rank == "0")
     facts = re.findall(rf"stand-in {survivor}: (.*)", output)
     if sums == "nccl":

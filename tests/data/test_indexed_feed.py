@@ -188,7 +188,7 @@ def test_a_source_is_read_once_in_a_thread_and_not_past_the_last_step():
             feed.until = 10
         job.step()
         wait_for(lambda: len(source.reads) == 12)
-        assert job.step()[1].content == [b"1/1fthsdp-data_0", b"1/3fthsdp-data_0"]
+        assert job.step()[1].content == [b"1/1ft-data_0", b"1/3ft-data_0"]
         job.run(8)
     assert len(source.reads) == len(set(source.reads)) == 40
 

@@ -34,7 +34,7 @@ def bounded(port: int, connecting: float, calls: float) -> Iterator[None]:
             for number in _connections(port) - before:
                 _c.shutdown(number, socket.SHUT_RDWR)
 
-    threading.Thread(target=cut, name="store-bound", daemon=True).start()
+    threading.Thread(target=cut, name="ft-store-bound", daemon=True).start()
     try:
         yield
     finally:

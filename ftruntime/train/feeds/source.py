@@ -28,7 +28,7 @@ class SourceFeed(Feed):
         self._source = self.maker = source
         self.whole_batch: int = getattr(source, "batch_size", 0)
         self._limit = DamageLimit(max_damaged)
-        self._thread = ThreadPoolExecutor(1, "fthsdp-data")
+        self._thread = ThreadPoolExecutor(1, "ft-data")
 
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:
         if self._limit.max_damaged and config.ranks_per_replica > 1:

@@ -7,6 +7,7 @@ device-agnostic interface, and has not been run on a GPU yet (docs/results.md).
 from __future__ import annotations
 
 import functools
+import gc
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -32,6 +33,7 @@ from .stand_in import emulated
 
 NORM_ELEMENTS: Final = 1 << 24  # summed in float32, as torch's own clipping does
 VECTOR_BYTES: Final = 64  # no kernel loads more at once
+THREAD_PREFIXES: Final = ("ft-", "ftar-")  # of the names of the runtime's threads
 
 
 def local_device() -> torch.device:
@@ -77,7 +79,32 @@ def host_mesh(mesh: DeviceMesh) -> DeviceMesh:
 
 def place_of(device: torch.device) -> ComputeMemory:
     """Return the memory manager for a rank whose parameters are on ``device``."""
-    return OnHost() if device.type == "cpu" else OnDevice(device)
+    if device.type == "cpu":
+        return OnHost()
+    if device.index:
+        _collect_garbage_on(device)
+    return OnDevice(device)
+
+
+@functools.cache
+def _collect_garbage_on(device: torch.device) -> None:
+    """Give each thread of the runtime ``device`` before it first collects garbage.
+
+    Python collects on whichever thread allocates, and freeing an object of torch's can switch devices. A
+    thread that never uses the device would then switch back to device 0, and create a context there. The
+    script's threads are left alone, and so are forked loader workers, which cannot use a device.
+    """
+    pid = os.getpid()
+    of_thread = threading.local()
+
+    def before_collection(phase: str, counts: object) -> None:
+        if hasattr(of_thread, "was_seen"):
+            return
+        of_thread.was_seen = True
+        if threading.current_thread().name.startswith(THREAD_PREFIXES) and os.getpid() == pid:
+            torch.accelerator.set_device_index(device)
+
+    gc.callbacks.append(before_collection)
 
 
 @contextmanager
