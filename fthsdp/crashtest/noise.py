@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
 from statistics import median
@@ -77,13 +78,17 @@ def tolerances(differences: Differences, steps: int) -> dict[tuple[str, str], li
         for key, by_step in differences.items()
     }
     found = {}
+    usual = {}
     for part in {part for part, _ in so_far}:
-        own = {key: series for key, series in so_far.items() if key[0] == part}
+        own = [series for key, series in so_far.items() if key[0] == part]
+        usual[part] = [median(column) for column in zip(*own, strict=True)]
         # One tensor may have been lucky, and a third run may begin to differ earlier than these two.
-        usual = [median(column) for column in zip(*own.values(), strict=True)]
-        found[part, ""] = [max(MARGIN * each, usual[-1] / MARGIN) for each in usual]
-        for key, series in own.items():
-            found[key] = [
-                max(MARGIN * each, least) for each, least in zip(series, found[part, ""], strict=True)
-            ]
+        found[part, ""] = [max(MARGIN * each, usual[part][-1] / MARGIN) for each in usual[part]]
+    if "gradients" in usual:
+        # Adam moves a weight by the sign of its first gradients. Noise of a share x flips about that share of
+        # the signs, each by twice the move. So few flip in a small tensor that two runs need not show one.
+        flipped = [2 * math.sqrt(each) for each in usual["gradients"]]
+        found["weights", ""] = list(map(max, flipped, found.get(("weights", ""), flipped)))
+    for key, series in so_far.items():
+        found[key] = list(map(max, (MARGIN * each for each in series), found[key[0], ""]))
     return found

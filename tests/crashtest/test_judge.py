@@ -12,6 +12,7 @@ from fthsdp.crashtest.findings import Aspect
 from fthsdp.crashtest.history import View, history_of
 from fthsdp.crashtest.judge import Judge
 from fthsdp.crashtest.log import read_records
+from fthsdp.crashtest.noise import tolerances
 from fthsdp.crashtest.probe.tensors import row_digests, summarise, summarise_content
 from fthsdp.crashtest.probe.trainer import absent_seconds
 from fthsdp.crashtest.records import (
@@ -90,6 +91,23 @@ def test_rollback_to_the_newest_checkpoint_holds(judged):
     verdict = judged(records, Submission(137, [KILLED]), Submission())
     assert verdict.findings == [] and verdict.steps_redone == 2
     assert verdict.exercised[Aspect.WEIGHTS] == 4 and verdict.exercised[Aspect.LOSS] == 1
+
+
+def test_noisy_gradients_may_flip_a_move_of_adam_that_neither_undisturbed_run_has_shown():
+    def moved(seed):
+        noise = torch.randn(4000, generator=torch.Generator().manual_seed(seed))
+        weight = torch.zeros(4000, requires_grad=True)
+        weight.grad = torch.linspace(-1, 1, 4000) + 0.004 * noise
+        torch.optim.Adam([weight]).step()
+        return weight.detach()
+
+    allowed = tolerances({("gradients", "w"): {0: 0.01}}, steps=2)["weights", ""][1]
+    worst = max((moved(0) - moved(seed)).norm() / moved(0).norm() for seed in range(1, 20))
+    assert allowed / 3 < worst < allowed
+
+
+def test_equal_gradients_leave_the_weights_no_more_room():
+    assert tolerances({("weights", "w"): {0: 1e-7}}, steps=2)["weights", "w"] == pytest.approx([1e-6] * 2)
 
 
 def test_steps_that_a_replica_applies_without_computing_them_are_counted(judged):
