@@ -152,11 +152,13 @@ class Exchange:
         self, method: str, buffer: bytearray, process: int, own: Message, tag: int, timeout: timedelta
     ) -> bytearray:
         if buffer:
+            if (gloo := self._gloo) is None:
+                raise dist.DistBackendError(f"{own.call} at {own.place}: the communicator was aborted")
             # The first process times out first: it knows who is missing.
             timeout *= 2 if self._own and tag == COLLECTIVE else 1
             try:
                 tensor = torch.frombuffer(buffer, dtype=torch.uint8)
-                getattr(self._gloo, method)([tensor], process, tag).wait(timeout)
+                getattr(gloo, method)([tensor], process, tag).wait(timeout)
             except RuntimeError as error:
                 late = f"did not join within the timeout of {timeout.total_seconds():g} s"
                 what = late if "timed out" in str(error).lower() else "has ended"
