@@ -62,7 +62,8 @@ TELLING: Final[dict[str, tuple[str, ...]]] = {
 }
 # What rightly fails with a habit.
 EXPECTED: Final[dict[str, tuple[Aspect, ...]]] = {
-    "edited_rate": (Aspect.END,),  # the edited replica is refused
+    # The edited replica is refused. If it is the first of a later submission, its rate applies.
+    "edited_rate": (Aspect.END, Aspect.OTHER),
     "new_rate": (*PARTS.values(), Aspect.RATES),
     "break": (Aspect.OPERATOR,),  # the job has not ended, so its status is "dead"
 }
