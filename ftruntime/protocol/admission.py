@@ -126,16 +126,16 @@ class Admission:
             self._leave_if_job_waits(head, own, members, out)
 
     def _learn_from_others(self, head: Head, members: Members) -> None:
-        """Learn from other records whether replicas agree, which a life that began alone cannot know. It must
-        remember that, since it may be the only one left when a third comes."""
+        """Learn from other records whether replicas compute equal results, which a life that began alone
+        cannot know. It keeps the answer, since it may be the only replica left when a third one joins."""
         assert self.proof is not None
         if not self.proof.standard.is_settled:
             settled = _settled_standard(members.live_records(head))
             self.proof = replace(self.proof, standard=settled or self.proof.standard)
 
     def _admit_as_founder(self, head: Head, me: MemberId, members: Members, out: list[Effect]) -> None:
-        """Admit this life, which a plan has made a contributor. It takes the standard of the other
-        contributors if they have one, and otherwise derives it from their results, as the plan has done."""
+        """Admit this life, because a plan has made it a contributor. It adopts the other contributors'
+        ``Standard`` if they have one, and otherwise derives one from their results, as the planner did."""
         assert self.proof is not None
         plan = head.plan
         records = [record for record in members.live_records(head) if record.member in plan.contributors]
@@ -234,7 +234,7 @@ class Admission:
         return Prove(ranges, 2) if is_wanted else None
 
     def _own_order(self, head: Head, held: Lineage) -> Prove | None:
-        """Return an order to compute the witness's samples: those of a result, or else of the open round."""
+        """Return an order to compute the witness's samples, from its published result or the open round."""
         assert self.proof is not None
         plan = head.plan
         if self._own is not None and self._own.result.step + 1 >= plan.base.step:
@@ -252,8 +252,8 @@ class Admission:
         return Prove(ranges, passes, with_state=doubts, early=claim is None and not doubts)
 
     def awaits_witness(self, head: Head, held: Lineage) -> bool:
-        """Whether to keep the state ``held`` until the next commit, since the result of the round that it has
-        just missed may be on its way."""
+        """Whether to keep the state ``held`` until the next commit. The witness's result for the round that
+        was just committed on that state may still be on its way."""
         if self.proof is None or self.proof.admitted or self._trial is not None or held == self._tried:
             return False
         trains = head.status is Status.RUNNING and head.plan.kind is Kind.TRAIN
@@ -298,7 +298,7 @@ class Admission:
             self._compare(out)
 
     def _compare(self, out: list[Effect]) -> None:
-        """Judge this life's result, once the witness's for the same state is there too."""
+        """Judge this life's result, once the witness's result for the same state has arrived."""
         own = self._own
         theirs = None if own is None else self._heard.get(own.result.lineage)
         if own is None or theirs is None:
@@ -311,8 +311,8 @@ class Admission:
             self._tried = ""
 
     def _judge(self, own: Claim, theirs: Claim, out: list[Effect]) -> None:
-        """Admit this life if its results agree with the witness's, and refuse it at a second disagreement.
-        The first may be the witness's fault, or the step may be more than its microbatches."""
+        """Admit this life if its results agree with the witness's, and refuse it at the second disagreement.
+        The first may be the witness's fault, or arise because a step does more than run its microbatches."""
         assert self.proof is not None
         reason = objection(own, theirs)
         known = theirs.standard if theirs.standard.noise else own.standard
@@ -334,13 +334,13 @@ class Admission:
 
 
 def _settled_standard(records: list[Record]) -> Standard | None:
-    """Return what an admitted life among ``records`` knows of whether replicas agree, if any knows it."""
+    """Return the ``Standard`` of an admitted life in ``records`` that knows if replicas agree, or None."""
     admitted = (record.proof for record in records if record.proof is not None and record.proof.admitted)
     return next((proof.standard for proof in admitted if proof.standard.is_settled), None)
 
 
 def _refuse(reason: str, own: Record, other: Record, out: list[Effect]) -> None:
-    """Exit as not admitted: for good if the script was edited, and else with this host as a suspect."""
+    """Exit because admission failed: for good if the script was edited, or else marking this host suspect."""
     found = compared(own.description, other.description)
     is_edited = bool(found.edits)
     if is_edited:

@@ -122,7 +122,7 @@ def _ready_and_level(member: MemberId, plan: Plan, members: Members) -> bool:
 
 
 def _accusers_among(unhappy: Iterable[MemberId], members: Members) -> list[MemberId]:
-    """Return those that blame a peer for a round that others completed. They must wait before retrying."""
+    """Return the ``unhappy`` that blame a peer for a round that others completed. They must wait to retry."""
     found = []
     for member in unhappy:
         record = members.record(member)
@@ -165,11 +165,11 @@ def _recorded(head: Head, members: Members, lineage: str) -> set[MemberId]:
 def _left_out(
     config: JobConfig, head: Head, members: Members
 ) -> tuple[tuple[Penalty, ...], tuple[Quarrel, ...]]:
-    """Return the penalties and quarrels once the open round has failed.
+    """Return the new penalties and quarrels (pairs that could not talk) after the open round has failed.
 
-    A quarrel with a stalled replica says nothing against the other one, and is forgotten. Others last until
-    a commit, although their cause may be over. So if they leave too few replicas to train, all are forgotten,
-    and the search for the culprit begins again with this round.
+    A quarrel with a stalled replica is no evidence against the other replica, and is dropped. Other quarrels
+    last until a commit, even if their cause is over. So if they leave too few replicas to train, all are
+    dropped, and the search for the culprit starts again from this round.
     """
     accused_by, live = accused(head, members)
     live -= {member.replica for member in head.plan.ring() if not head.current(member)}  # a new life is clean
@@ -199,8 +199,9 @@ def _spoilt_alone(head: Head, members: Members) -> list[MemberId]:
 
 
 def _fails_its_hosts(guest: MemberId, missed: frozenset[Replica], head: Head, members: Members) -> bool:
-    """Whether ``guest``, a catcher that sends zeros, voted no and accuses only working contributors that
-    no contributor accuses (``missed``). It must be penalised, or it could make every round fail (!)."""
+    """Whether ``guest``, a catcher that sends zeros, voted no and accuses only working contributors. Those
+    that a contributor accuses (``missed``) do not count as working. Such a catcher must be penalised, or it
+    could make every round fail (!)."""
     record = members.record(guest)
     if guest in head.plan.contributors or record is None or not members.said_no(guest, head.round):
         return False
@@ -293,8 +294,8 @@ def _trim(config: JobConfig, head: Head, members: Members, chain: tuple[Commit, 
 def _steps_in_use(head: Head, records: list[Record], chain: tuple[Commit, ...]) -> list[int]:
     """Return the steps that members may hold or fetch, or save for an operator.
 
-    Healthy contributors write no records, so theirs may be of any age. One that has contributed to a commit
-    since its record holds at least the base of that commit.
+    Healthy contributors do not update their records, so a record may be of any age. A member that has
+    contributed to a commit since it wrote its record holds at least the base of that commit.
     """
     steps = []
     unseen = {record.member: record for record in records}

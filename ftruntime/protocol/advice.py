@@ -57,7 +57,7 @@ def should_close(
 
 def _nobody_can_finish(head: Head, members: Members) -> bool:
     """Whether a contributor voted no or is gone, and all others have voted or are gone. A replica whose
-    leader hangs too is silent while its lease lasts, so it is enough that the others blame it (!)."""
+    leader hangs keeps its lease but never votes, so it counts as gone if the others blame it (!)."""
     plan = head.plan
     out = [m for m in plan.contributors if not members.live(head, m) or members.said_no(m, head.round)]
     if not out:
@@ -123,7 +123,7 @@ def _lacks_sums(head: Head, members: Members, catcher: Catcher) -> bool:
 
 
 def time_to_spare(t: Timeouts) -> float:
-    """Return by how many seconds a commit may be delayed. Even a late round must not time out in them (!)."""
+    """Return the longest delay of a commit, in seconds. Even a late round must not time out during it (!)."""
     return (t.close - t.round) / 2
 
 

@@ -117,7 +117,7 @@ def passes(config: JobConfig, step: Step) -> float:
 
 
 def _unfinished_first(config: JobConfig, ledger: Ledger, own: dict[Replica, Ranges]) -> dict[Replica, Ranges]:
-    """Move each replica whose stream has ended to an unused one that has not, as long as there are any."""
+    """Give each replica whose stream has ended an unassigned stream with samples left, while there is one."""
     left = [end - cursor for cursor, end in zip(ledger, config.stream_ends, strict=True)]
     taken = {ranges[0].stream for ranges in own.values()}
     waiting = sorted((-left[s], s) for s in range(len(ledger)) if left[s] > 0 and s not in taken)

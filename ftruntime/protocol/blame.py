@@ -94,7 +94,7 @@ def has_penalty(head: Head, member: MemberId) -> bool:
 def is_stalled(penalty: Penalty, record: Record | None) -> bool:
     """Whether the member is still computing a round for which it was blamed.
 
-    Its leader answers and its ranks drop rounds, so nothing else tells it from a member that has recovered.
+    Only its record shows that: like a recovered member, it has a responsive leader and still drops rounds.
     """
     return record is not None and 0 < record.stalled < penalty.until
 

@@ -24,10 +24,10 @@ NOTHING = (0, 0)  # the order of an empty register
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True):
-    """A request in flight. ``purpose`` is the leader's name for why it asked.
+    """A request in flight. ``purpose`` is the leader's label for the reason of the request.
 
-    seen: ``known`` of the newest head when it was sent: a linearizable read must not be older
-    news: how many changes the watch had delivered when it was sent
+    seen: ``Head.known`` of the newest head when the request was sent. A linearizable read must not be older
+    news: how many changes the watch had delivered when the request was sent
     """
 
     purpose: str

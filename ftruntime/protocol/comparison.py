@@ -160,8 +160,8 @@ class Comparison:
         return True
 
     def recompute(self, plan: Plan, out: list[Effect]) -> None:
-        """Order the test microbatch if it is due. Call it before ``begin``. Only plans decide, and never
-        answers, because the ranks of a replica compute together."""
+        """Order the test microbatch if it is due. Call it before ``begin``. The decision depends only on
+        plans, never on answers to this rank, because all ranks of a replica must compute together."""
         base = plan.base
         if _due(plan, self._recompute_every) and self._recomputing != base.lineage:
             self._recomputing, self._gradient_sums = base.lineage, b""

@@ -122,7 +122,7 @@ class Differences(NamedTuple):
 
 @lru_cache(maxsize=256)
 def compared(own: bytes, theirs: bytes) -> Differences:
-    """Compare the descriptions of two replicas. What only one of them has is no difference."""
+    """Compare the descriptions of two replicas. Entries that only one description has are ignored."""
     here = _decoded(own)
     there = _decoded(theirs)
     program = here.program
@@ -155,7 +155,7 @@ def _decoded(description: bytes) -> _Described:
 
 
 def differing(own: Mapping[str, str], theirs: Mapping[str, str]) -> list[str]:
-    """Return the names that have different values. A name that only one has proves nothing."""
+    """Return the names whose values differ. A name that only one of the mappings has is ignored."""
     return [name for name, value in own.items() if theirs.get(name, value) != value]
 
 
@@ -166,7 +166,7 @@ def some(names: list[str]) -> str:
 
 
 def _unshared(words: list[str], others: list[str]) -> str:
-    """Return ``words`` from the option before the first word that differs from ``others``."""
+    """Quote the rest of ``words`` from where they differ from ``others``, with the option just before."""
     pairs = enumerate(zip(words, others, strict=False))
     first = next((at for at, (one, other) in pairs if one != other), min(len(words), len(others)))
     if first and words[first - 1].startswith("-"):

@@ -68,7 +68,7 @@ class Ending:
         return self.state is EndingState.LINGERING and tag == self._number
 
     def timer(self, tag: int, config: JobConfig, out: list[Effect], counts: bool = True) -> None:
-        """Count one period of waiting, but not while a replica pauses: it will need the last state."""
+        """Count one period of waiting, unless a replica is paused, since it will need the last state."""
         if self.awaits(tag):
             self._passed += int(counts)
             self._wait(config, out)

@@ -114,7 +114,7 @@ class Geometry:
         self._finished: Final = tuple(piece.finished for piece in pieces)
 
     def partition_bytes(self, bucket: int) -> int:
-        """Return the bytes of a whole partition of ``bucket``. Its last ones may be shorter or empty."""
+        """Return the bytes of a full partition of ``bucket``. The last partitions may be shorter or empty."""
         align = math.gcd(ALIGNMENT, self.chunk_bytes)
         share = -(-self.buckets[bucket] // self.members)
         return -(-share // align) * align

@@ -44,7 +44,7 @@ class LastSave:
         self.lineage = lineage
 
     def failed(self, lineage: Lineage, timeouts: Timeouts, out: list[Effect]) -> None:
-        """Count a failed checkpoint of ``lineage`` if it was such an attempt, and pause."""
+        """Count a failed checkpoint and pause, if ``lineage`` is the state that this leader tries to save."""
         if lineage == self.lineage:
             pause_s = timeouts.store * (1 << min(self.failures, MAX_DOUBLINGS))
             self.failures += 1

@@ -138,7 +138,7 @@ class Leader(Orders):
         self._reconcile(out)
 
     def grow(self, out: list[Effect]) -> None:
-        """Ask to restart with a GPU that is back. A whole replica ignores this: an earlier life was meant."""
+        """Ask to restart with a GPU that is back. A whole replica ignores it as meant for an earlier life."""
         if self.layout is not None and self._grow_after is None:
             self._grow_after = self._timed
             needs = f"min_replicas ({self._config.min_replicas}) train without it"
@@ -401,7 +401,7 @@ class Leader(Orders):
         out.append(Note("over", last.round, f"step {last.step}"))
 
     def _go(self, head: Head, out: list[Effect]) -> None:
-        """Exit if this replica is to leave or grow and is not needed: others may train from its state (!)."""
+        """Exit to leave or grow, unless this replica is needed: others may train from its state (!)."""
         holder = head.plan.kind is not Kind.TRAIN and self.held.lineage == head.end.lineage
         needed = holder or self.run is not None or self.session.me in head.plan.contributors
         if self._leaving and not needed and head.status is Status.RUNNING:
@@ -457,7 +457,7 @@ class Leader(Orders):
         return not self._nobody_stays(head) and self._begin(head, out)
 
     def _prove(self, head: Head) -> bool:
-        """Order a trial, if one is due. Later orders may be given at once, since a device works in order."""
+        """Order an admission trial if one is due. Later orders need not wait: a device works in order."""
         if self.run is not None or self._paused or not self._prepared:
             return False
         order = self.admission.order(head, self.session.client.members, self.held.lineage)
@@ -497,7 +497,7 @@ class Leader(Orders):
                 out.append(SetTimer("rest", head.round, pause))
 
     def _watch_peers(self, head: Head, out: list[Effect]) -> None:
-        """Seal early if a ring member voted no: it will not complete the round, but this replica may have."""
+        """Seal early if a peer voted no. That peer will not complete the round, but this replica may have."""
         run = self.run
         if run is None or run.state is not RunState.RUNNING or run.round != head.round:
             return

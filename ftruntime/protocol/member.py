@@ -132,8 +132,8 @@ class Member(Voter):
             self._compared(out)
 
     def _kept_ranges(self, base: Lineage, ranges: tuple[SampleRange, ...]) -> int:
-        """Return how many of ``ranges`` the last launch has computed, if they begin with all of its; else
-        0."""
+        """Return the number of ranges in the last launch if they are a prefix of ``ranges`` and were computed
+        on ``base``, and otherwise 0."""
         if self._launched is None or self._config.gradient_retention == "none":
             return 0
         count = len(self._launched[1])
@@ -319,8 +319,8 @@ class Member(Voter):
         out.append(Apply(plan, message.scalars, keep=not share.served))
 
     def _has_computed(self, share: Share) -> bool:
-        """Whether all gradients of ``share`` are ready. A driver that runs equal rings once sets only
-        the ring's count."""
+        """Whether all gradients of ``share`` are ready. The ring's count is checked too, because a driver
+        that runs identical rings only once updates nothing else."""
         buckets = len(self._config.ftar.buckets)
         return share.computed or (share.ring is not None and share.ring.ready == buckets)
 

@@ -134,7 +134,7 @@ class Finish(Message, frozen=True, array_like=True, tag=True):
 
 
 class Vote(Message, frozen=True, array_like=True, tag=True):
-    """Carries a subtree's vote. A yes needs all its ranks, and replaces an earlier no, which goes at once."""
+    """A subtree's vote. A no is sent at once. A yes needs all of its ranks, and replaces an earlier no."""
 
     round: Round
     yes: bool

@@ -166,8 +166,8 @@ class Orders:
 
     def _complete(self, run: Run, out: list[Effect]) -> None:
         """Mark the round complete, as all ranks have voted yes. The last contributor commits, since it is the
-        first to know that all update settings are equal. The others only step in, or each would send the
-        store a whole head."""
+        first to know that all update settings are equal. The other leaders commit only as a fallback, because
+        otherwise each of them would send the store a whole head."""
         run.move(RunState.COMPLETE)
         out.append(Note("voted", run.round, "yes"))
         is_next = self.session.me == run.plan.contributors[-1] and not self.updates.blocks(run.plan)
@@ -176,8 +176,8 @@ class Orders:
             out.append(SetTimer("turn", run.round, self._config.commit_wait))
 
     def _is_waiting(self, head: Head) -> bool:
-        """Whether this replica has completed the open round, and expects that another commits it soon. In a
-        disturbed round nobody waits, because the first leader that gives up may close it."""
+        """Whether this replica has completed the open round and leaves the commit to another leader. No
+        leader waits if a contributor is gone or voted no, since the first to give up may close the round."""
         run = self.run
         if run is None or not run.waits or run.round != head.round or head.status is not Status.RUNNING:
             return False
@@ -370,8 +370,8 @@ class Orders:
 
     def _limit_stall(self, out: list[Effect]) -> None:
         """After a roll call, restart a replica that has computed a dropped round for ``timeouts.round`` while
-        the others went on. With a tap the timeout of its next order does that, but in ``zeros`` mode it waits
-        outside the ring and gets no order."""
+        the others went on. This is needed only in ``zeros`` mode, where the replica waits outside the ring
+        and gets no order. With a tap, the timeout of its next order restarts it."""
         head = self.session.client.head
         timeouts = self._config.timeouts
         behind = head is not None and self.held.step < head.end.step
@@ -545,7 +545,7 @@ class Orders:
             self._accused = vote.report.accused
 
     def _watch_tap(self, head: Head, steps: int, out: list[Effect], broken: bool = False) -> None:
-        """Report this catcher, and have the others wait for it, if its sums are too many ``steps`` late."""
+        """If this catcher's sums lag by too many ``steps``, report the catcher and have the others wait."""
         if self._config.catch_up.mode == "tap":
             self.tap_lag = self.tap_lag.late(self._config, head.round, steps, broken, out)
         if self.tap_lag.state is Lag.CALLING:

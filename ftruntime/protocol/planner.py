@@ -60,8 +60,8 @@ class Members(msgspec.Struct, frozen=True, dict=True):
         return frozenset.intersection(*failed) if failed else frozenset()
 
     def given_up(self, config: JobConfig, head: Head) -> frozenset[str]:
-        """Return the checkpoints that a rollback passes over. Unless an operator has allowed that, there are
-        none: a checkpoint that nobody can read now may be readable in a minute (!)."""
+        """Return the unreadable checkpoints that a rollback skips. There are none unless ``on_unreadable``
+        allows it, because a checkpoint that nobody can read now may be readable in a minute (!)."""
         return self.unreadable(head) if config.on_unreadable == "skip" else frozenset()
 
     def gone(self, head: Head) -> int:
@@ -82,8 +82,8 @@ class Members(msgspec.Struct, frozen=True, dict=True):
         return record is not None and record.growing
 
     def stalled(self, head: Head) -> frozenset[MemberId]:
-        """Return the members that were blamed for a round and are still computing it. Nobody can blame a
-        sole contributor, so its own word is enough."""
+        """Return the members that were blamed for a round and are still computing it. A sole contributor has
+        no peer to blame it, so it is included if its own record says that it is stalled."""
         found = {p.member for p in head.penalties if is_stalled(p, self.record(p.member))}
         if head.closes and len(head.plan.contributors) == 1:
             record = self.record(head.plan.contributors[0])
@@ -327,7 +327,7 @@ def _catcher(
 
 
 def _tap(head: Head, record: Record, taps: tuple[MemberId, ...]) -> MemberId | None:
-    """Choose who forwards the sums to a catcher: the same as before, or the next if it missed that round."""
+    """Choose who forwards sums to a catcher: its last source, or the next if it missed the last round."""
     if not taps:
         return None
     last = head.plan.catcher(record.member)

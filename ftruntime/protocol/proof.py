@@ -26,12 +26,12 @@ NOISE_GROWTH: Final = 2.5  # how much the noise may grow as gradients shrink; mo
 
 
 class Floors(NamedTuple):
-    """The distances that rounding may cause in one part (benchmarks/training/differences.md).
+    """The distances that rounding may cause in one part of a sketch (benchmarks/training/differences.md).
 
-    same_order:   if both replicas add up in the same order
-    other_order:  if not. A script whose own noise is above this does not repeat itself
-    one_tensor:   if other kernels may also tip a choice, as that of an expert. The whole gradient is then
-                  held to ``other_order``
+    same_order:   applies if both replicas add up in the same order
+    other_order:  applies if they do not. A script whose own noise is above this is not reproducible
+    one_tensor:   applies if different kernels may also flip a choice, such as a token's expert. The whole
+                  gradient must then stay within ``other_order``
     """
 
     same_order: float
@@ -110,8 +110,8 @@ class Proof(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Apart(NamedTuple):
-    """Holds the distance of two gradients relative to the longer one: as a ``whole``, and in their
-    ``parts``."""
+    """Holds the distance between two gradients, relative to the larger norm: for the ``whole`` gradient, and
+    for each of its ``parts``."""
 
     whole: float
     parts: tuple[float, ...]
@@ -124,8 +124,8 @@ def packed_sketch(parts: Iterable[Sequence[float]]) -> tuple[bytes, ...]:
 def apart(one: Result, other: Result) -> Apart:
     """Return how far apart two results' gradients are, judging by their sketches.
 
-    A part counts as at least as long as the usual one. Some gradients are zero but for rounding, as that of a
-    bias before a normalisation, and those of two honest replicas have nothing in common.
+    A part's distance is divided by its norm, or by the median norm if that is larger. Some gradients, such as
+    that of a bias before a normalisation, are pure rounding error and differ fully between correct replicas.
     """
     if [len(part) for part in one.sketch] != [len(part) for part in other.sketch]:
         return Apart(FARTHEST, (FARTHEST,))
@@ -144,7 +144,7 @@ def _sums(part: bytes) -> tuple[float, ...]:
 
 
 def usual(values: Iterable[float]) -> float:
-    """Return the median of the ``values`` that are not zero. Tensors without a gradient say nothing."""
+    """Return the median of the nonzero ``values``. Zeros come from tensors without a gradient."""
     found = sorted(value for value in values if value)
     return found[len(found) // 2] if found else 0.0
 
@@ -154,8 +154,8 @@ def floors(coarse: bool) -> Floors:
 
 
 def joint_noise(of_job: Noise, own: Noise) -> Noise:
-    """Return the job's noise, raised by a replica's ``own`` only within a bound: a host that computes at
-    random must not excuse itself by that (!)."""
+    """Return the job's noise, raised to a replica's ``own`` noise but at most ``NOISE_GROWTH`` times. A host
+    that computes random results must not widen its own tolerance that way (!)."""
     if not of_job:
         return own
     pairs = zip_longest(_evened(of_job), own, fillvalue=0.0)
@@ -170,6 +170,6 @@ def farthest_excess(distances: Sequence[float], floor: float, noise: Noise) -> i
 
 
 def _evened(noise: Noise) -> Noise:
-    """Give each part at least the usual noise, since in one measurement a part may have been lucky."""
+    """Raise each part's noise to at least the median, since a single measurement may be low by chance."""
     least = usual(noise)
     return tuple(max(part, least) for part in noise)

@@ -104,7 +104,8 @@ class Ring(RingTimeouts):
 
     @property
     def finished(self) -> bool:
-        """Whether this rank has all sums and its right neighbour every chunk, as a yes needs (design 3.3)."""
+        """Whether this rank has all sums and its right neighbour has every chunk. A yes vote requires both
+        (design 3.3)."""
         return self.state is RingState.FINISHED
 
     def image(self) -> tuple[object, ...]:

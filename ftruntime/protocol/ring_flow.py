@@ -201,7 +201,7 @@ class Flow:
             self._enter_take_piece()
 
     def _enter_take_piece(self) -> None:
-        """Begin to receive a piece. Its chunks below ``_forward_end`` go on, ``_per_step`` numbers later."""
+        """Begin to receive a piece. Its chunk n is forwarded as n + ``_per_step`` if n < ``_forward_end``."""
         if self._take_piece == len(self.geometry.pieces):
             self._per_step, self._forward_end = 0, self.total
             return
@@ -210,7 +210,7 @@ class Flow:
         self._forward_end = piece.first + (self.geometry.steps - 1) * piece.per_step
 
     def _enter_fill_piece(self) -> None:
-        """Allow the own chunks from ``_own_first`` to before ``_own_end``, once their bucket is ready."""
+        """Let this rank fill its own chunks ``_own_first`` to ``_own_end`` - 1 once their bucket is ready."""
         if self._fill_piece == len(self.geometry.pieces) or self.geometry.members == 1:
             self._own_first = self._own_end = self.total
             return

@@ -202,7 +202,8 @@ class RingTimeouts(Flow):
         return Side.SELF if self._own_end == self._own_first else Side.RIGHT
 
     def _blamed(self, side: Side) -> Replica:
-        """Return whom to blame for a wait on ``side``: whom a probe's answer names, or else that side."""
+        """Return whom to blame for a wait on ``side``: the culprit that a probe's answer names, or else the
+        replica on that side."""
         if side is Side.SELF:
             return self.me.replica
         if side is self._asked and self._culprit is not None:
@@ -258,8 +259,8 @@ class RingTimeouts(Flow):
         return True
 
     def _answer_to(self, left: bool, right: bool) -> Side:
-        """Return the side that blocks what the prober awaits: acks if it is left, chunks if right, or
-        both."""
+        """Return the side that keeps this rank from serving the neighbour that probed. The ``left`` neighbour
+        waits for acks, the ``right`` one for chunks, and the prober may be both."""
         take, give = self._take_waits_for(), self._give_waits_for()
         if left and right:
             return take if take is Side.SELF and not self.complete else give

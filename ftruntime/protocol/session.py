@@ -331,7 +331,7 @@ class Session:
         self.renew(out)
 
     def _with_own_end(self, head: Head, out: list[Effect]) -> Head:
-        """Lower the job's last step to this process's, if that may change the settings of a stopped job."""
+        """Lower ``head.until`` to this process's last step, if the process may reconfigure a stopped job."""
         is_alone = not any(m.replica != self._replica and head.current(m) for m in self.client.members.leased)
         may_change = is_alone and self._config.replaces == identity(head) and head.steering.goal is None
         if not (may_change and head.end.step < self._until < head.until):
@@ -340,8 +340,8 @@ class Session:
         return msgspec.structs.replace(head, until=self._until)
 
     def _take_over(self, head: Head, out: list[Effect]) -> None:
-        """Continue a stopped job with this process's configuration, or exit so that the next one looks
-        again."""
+        """Continue a stopped job with this process's configuration. If the job has changed meanwhile, exit,
+        so that the next process examines it again."""
         changed = take_over(self._config, head, self._replica, self.client.members.leased, self._until)
         if changed is None:
             self._refuse(head, "the job has changed while this process started", out, restart=True)
@@ -372,7 +372,7 @@ class Session:
             self._handle_lost_head(out)
 
     def _heads_heard_of(self) -> list[Head]:
-        """Return the heads that members carry in their records, as they do while the store's is lost."""
+        """Return the heads that members publish in their records while the store has lost its head."""
         return [record.seen for record in self.client.members.records if record.seen is not None]
 
     def _handle_lost_head(self, out: list[Effect]) -> None:

@@ -43,8 +43,8 @@ def save(head: Head, keep: bool = False) -> Head:
 
 
 def save_asked_of(config: JobConfig, head: Head, me: MemberId, members: Members) -> SaveRequest | None:
-    """Return the open request for a checkpoint if ``me`` is to meet it: the first contributor is, or the
-    first holder of the newest state while nobody trains. A state that is being saved anyway is left out."""
+    """Return the open request for a checkpoint if ``me`` must write it and the state is not saved anyway. The
+    writer is the first contributor, or while nobody trains, the first holder of the newest state."""
     request = head.steering.save
     if request is None or any(map(request.met_by, head.checkpoints)):
         return None

@@ -80,8 +80,8 @@ class Stragglers:
         return MARGIN * spread if spread > self._config.timeouts.chunk else 0.0
 
     def slow_position(self, replica: Replica) -> int | None:
-        """Return the rank that slows ``replica``, or None if none stands out more than in other replicas.
-        Pipeline stages differ in those too."""
+        """Return the rank that slows ``replica``, or None if its ranks are no more uneven than those of other
+        replicas. Some imbalance is normal, because pipeline stages differ."""
         timing = self._timings[replica]
         unusual = timing.imbalance - median_low([t.imbalance for t in self._timings.values()])
         return timing.position if unusual > EXPLAINED * (1 - 1 / self.slowdowns[replica]) else None

@@ -82,8 +82,8 @@ class TapLag(NamedTuple):
         return self._replace(named=True)
 
     def trailed(self, config: JobConfig, round: Round, trails: bool, out: list[Effect]) -> TapLag:
-        """Count the rounds in a row that the catcher ``trails``. Even a steady delay keeps it out for
-        ever."""
+        """Count the consecutive rounds in which the catcher ``trails`` the others. Even a constant delay
+        would keep it from ever contributing."""
         lag = self._replace(trailing=self.trailing + 1 if trails else 0)
         return lag.late(config, round, LATE_STEPS, True, out) if lag.trailing >= TRAILING_ROUNDS else lag
 

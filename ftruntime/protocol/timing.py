@@ -17,7 +17,7 @@ COMPUTE_CHANGE, COARSE_CHANGE = 0.03, 0.25  # relative changes that are put on r
 
 
 class LinkTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
-    """Seconds that the rank at ``position``, with all its sums, waited for replica ``to`` to have them."""
+    """How long the rank at ``position``, once it had all sums, waited for replica ``to`` to get them too."""
 
     seconds: float = 0.0
     position: Position = 0
@@ -27,9 +27,9 @@ class LinkTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=Fals
 class Timing(msgspec.Struct, frozen=True, array_like=True):
     """Holds how long the passes over ``samples`` in ``step`` took, at some ranks of one replica.
 
-    seconds:              of the rank that took longest
-    position, busiest_s:  the rank that took longest apart from waiting for the others, and how long
-    idlest_s:             the least such time
+    seconds:              the time of the slowest rank
+    position, busiest_s:  the rank that worked longest, not counting waits for other ranks, and its time
+    idlest_s:             the shortest working time of any of the ranks
     link:                 the slowest of their links
     """
 
@@ -92,8 +92,8 @@ class PaceMeter:
     def add(self, timing: Timing, missed: bool, trial: bool) -> None:
         """Add one step's timing, and update ``pace`` if the median has changed enough.
 
-        missed:  the others had given up waiting. That is too costly to repeat for half a window: two decide
-        trial:   of a replica that sits out, whose earlier measurements are out of date
+        missed:  whether the others gave up waiting. That is costly, so two such steps in a row set the median
+        trial:   whether this is a trial step of a replica that sits out, whose earlier timings are stale
         """
         if self._timings and self._timings[-1].step == timing.step:
             timing, self._timings = merged(self._timings[-1], timing), self._timings[:-1]

@@ -102,8 +102,8 @@ class UpdateCheck:
         return len(known) < len(plan.contributors) or not _agree(known)
 
     def repeat(self, plan: Plan, out: list[Effect]) -> None:
-        """Send the settings to all leaders, in case a message was lost. The peers' settings go on round the
-        ring, because leaders that are not neighbours may be unable to reach each other."""
+        """Resend the settings to all leaders, in case a message was lost. Also forward the peers' settings
+        along the ring, because leaders that are not neighbours may be unable to reach each other."""
         own = self._own
         if own is None or not self.blocks(plan):
             return

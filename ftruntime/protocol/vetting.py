@@ -33,7 +33,7 @@ from .skips import Gaps
 
 
 class Claim(NamedTuple):
-    """Says that the life with ``record`` has computed ``result``, and what it knows of the script."""
+    """The ``result`` that the life with ``record`` has computed, and the ``standard`` that it knows."""
 
     record: Record
     result: Result
@@ -41,7 +41,7 @@ class Claim(NamedTuple):
 
 
 def objection(own: Claim, theirs: Claim) -> str:
-    """Return why the life that claims ``own`` must not train with the other one, or "" if it may."""
+    """Return why the life with the claim ``own`` must not train with that of ``theirs``, or "" if it may."""
     found = compared(own.record.description, theirs.record.description)
     # Gradients of zeros show no noise, so the job may have begun without knowing its own.
     is_measured = bool(theirs.standard.noise)
@@ -68,7 +68,7 @@ def objection_to_description(found: Differences) -> str:
 
 
 def _disagreeing_part(own: Claim, theirs: Claim, found: Differences) -> int | None:
-    """Return a part in which the two gradients are farther apart than honest ones are, or None."""
+    """Return a part in which the two gradients differ by more than those of correct replicas do, or None."""
     of_job = theirs.standard
     coarse = own.result.coarse
     if found.edits and of_job.noise:
@@ -119,10 +119,10 @@ def are_twins(one: Record, other: Record) -> bool:
 
 
 def reference_among(claims: Sequence[Claim]) -> Claim:
-    """Return the claim that sets the standard for new lives, none of which has more right than another.
+    """Choose the reference among the ``claims`` of new lives, none of which takes precedence.
 
-    If one has a majority, the others are wrong. Otherwise the most frequent program is the job's, and if its
-    own lives have no majority either, its results depend on the replica, as with a seed for each.
+    If a majority agrees, the others are wrong. Otherwise the most frequent program counts as the job's. If
+    the lives that run it have no majority either, results depend on the replica, as with per-replica seeds.
     """
     steady = [claim for claim in claims if claim.standard.is_steady]
     if 2 * len(steady) >= len(claims):  # the script repeats itself, so the others' hosts are at fault
@@ -144,9 +144,9 @@ def reference_among(claims: Sequence[Claim]) -> Claim:
 
 
 def _most_agreed(claims: Sequence[Claim]) -> Claim:
-    """Return a claim of the majority if there is one, and in a tie of two the first, with their usual noise.
+    """Return a claim of the majority if there is one, or the first of two that tie, with the median noise.
 
-    This is Boyer and Moore's vote, which compares each claim once.
+    This is Boyer and Moore's majority vote, which compares each claim once.
     """
     standard = _median_standard(claims)
     candidate = claims[0]
@@ -181,7 +181,7 @@ def witness_of(config: JobConfig, plan: Plan, records: Sequence[Record]) -> Reco
 
 
 def is_unproven(head: Head, record: Record) -> bool:
-    """Return whether a life has yet to prove itself. A plan admits its contributors before they know it."""
+    """Return whether a life is not admitted yet. A contributor is admitted even before its record says so."""
     return (
         record.proof is not None and not record.proof.admitted and record.member not in head.plan.contributors
     )
@@ -244,8 +244,8 @@ class Founding:
     def reference(self, training: Collection[MemberId] = ()) -> Claim | None:
         """Return the claim that the others must agree with, or None if there is none yet.
 
-        No new life sets the standard while an admitted one is ``training``. While one is only away, as in a
-        pause, the new life must at least have the same description (!).
+        A new life cannot be the reference while an admitted life is ``training``. If the admitted life is
+        only away, as in a pause, the new life must at least have the same description (!).
         """
         admitted = [r for r in self._records if not (is_unproven(self._head, r) or r.done or r.leaving)]
         for record in admitted:

@@ -42,7 +42,7 @@ class Voter(Shard):
             self._cast_seal(source[1], message.round, message.complete, message.scalars, out)
 
     def _retire_before(self, share: Share, right: MemberId, out: list[Effect]) -> None:
-        """Stop serving older rounds to a neighbour that contributed to this one: it holds this base."""
+        """Stop serving older rounds to ``right`` if it contributes to this round, and so holds its base."""
         if right in share.plan.contributors:
             for round, older in list(self.shares.items()):
                 past = round < share.plan.round and older.state is ShareState.APPLIED
@@ -168,7 +168,7 @@ class Voter(Shard):
             self._tell(m.Late(timing), out)
 
     def _time_link(self, share: Share, ring: Ring) -> None:
-        """Time the link: from the last chunk received to the last acknowledgement, one window is sent."""
+        """Time the link from the last chunk received to the last ack, during which one window is sent."""
         timing = self._timing
         if timing is not None and ring.right in share.plan.contributors:
             link = LinkTime(ring.progress_at - share.whole_at, self.position, ring.right.replica)
@@ -206,7 +206,7 @@ class Voter(Shard):
             self._compared(out)
 
     def link_failed(self, peer: Replica, out: list[Effect]) -> None:
-        """Checksums on their way to ``peer`` may be lost: ask for a new connection, unless the ring has."""
+        """Reconnect to ``peer``, since checksums sent to it may be lost, unless the ring already does so."""
         wanted = self._comparison is not None and self._comparison.may_resend(peer, self._config.ftar.retries)
         if wanted and Reconnect(peer) not in out:
             out.append(Reconnect(peer))
