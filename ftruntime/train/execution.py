@@ -34,6 +34,6 @@ class Execution:
         return Driver(settings, self.trainee, shelf, self.trainee.place)
 
     def works(self, ordered: Iterator[Work]) -> Iterator[Work]:
-        """Return the work that the body computes, given the warm-up and the work that the driver has
-        ``ordered``."""
+        """Return the work for the loop's body to compute. ``ordered`` yields the warm-up and then the work
+        that the driver has ordered."""
         return ordered

@@ -175,8 +175,8 @@ class Job:
         return StateGuards(self.trainee)
 
     def _begin(self, given: Arguments) -> None:
-        """Prepare this process to join the job. A refusal of the arguments is final. One that concerns the
-        host, the store or the storage may not recur, so the launcher tries again."""
+        """Prepare this process to join the job. An error in the arguments is final. An error of the host, the
+        store or the storage may not recur, so the launcher tries again."""
         stop_watching()
         Job._before_loop.close()
         if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not dist.is_initialized():

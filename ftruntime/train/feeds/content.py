@@ -54,8 +54,8 @@ def fingerprint(content: Any) -> str:
 def sampled(read: Callable[[Key], Any], keys: Iterable[Key]) -> dict[Key, str]:
     """Return a hash of what ``read`` gives for each of ``keys``, as far as time allows.
 
-    A sample that cannot be read is left out. If one reads differently the second time, for example because a
-    generator of its own augments it, the others may have agreed by chance, and nothing is returned.
+    An unreadable sample is left out. If any sample differs between two reads, for example through an
+    augmentation with its own generator, the result is empty: the other samples may have matched by chance.
     """
 
     def digest(key: Key) -> str:

@@ -167,8 +167,8 @@ class IndexedFeed(Feed):
         return batches
 
     def sample(self, position: int) -> dict[str, str]:
-        """Hash samples from all over the first epoch. A loader with workers does that in one, because a
-        dataset may open files at its first read, which later workers must not inherit."""
+        """Hash samples from all over the first epoch. If the loader has workers, this runs in a worker,
+        because a dataset may open files at its first read, which later workers must not inherit."""
         if position:
             return {}
         loader = copy.copy(self._loader)

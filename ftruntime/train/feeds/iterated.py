@@ -81,8 +81,8 @@ class IteratedFeed(Feed):
         return with_identity(config, f"first batch {self._identity}")
 
     def _order(self, earlier: dict[str, int] | None) -> dict[str, int]:
-        """Return the constants that say how batches are numbered. A job that has begun keeps the numbers
-        that its ledger counts, and one of an earlier release has neither "stride" nor "wait"."""
+        """Return the constants that define how batches are numbered. A job that has begun keeps its
+        ``earlier`` numbering, on which its ledger depends. Old releases had no "stride" or "wait"."""
         if self._is_whole and (earlier is None or "stride" in earlier):
             return {"stride": self._shards}
         if earlier is None:
@@ -134,7 +134,7 @@ class IteratedFeed(Feed):
         return batches
 
     def numbered_batches(self, ranges: Sequence[SampleRange]) -> Iterator[tuple[int, int, Batch]]:
-        """Yield this rank's batches that are no fillers, each with its shard and its number there."""
+        """Yield (shard, number in the shard, batch) for each of this rank's batches, except fillers."""
         for stream, index in self._microbatches(ranges):
             number = index // (self.batch * self._share.ranks)
             if (batch := self._batch(*self._reader(stream).get(number))).samples:

@@ -1,9 +1,9 @@
 """Finds out how long an epoch of ``Sharded`` data is, which is as long as its longest shard.
 
-A rank needs to know only when its own shard has ended, and then only whether any other goes on. It has
-nothing to read, so it reads along in one of those. When that ends too, it takes the next.
+A rank needs this only after its own shard has ended, and then only whether any other shard goes on. Having
+nothing else to read, it reads one of the other shards, and moves on to the next when that shard ends too.
 
-Whoever sees the end of a shard notes it as an empty file ``EPOCH/SHARD-LENGTH``. Like bookmarks, these files
+A rank that sees a shard end notes that in an empty file ``EPOCH/SHARD-LENGTH``. Like bookmarks, these files
 only save time: without them, every rank would read every shard to its end, and get the same answer.
 """
 
@@ -48,10 +48,10 @@ class ShardLengths:
             yield known.get(other, 0)
 
     def _read_along(self, shard: int, epoch: int, begins: int) -> Iterator[int]:
-        """Count the batches of ``shard``, until it ends or its length is noted.
+        """Count the batches of ``shard``, until it ends or another rank notes its length.
 
-        Equal shards end in one step, so the note is often only a moment late. A listing costs as much as
-        there are shards, so the time between two doubles.
+        Shards of equal length end in the same step, so the note often appears a moment later. The cost of
+        listing the notes grows with the number of shards, so the interval between listings doubles.
         """
         began_s = time.monotonic()
         wait_s = _FIRST_LOOK_SECONDS
@@ -66,7 +66,7 @@ class ShardLengths:
         self._note(shard, epoch, passed)
 
     def _noted(self, epoch: int) -> dict[int, int]:
-        """Return the length of each shard that has a file for ``epoch``. Raises ConfigError for two."""
+        """Return the noted length of each shard in ``epoch``. Raises ConfigError if a shard has two."""
         lengths: dict[int, int] = {}
         if self._folder is None:
             return lengths

@@ -57,7 +57,7 @@ def is_hugging_face(dataset: object) -> bool:
 def shard_of(loader: DataLoader[Any], shard: int, shards: int) -> Iterable[Any]:
     """Return an iterable over one shard of ``loader``, whose iterable dataset is not split yet.
 
-    Only jobs of earlier releases ask for more than one shard. Theirs may have unequal lengths.
+    Only jobs of earlier releases ask for more than one shard. Their shards may have unequal lengths.
     """
     if is_hugging_face(loader.dataset):
         from datasets.distributed import split_dataset_by_node

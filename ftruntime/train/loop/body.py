@@ -71,9 +71,9 @@ class Body:
         return step
 
     def _time_waits(self, work: Work, config: JobConfig) -> None:
-        """Measure waits for all-gathers, which names the slow rank of a replica that uses only FSDP.
+        """Measure waits for all-gathers, which reveal the slow rank of a replica that uses only FSDP.
 
-        On an accelerator this is done only if a node is to be replaced, because timing events cannot be
+        On an accelerator this is done only with ``stragglers="replace"``, because timing events cannot be
         captured in a graph.
         """
         wanted = config.stragglers == "replace" or (
@@ -100,7 +100,7 @@ class Body:
 
     @contextmanager
     def attesting(self, work: Work, step: Step) -> Iterator[None]:
-        """Watch the block, which runs ``step``, and give the driver a sketch of its gradient if it asks."""
+        """Watch the block, which runs ``step``, and report a sketch of its gradient if the driver asks."""
         works = work.parts if isinstance(work, JointWork) else [work]
         if works[0].attest is None:
             yield

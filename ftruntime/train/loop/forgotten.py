@@ -215,7 +215,7 @@ class _Flow:
             self.used |= self._entries.get(node, frozenset())
 
     def call(self, func: Any, args: Any, kwargs: Any) -> Any:
-        """Call a function of torch as if no argument were followed, and follow its result."""
+        """Call a torch function with the tracked arguments as plain tensors, and track its result."""
         inputs = tree_leaves((args, kwargs))
         followed: dict[int, Tensor] = {id(one): one for one in inputs if type(one) is _Followed}
         if not followed:  # it lies in a container that torch knows, and ``tree_leaves`` does not

@@ -252,8 +252,8 @@ class Gradients(SubmittedGradients):
         return norm.nan_to_num()
 
     def _compare_norm(self, work: Work, bucket: int) -> None:
-        """Note, without waiting for the device, whether the script has changed a bucket through
-        ``param.grad`` since its last pass. Versions do not show that for DTensors."""
+        """Record, without waiting for the device, whether the script has changed a bucket through
+        ``param.grad`` since the last pass. Version counters do not show that for DTensors."""
         if bucket in self._norms:
             self._changes.append(self._norms.pop(bucket) != self._norm(work, bucket))
 

@@ -47,7 +47,7 @@ def refuse_ddp(model: nn.Module) -> None:
 
 
 def refuse_steps_before_loop(trainee: TorchTrainee) -> ExitStack:
-    """Refuse the script's own steps of the optimizers, until the result is closed."""
+    """Refuse the script's own calls of ``optimizer.step()`` until the returned stack is closed."""
 
     def refuse(*unused: object) -> None:
         if not trainee.updating:
@@ -160,8 +160,8 @@ class Guards(StateGuards):
             self._grads[param] = param.grad, param.grad._version
 
     def _check_second_loss(self, first: bool) -> None:
-        """Refuse a further loss of a microbatch that reaches other optimizers, since it is no chunk of the
-        first."""
+        """Refuse a further loss of a microbatch if it reaches other optimizers than the first loss did. The
+        two cannot be chunks of one loss."""
         if first:
             self._reached_first = self._reached
         elif self._reached and self._reached_first and self._reached != self._reached_first:

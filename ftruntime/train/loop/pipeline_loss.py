@@ -61,8 +61,8 @@ class Losses:
         self._divisors: list[float] = []  # of sums that are divided by what may be their number of items
 
     def add(self, loss: Any, target: Any) -> None:
-        """Record the terms of one microbatch's loss. A mean that is scaled down or added to means is still
-        one."""
+        """Record the terms of one microbatch's loss. A mean still counts as a mean if it is scaled down or
+        added to other means."""
         nodes = [getattr(loss, "grad_fn", None)]
         labels = target.numel() if isinstance(target, Tensor) else 0
         for _ in range(MAX_NODES):

@@ -126,7 +126,7 @@ class Sketch:
             work.before_ready = None
 
     def _report(self, addends: Iterable[Addend], ranges: Ranges | None, is_valid: bool) -> None:
-        """Sum over the ranks, and give the result to the drivers unless it is not valid at some rank."""
+        """Sum the sketch over the ranks, and pass it to the drivers if it ``is_valid`` at every rank."""
         layout = self._layout
         sums = torch.zeros(self._parts + 1, 4 * LANES, device=self._place.device)
         for part, addend in addends:

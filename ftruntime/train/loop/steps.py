@@ -12,8 +12,8 @@ from .step import Step
 class Steps(Iterator[Step]):
     """Iterates over ``attempts``.
 
-    A ``break`` closes a generator only if nothing else holds it, and a progress bar does. So each loop gets
-    an iterator of its own, whose end sets ``is_left``. A script may still go on, as with ``islice``.
+    A ``break`` closes a generator only if nothing else, such as a progress bar, refers to it. So each loop
+    gets its own iterator, which sets ``is_left`` when closed. A script may still go on, as with ``islice``.
     """
 
     def __init__(self, attempts: Generator[Step, None, None]) -> None:

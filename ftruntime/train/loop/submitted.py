@@ -126,7 +126,7 @@ class SubmittedGradients:
         work.ready(bucket, self._place.mark())
 
     def refuse_if(self, changed: Tensor, error: Callable[[int], ConfigError]) -> None:
-        """Have ``run_checks`` raise ``error`` of the index of the first true element of ``changed``."""
+        """Have ``run_checks`` raise ``error(i)`` if ``changed`` has a true element, the first at index i."""
         self._checks.append((changed, error))
         if self._place.on_cpu:
             self.run_checks()
@@ -167,15 +167,15 @@ class SubmittedGradients:
         raise ConfigError("step.backward is for a Trainer: run backward, then step.record and step.submit")
 
     def so_far(self) -> list[tuple[Tensor, Tensor, Number]] | None:
-        """Return the gradients of the passes so far, or None if they cannot be told yet. Each piece has its
-        parameter, its elements and a factor. All ranks must call it."""
+        """Return the gradients of the passes so far as (parameter, elements, factor), or None if they are not
+        available yet. All ranks must call it."""
         return None
 
     def set_last(self, last: bool) -> None:
         """Say whether the next backward pass is the step's last. A framework knows that itself."""
 
     def mark_unused(self) -> None:
-        """Let the update pass over parameters without a gradient. A framework's None stays zeros."""
+        """Let the update skip parameters without a gradient. Does nothing here: a submitted None is zeros."""
 
     def reshard(self) -> None:
         """Free gathered parameters, which would be stale after a change of the shards."""

@@ -82,11 +82,11 @@ def environment(variables: Mapping[str, str] = os.environ) -> Environment:
 
 
 def new_job_id(me: Environment, name: str) -> str:
-    """Return the id of the job ``name`` that begins now. All of its replicas get the same.
+    """Return the id of the job ``name`` that begins now. All of its replicas get the same id.
 
-    Unless a launcher or the user has given one, it stands for the job's place in its store, which no two
-    jobs can have at the same time. Replicas may reach an etcd through different members, so there the token
-    and the name must suffice.
+    Unless a launcher or the user has given an id, it is a hash of the token, the name and the store's
+    address, which no two jobs share at the same time. For etcd the address is left out, because replicas may
+    reach it through different servers.
     """
     if me.job_id:
         return me.job_id

@@ -55,8 +55,8 @@ def agree_on_prefix(store: Store, rank: int, ranks: int) -> str:
     """Return a new key prefix, the same at all ranks, whatever earlier lives have left in ``store``. Raises
     ConfigError.
 
-    Each rank asks under a random key, so it cannot read an old answer. Rank 0 answers until each has
-    confirmed the name, because a request that it sees may be an old one.
+    Each rank asks for the answer under a random key, so it cannot read an old answer. Rank 0 keeps answering
+    until every rank has confirmed the prefix, because a request that it sees may be from an earlier life.
     """
     own = f"fthsdp/{secrets.token_hex(8)}"
     if rank:

@@ -41,8 +41,8 @@ def is_last_to_leave(driver: Driver, patience_s: float) -> bool:
 
 
 def _look(driver: Driver) -> tuple[bool, list[Record | None]]:
-    """Return ``trained_last``, and the record of each other replica that may still train; None if it is
-    absent."""
+    """Return the result of ``trained_last``, and the record of each other replica that may still train. An
+    absent replica has None in place of its record."""
     found: Future[tuple[bool, list[Record | None]]] = Future()
 
     def look() -> None:

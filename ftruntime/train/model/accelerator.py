@@ -88,7 +88,7 @@ def place_of(device: torch.device) -> ComputeMemory:
 
 @functools.cache
 def _collect_garbage_on(device: torch.device) -> None:
-    """Give each thread of the runtime ``device`` before it first collects garbage.
+    """Make ``device`` the current device of each runtime thread before that thread first collects garbage.
 
     Python collects on whichever thread allocates, and freeing an object of torch's can switch devices. A
     thread that never uses the device would then switch back to device 0, and create a context there. The

@@ -36,7 +36,7 @@ class Box(NamedTuple):
         return Box(tuple(map(max, self.starts, other.starts)), tuple(map(min, self.ends, other.ends)))
 
     def without(self, other: Box) -> list[Box]:
-        """Return disjoint boxes that have the elements of this one which ``other`` lacks."""
+        """Return disjoint boxes that together cover this box minus ``other``."""
         inner = self.overlap(other)
         if not inner.numel:
             return [self]

@@ -81,7 +81,7 @@ class FsdpGroup:
             self._total = total
 
     def reshard(self) -> None:
-        """Free the gathered parameters. A forward pass without a backward pass leaves the root's gathered."""
+        """Free the gathered parameters. The root module keeps its own if no backward follows a forward."""
         self._group.reshard()
 
     def unreduced(self) -> bool:

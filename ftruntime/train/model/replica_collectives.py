@@ -81,7 +81,7 @@ def largest(own: int, group: dist.ProcessGroup | None = None) -> int:
 
 
 def of_first_rank(own: T) -> T:
-    """Return the ``own`` of rank 0. All ranks must call it."""
+    """Return the value that rank 0 passes as ``own``. All ranks must call it."""
     return _broadcast(own, 0, None) if dist.is_initialized() and dist.get_world_size() > 1 else own
 
 
@@ -117,7 +117,7 @@ def replica_digest(own: bytes) -> str:
 def held_in_groups(own: bytes, size: int) -> bool:
     """Return whether each value of ``own`` is held by a multiple of ``size`` ranks. All ranks must call it.
 
-    Each bit of the values' digests is counted, and is then set at a multiple of ``size`` ranks too.
+    For each bit of the value's digest, the number of ranks that have it set must be a multiple of ``size``.
     """
     digest = int.from_bytes(hashlib.blake2b(own, digest_size=16).digest())
     counts = torch.tensor([digest >> bit & 1 for bit in range(128)], dtype=torch.int64, device=_device(None))

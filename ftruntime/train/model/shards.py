@@ -70,7 +70,7 @@ class ShardLayout(ReplicaLayout):
 
 
 def _with_buffers_of(module: nn.Module) -> nn.Module:
-    """Return an empty module that shares the table of buffers with ``module``, which may replace them."""
+    """Return an empty module that shares the buffer dict of ``module``, and so sees replaced buffers too."""
     twin = nn.Module()
     twin._buffers = module._buffers
     twin._non_persistent_buffers_set = module._non_persistent_buffers_set

@@ -144,9 +144,9 @@ class Phase:
                 write_note(folder_of(self._me.checkpoints, head.chain[0].lineage) / STOPPED, head.until)
 
     def following(self, head: Head | None) -> Phase:
-        """Return the next phase, if this life has passed over this one. Otherwise raise SystemExit.
+        """Return the next phase if this life has skipped this phase as finished. Otherwise raise SystemExit.
 
-        ``head`` is the last one that rank 0 has seen, if this life has trained the phase.
+        If this life has trained the phase, ``head`` is the last head that rank 0 has seen.
         """
         me = self._me
         if me.checkpoints is None:

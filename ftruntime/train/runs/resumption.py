@@ -243,7 +243,7 @@ class Resumption:
         return None
 
     def _refuse_older_store(self, head: Head) -> None:
-        """Refuse a ``head`` that knows nothing of a newer checkpoint, which the job would go on to delete."""
+        """Refuse ``head`` if the storage has a newer checkpoint than it knows, which the job would delete."""
         known = max(saved_step(head), 0 if head.rollback is None else head.rollback.from_step)
         with contextlib.suppress(OSError):
             for path in recorded(self._folder_of(head)):
@@ -276,7 +276,7 @@ class Resumption:
         return [change for change in found if change.kind >= least]
 
     def _constants(self, run: Run | None) -> list[str]:
-        """Return the buffers whose initial values differ from those of ``run``; none in another layout."""
+        """Return the buffers whose initial values differ from those in ``run``, or none if layouts differ."""
         if self._program is None or run is None or not self._has_layout_of(run):
             return []
         return self._program.edited_constants(run.program)
@@ -285,7 +285,7 @@ class Resumption:
         return (run.script or {}).get(LAYOUT) == self._script.values.get(LAYOUT)
 
     def _has_tensors_of(self, run: Run) -> bool:
-        """Whether the state is known to have the names, shapes and types of that of ``run`` at every rank."""
+        """Whether the state is known to match that of ``run`` in names, shapes and types, at every rank."""
         if self._program is None or run.program is None or not run.program.tensors:
             return run.model == self._older_model
         return run.program.tensors == self._program.own.tensors and self._has_layout_of(run)
@@ -483,9 +483,9 @@ class Resumption:
         return self.config.origin.step if self._began_with and is_first else 0
 
     def take_initial_state(self, config: JobConfig) -> bool:
-        """Load the joined run's initial state if ``config`` names another, as that of an unseeded script
-        does. Returns whether ``config`` must be named anew, because the state was loaded or the process has
-        become stateless."""
+        """Load the joined run's initial state if ``config`` has another ``initial_digest``, as happens with
+        an unseeded script. Returns whether the digest must be computed again, because the state was loaded or
+        the process has become stateless."""
         run = self._previous
         assert run is not None and self.joins
         if run.config.origin.ledger or run.config.initial_digest == config.initial_digest:
@@ -508,7 +508,7 @@ class Resumption:
         return replace(config, initial_digest=prefix + digest, random_key=config.random_key or digest)
 
     def _unused_prefix(self, config: JobConfig) -> str:
-        """Return the job's id, with a number if the store is new and an earlier one had the same id."""
+        """Return the job's id as a prefix. In a new store it is numbered if an earlier job had that id."""
         prefix = f"{self.job_id}:"
         with contextlib.suppress(OSError):  # then no checkpoint can be written either
             for number in itertools.count(2) if self._found.head is None else ():

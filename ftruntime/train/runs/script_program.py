@@ -100,7 +100,7 @@ class ScriptProgram:
 
     @contextlib.contextmanager
     def keeping(self, constants: Collection[str]) -> Iterator[None]:
-        """Let the buffers ``constants`` keep their values while the block loads a state."""
+        """Preserve the values of the buffers named in ``constants`` while the block loads a state."""
         kept = {name: shard.clone() for name, shard in self._buffers.computed().items() if name in constants}
         yield
         loaded = self._buffers.computed()
@@ -162,8 +162,8 @@ class ScriptProgram:
     def _is_other_job(self, of_job: Program, replicas_agreed: bool | None) -> bool:
         """Return whether the script starts from other weights on purpose, as with another base model.
 
-        A script without a seed makes other weights in every process. It has one if the job's replicas all
-        made the same (``replicas_agreed``, or None if that is unknown), or if the seed looks chosen.
+        An unseeded script makes different weights in every process. A script counts as seeded if all replicas
+        made the same weights (``replicas_agreed``; None if unknown), or if its seed looks chosen by hand.
         """
         own = self.own
         if own.weights == of_job.weights or own.upgrades(of_job):
@@ -294,7 +294,7 @@ def _is_own_code(maker: object) -> bool:
 
 
 def _imported() -> Iterator[tuple[str, dict[str, object]]]:
-    """Yield each module's own dictionary, because a lazy module imports whatever it is asked for."""
+    """Yield each module's name and ``__dict__``. Reading attributes could make a lazy module import more."""
     for name, module in list(sys.modules.items()):
         with contextlib.suppress(AttributeError):
             yield name, object.__getattribute__(module, "__dict__")

@@ -72,8 +72,8 @@ class ScriptSettings:
 
     @contextlib.contextmanager
     def loading(self, before: Mapping[str, str]) -> Iterator[None]:
-        """Load the state of a run with the settings ``before`` in this block. If that run had schedulers of
-        other classes, whose state these cannot read, only their number of steps is kept."""
+        """Wrap a block that loads the state of a run whose settings were ``before``. If that run used other
+        scheduler classes, the script's schedulers cannot read their state, so only the step count is kept."""
         classes = before.get(CLASSES, "")
         is_replaced = classes not in ("", self.values.get(CLASSES))
         replaced = {
@@ -95,8 +95,8 @@ class ScriptSettings:
     def impose(self, changed: Collection[str], step: int) -> None:
         """Overwrite the ``changed`` settings in the state just loaded, of ``step``, with the script's values.
 
-        If the schedule has changed, it continues where the new one is after as many steps. Raises
-        ConfigError.
+        If the schedule has changed, the new schedule is advanced by as many steps as the old one had taken.
+        Raises ConfigError.
         """
         trainee = self._trainee
         keys = {name.removeprefix(OPTIMIZER) for name in changed if name.startswith(OPTIMIZER)}
@@ -204,7 +204,7 @@ def _with_inner(scheduler: object) -> list[object]:
 
 
 def _structure(trainee: TorchTrainee) -> dict[str, str]:
-    """Return the classes of the schedulers and the keys of the script's dicts, which no value shows."""
+    """Return the schedulers' classes and the keys of the script's dicts, since values do not reveal them."""
     classes = [type(inner).__name__ for one in _schedulers(trainee) for inner in _with_inner(one.target)]
     dicts = {one.name: one.target for one in trainee.content.objects if isinstance(one.target, dict)}
     keys = {KEYS_OF + name: shown(sorted(map(str, own))) for name, own in dicts.items()}

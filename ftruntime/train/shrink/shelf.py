@@ -1,5 +1,5 @@
-"""Writes and reads the checkpoints of a shrunk replica. They hold the same shards as those of a whole
-replica, and if that is small, in fewer files."""
+"""Writes and reads the checkpoints of a shrunk replica. They hold the same shards as a whole replica's
+checkpoints. For a small replica, the shards are in fewer files."""
 
 from __future__ import annotations
 

@@ -214,7 +214,7 @@ class Buffers:
             block.restore()
 
     def apply(self, changes: Tensor, shares: float) -> None:
-        """Apply ``changes``, summed over all ranks, which have trained ``shares`` times a replica's batch."""
+        """Apply ``changes``, the sum over all ranks. ``shares`` is the step's size in replica batches."""
         for block in self._blocks:
             change = changes[block.index]
             mean = block.buffers[0].rule == "mean"

@@ -55,8 +55,8 @@ def _block_of_gradients(group: Group) -> Tensor | None:
 
 
 def _gradient_of(param: Tensor) -> Tensor:
-    """Return a gradient for ``param`` to overwrite. Tensor parallelism may leave one that is partial, and
-    would be summed again."""
+    """Return a ``param.grad`` that can be overwritten. A partial gradient, which tensor parallelism may
+    leave, is replaced, because it would be summed again."""
     grad = param.grad
     if (
         grad is None

@@ -110,8 +110,8 @@ class StateObject:
         return ""
 
     def load(self, values: Any) -> None:
-        """Load ``parts``, which an installed state has overwritten, and the unpacked ``values`` into
-        ``target``."""
+        """Load the tensors in ``parts`` and the unpacked ``values`` into ``target``, after an installed state
+        has overwritten those tensors."""
         tensors = {part.name: part.tensor for part in self.parts}
 
         def put(key: str, value: Any) -> Any:
@@ -129,8 +129,8 @@ class StateObject:
             self.target.load_state_dict(content)
 
     def _filled(self, key: str, new: Any) -> Any:
-        """Copy ``new`` into the object that ``key`` held at first, and return that object, to which the
-        script may still refer. Returns ``new`` itself if there is none, or if an update has replaced it."""
+        """Copy ``new`` into the original object at ``key``, to which the script may still refer, and return
+        that object. Returns ``new`` itself if there is no such object, or if an update has replaced it."""
         if isinstance(new, dict):
             for name, item in new.items():
                 new[name] = self._filled(f"{key}.{name}", item)

@@ -23,8 +23,8 @@ NOT_CELLS: Final = ("state", "param_groups", "_opt_called", "_warned_capturable_
 class Cell(NamedTuple):
     """Locates a cell in the same way in every process.
 
-    table:      the number of the dict that contains it
-    parameter:  the number of the parameter that is its key; -1 if ``key`` is
+    table:      the index of the dict that contains the cell
+    parameter:  the number of the parameter that is the cell's key in that dict, or -1 if the key is ``key``
     """
 
     table: int

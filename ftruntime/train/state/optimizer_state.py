@@ -120,7 +120,7 @@ class OptimizerState:
     # -- reading and loading -------------------------------------------------------------------
 
     def _entries(self) -> list[Any]:
-        """Return the objects at the top of each parameter's state, which is quick."""
+        """Return the top-level values of each parameter's state. For speed, nested values are not visited."""
         found: list[Any] = []
         for table in self._optimizers.states:
             for state in table.values():
@@ -197,10 +197,10 @@ class OptimizerState:
         return pack({VALUES_NAME: content}, VALUES_NAME)
 
     def load(self, values: Any, numbers: Sequence[Options]) -> None:
-        """Give the optimizers the slots, which an installed state has overwritten.
+        """Put the slots' tensors into the optimizers, after an installed state has overwritten them.
 
         values:   the unpacked ``values`` of that state, or None if it has none
-        numbers:  of its parameter groups
+        numbers:  the options of each of its parameter groups
         """
         absent, unusual = ([], []) if values is None else values[VALUES_NAME]
         gone = {Cell(*cell) for cell in absent}
@@ -250,8 +250,8 @@ class OptimizerState:
                     self.parts = []
 
     def move_to_host(self, to_host: Callable[[Tensor], Tensor]) -> dict[Tensor, dict[str, Tensor]]:
-        """Replace the tensors that are on their parameter's device by ``to_host`` of them, and return
-        those."""
+        """Replace each tensor that is on its parameter's device with ``to_host(tensor)``. Returns the new
+        tensors, by parameter and path."""
         plain = all(next(inner_tensors(self._tensor(at)))[0] == "" for at in range(len(self._slots)))
         nested = any("." in slot.path for slot in self._slots)
         if (

@@ -61,7 +61,7 @@ def is_laid_out_like(tensor: Tensor, other: Sequence[list[int]]) -> bool:
 
 
 def layout_of(tensor: Tensor) -> list[list[int]]:
-    """Return the order in memory of the dimensions that matter, for each inner tensor."""
+    """Return, for each inner tensor, the order in memory of its dimensions that are longer than 1."""
     shards = [local(inner) for _, inner in inner_tensors(tensor)]
     orders = [memory_order(s) if is_dense(s) else list(range(s.ndim)) for s in shards]
     return [[dim for dim in order if s.shape[dim] > 1] for s, order in zip(shards, orders, strict=True)]

@@ -186,10 +186,10 @@ _ON_SHARDS: Final = {name: _on_shards(getattr(torch, name)) for name in FUSED}
 
 @contextmanager
 def fused_on_shards() -> Iterator[None]:
-    """Give torch's fused Adam kernels the shards of DTensors inside the block.
+    """Inside the block, pass the local shards of DTensors straight to torch's fused Adam kernels.
 
-    They work element by element, so the bits are the same. DTensor would find that out for each list anew: in
-    most of the host's time of a step, and at first in a time that grows with the square of the list's length.
+    The kernels are elementwise, so the bits are the same. DTensor would work that out again for each list,
+    which takes most of a step's host time, and on the first call grows with the square of the list's length.
     """
     kernels = {name: getattr(torch, name) for name in FUSED}
     vars(torch).update(_ON_SHARDS)
@@ -200,8 +200,8 @@ def fused_on_shards() -> Iterator[None]:
 
 
 def _step_leanly(optimizer: optim.Optimizer) -> None:
-    """Take one step. On a GPU, torch's default kernels make temporary tensors for all parameters at once, so
-    they are given about one of ``LEAN_PARTS`` at a time. Short lists also keep DTensor's first step short."""
+    """Take one step, in about ``LEAN_PARTS`` parts. On a GPU, torch's default kernels would make temporary
+    tensors for all parameters at once. Short lists also keep DTensor's first step short."""
     groups = optimizer.param_groups
     on_gpu = any(not param.is_cpu for group in groups for param in group["params"][:1])
     if not any(_takes_lists(group, on_gpu) for group in groups):

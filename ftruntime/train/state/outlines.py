@@ -33,7 +33,7 @@ class NoOutline(Exception):
 
 
 class Outliner:
-    """Makes outlines of values, and values of outlines.
+    """Converts values to outlines and back.
 
     accepts:  decides whether an unknown value becomes a constant
     """

@@ -55,7 +55,7 @@ def _mark(kind: Any, content: Any) -> msgspec.msgpack.Ext:
 
 
 def _made(code: int, content: memoryview) -> Any:
-    """Rebuild a value that ``_mark`` has tagged."""
+    """Rebuild a value that ``_marked`` has tagged."""
     kind = MARKED[code]
     parts = unpack(content)
     return kind(parts) if kind in (int, tuple) else kind(dict(parts))

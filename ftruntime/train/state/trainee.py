@@ -158,7 +158,7 @@ class TorchTrainee:
         self._frozen = FrozenState(self.state(), self.place)
 
     def thaw(self) -> str:
-        """Restore the state from its frozen copy. Returns what the script had not put back, or ""."""
+        """Restore the state from its frozen copy. Returns the name of what the script left changed, or ""."""
         assert self._frozen is not None, "the state is frozen"
         if found := self.content.changed(tensors_too=False):
             return found[0]  # the copy stays in use until the process has ended
@@ -193,8 +193,8 @@ class TorchTrainee:
         self._ahead = (weakref.ref(sums[-1]), head, firsts)
 
     def _read_ahead(self, sums: Sequence[Any]) -> tuple[Tensor | None, Tensor | None]:
-        """Return the head of the totals and the first element of each gradient, if they came to the host with
-        the norm of ``sums``. A replica that catches up may have measured later sums since."""
+        """Return the head of the totals and each gradient's first element, if they were copied to the host
+        with the norm of ``sums``. At a replica that catches up, the copies may be of later sums."""
         ahead = self._ahead
         return ahead[1:] if ahead is not None and ahead[0]() is sums[-1] else (None, None)
 

@@ -78,7 +78,7 @@ class State:
 
     @property
     def owners(self) -> list[Tensor | None]:
-        """For each of ``parts``, the parameter that it is or whose optimizer state it is, or None."""
+        """The parameter to which each of ``parts`` belongs, as its data or optimizer state, or else None."""
         params = [part.tensor if part.tensor in self.param_names else None for part in self._params]
         found = [*params, *self.optimizer.owners]
         return found + [None] * (len(self.parts) - len(found))
