@@ -48,8 +48,8 @@ class ComputeMemory(Protocol):
         """Whether ``block`` has no infinity or NaN."""
 
     def fetch(self, block: Any, after: Any = None) -> Bytes:
-        """Return ``block`` in host memory, as it is after the mark ``after``. Without a mark, wait for the
-        device work that this thread has queued."""
+        """Return the content of ``block`` in host memory, once the event ``after`` (see ``mark``) is over.
+        Without an event, wait for the device work that this thread has queued."""
 
     def save(self, part: Any, into: Bytes, after: Any) -> None:
         """Copy a live part of the state to the host, concurrently with computation, and wait for the copy.
@@ -64,8 +64,8 @@ class ComputeMemory(Protocol):
 
 
 def host_pieces(memory: ComputeMemory, block: Any, after: Any) -> Iterator[Bytes]:
-    """Yield ``block`` in host memory, as it is after the mark ``after``. From a GPU the pieces come through
-    one pinned buffer, so each is valid only until the next is asked for."""
+    """Yield ``block`` piece by piece in host memory, once the event ``after`` is over. Pieces from a GPU
+    share one pinned buffer, so each is valid only until the next is requested."""
     buffer = None if memory.on_cpu else memory.pool.take(HASHED_BYTES)
     for start in range(0, len(block), HASHED_BYTES):
         piece = block[start : start + HASHED_BYTES]
@@ -77,7 +77,7 @@ def host_pieces(memory: ComputeMemory, block: Any, after: Any) -> Iterator[Bytes
 
 
 def block_check(memory: ComputeMemory, block: Any, after: Any) -> bytes:
-    """Return the 8-byte checksum of ``block``, as it is after the mark ``after``."""
+    """Return the 8-byte checksum of ``block``, read once the device event ``after`` is over."""
     return streamed_check(host_pieces(memory, block, after))
 
 

@@ -108,7 +108,7 @@ class RingBytes:
         return self.sums[spots[0].bucket][spots[0].start : spots[-1].end]
 
     def take(self, number: int) -> Bytes:
-        """Add this member's gradient to received chunk ``number`` unless it is finished, and return it."""
+        """Return received chunk ``number``, with this member's gradient added unless its sum is finished."""
         self.take_all(number, 1)
         return self.landing(number)
 

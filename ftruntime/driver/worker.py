@@ -146,7 +146,7 @@ class Work:
 
     @property
     def is_ordered(self) -> bool:
-        """Whether the protocol has asked for this work. It has not for the warm-up before joining."""
+        """Whether the protocol has asked for this work, which is false for the warm-up before joining."""
         return self.plan is not None or self.discarded
 
     def ready(self, bucket: int, event: Any = None) -> None:

@@ -399,8 +399,8 @@ class Communicator:
         self.wire.tell(peer, Quiet(round, self.me.incarnation))
 
     def _settle_late_write(self, end: Done | Failed) -> None:
-        """Record that a late write has ended. After the last one of its round, send Quiet, unless the
-        connection broke under one of them."""
+        """Record that a late write has ended. After the last late write of a round, send Quiet, unless one of
+        them failed because its connection broke."""
         if (write := self._late_writes.pop(end.write, None)) is None:
             return
         if is_cut(end):

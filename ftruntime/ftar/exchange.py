@@ -138,8 +138,8 @@ class Exchange(abc.ABC):
         """Carry out an effect of the ring that concerns chunks or credits."""
 
     def doze(self, wait: Callable[[], bool]) -> bool:
-        """Call ``wait``, the kernel launcher's ``doze``, unless chunks need this thread. Returns whether it
-        has waited."""
+        """Call ``wait``, the kernel launcher's ``doze``, but only while no bucket is launched, since chunks
+        need this thread afterwards. Returns whether it has waited."""
         return self.ready == 0 and wait()
 
     def replay(self, now: float) -> None:  # noqa: B027

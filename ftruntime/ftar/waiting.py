@@ -18,14 +18,14 @@ DOZE_S: Final = 0.1  # between looks at the neighbours and the device, while thi
 
 
 class Pace:
-    """How often waiting threads poll. Each has a core on a real host. A rehearsal has many ranks for each
-    core, which their polls alone would fill, so it sets a longer ``idle_s``."""
+    """How often waiting threads poll. On a real host each such thread has its own core. A rehearsal runs many
+    ranks on each core, which their polling alone would saturate, so it sets a longer ``idle_s``."""
 
     idle_s = IDLE_S
 
     @classmethod
     def sleep_s(cls, idle: int, first_s: tuple[float, ...]) -> float:
-        """Return the seconds to sleep after ``idle`` empty polls. With a core, ``first_s`` has the first."""
+        """Return the sleep after ``idle`` empty polls. On a real host, ``first_s`` lists the first sleeps."""
         if cls.idle_s > IDLE_S:
             return min(cls.idle_s, IDLE_S * (1 << min(idle, 12)))
         return first_s[idle] if idle < len(first_s) else IDLE_S
@@ -73,10 +73,10 @@ def as_they_come(wanted: Summing) -> Iterator[int]:
 
 
 def await_gradient(wanted: Summing, bucket: int, idle: int) -> int:
-    """Wait a while for the gradient of ``bucket``, and return the ``idle`` for the next call.
+    """Wait briefly for the gradient of ``bucket``, and return the ``idle`` count for the next call.
 
-    Each poll takes the interpreter lock from the training thread, so this sleeps until there is news. A
-    device's event gives none. But while the backward pass goes on, a bucket that is seen late delays nothing.
+    Each poll takes the interpreter lock from the training thread, so this sleeps on ``wanted.news``. Device
+    events do not set that, but a bucket that is noticed late delays nothing while the backward pass goes on.
     """
     if wanted.news is None or wanted.ready == len(wanted.sums):
         return rest(idle)

@@ -17,12 +17,12 @@ from .gradient_blocks import weighted
 
 
 class ExternalRound:
-    """Holds the ``sums`` of ``grads``. The thread that sums calls ``allocate`` and ``complete``.
+    """Holds the ``sums`` of ``grads``. The all-reduce thread calls ``allocate`` and ``complete``.
 
-    That thread has let go of the round before by then, so a retry gets the memory of the round that failed,
-    and a GPU has one buffer of sums at any time.
+    By then that thread has released the previous round. So a retry reuses the memory of the failed round, and
+    a GPU holds only one buffer of sums at a time.
 
-    scales:   the ``Work.scales`` of the gradients. They are multiplied into the sums, and summed in place
+    scales:   the ``Work.scales`` of the gradients. Scaled gradients are written to ``sums`` and summed there
     held_in:  at a replica that catches up on a GPU, the host memory to which the sums are moved
     reader:   background work that may still read the sums of an earlier round
     """

@@ -91,7 +91,7 @@ class RankState:
     def checksum(self, done: Callable[[bytes, tuple[str, ...]], object]) -> None:
         """Call ``done`` on the loop with the checksums and the names of the current state's parts.
 
-        The state does not change until then. That delays no update, since the round's vote needs them too.
+        State changes wait for the checksums. That delays no update, since the round's vote needs them too.
         """
         last_change = self.last_change  # wait for the last update, but not for later computation (!)
 

@@ -105,7 +105,7 @@ class Snapshots:
     def copy_for_checkpoint(self, done: Callable[[Bytes | None, str], object], why_not: str = "") -> None:
         """Copy the current state before it can change, and pass it to ``done`` on the copying thread.
 
-        With ``why_not``, or without memory, ``done`` gets None and the reason, still in the order of calls.
+        If ``why_not`` is given or memory runs out, ``done`` gets None and the reason, still in call order.
         """
         make = None if why_not else self._state.begin_copy().make
 

@@ -93,7 +93,7 @@ class CheckpointWriter:
         )
 
     def restore(self, name: str, done: Callable[[Bytes | None, str], object]) -> None:
-        """Read this rank's part of checkpoint ``name``; ``done`` gets it, or None and why."""
+        """Read this rank's part of checkpoint ``name``. ``done`` gets the bytes, or None and a reason."""
         shelf = self._shelf
         size = self._snapshots.state_bytes
         if shelf is None:
@@ -109,7 +109,7 @@ class CheckpointWriter:
         self._tasks.put(read)
 
     def _once_in_time(self, done: Callable[[str], object]) -> Callable[[str], None]:
-        """Return a function that passes its reason on to ``done``, unless the deadline has done so first."""
+        """Wrap ``done`` so that it is called once: by the caller, or with an error at the deadline."""
         waiting = [done]
 
         def end(reason: str) -> None:

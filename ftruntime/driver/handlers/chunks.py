@@ -131,8 +131,8 @@ class Chunks:
         return kept.landing(message.index) if due and inside and isinstance(kept, HeldBytes) else None
 
     def arrived(self, source: Replica, first: m.Chunk, size: int) -> list[f.Effect]:
-        """Give the protocol the chunks of a frame with ``size`` bytes, and return its effects. Of a frame
-        that was not expected, it gets only the first."""
+        """Pass the chunks of a frame of ``size`` bytes to the protocol, and return the resulting effects. If
+        the frame was not expected, only its first chunk is passed on."""
         rank = self._parts.rank
         now = self._parts.loop.now()
         if size <= self._chunk_bytes or self._destination(source, first, size) is None:

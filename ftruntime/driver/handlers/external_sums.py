@@ -72,7 +72,7 @@ class ExternalSums:
 
     def sum(self, wanted: Summing, here: Set[MemberId], memory: ExternalRound | None = None) -> None:
         """Queue a round, whose result goes to ``SumCallbacks.summed``. ``here`` names the members that are
-        connected now, even if they were reported lost before. A given ``memory`` provides the sums."""
+        connected now, even if they were reported lost before. ``memory``, if given, allocates the sums."""
         self._lost = self._lost - here
         self._news = wanted.news or self._news
         self._inbox.put((wanted, memory))

@@ -107,9 +107,9 @@ class StoreRequests:
         self._client.ask(effect.call, effect.request)
 
     def give_lease_up(self, for_good: bool = False) -> None:
-        """Expire the lease of the replica, which ends with this rank, so that others need not wait for it:
-        torchrun expires none. The leader may be dead, so its children send the request too. A leader
-        that ends ``for_good`` also records that, so that no rollback waits for its return."""
+        """Expire the replica's lease as this rank exits, so that other replicas need not wait for it to time
+        out; torchrun would not expire it. The leader may be dead, so its children send the request too. A
+        leader that exits ``for_good`` also records that, so that no rollback waits for its return."""
         if self._client is None or not self._parts.me.incarnation:
             return
         if self._parent_position is None:

@@ -43,7 +43,7 @@ class StartupWait:
         self._limit_s = hang_seconds()
 
     def failed(self, reason: str) -> None:
-        """Report a failed attempt. Raises ConfigError if there is no use in another."""
+        """Report a failed attempt to reach the store. Raises ConfigError if retrying is useless."""
         now = time.monotonic()
         if is_refusal(reason):
             raise ConfigError(f"{self._prefix}: {reason}")
@@ -140,8 +140,8 @@ class WaitReports:
         return LATE_TICKS + 1.1 * min(self._earlier_steps_ticks[-2:])
 
     def _patience_s(self) -> float:
-        """Return how long a rank may be busy or silent before it is late. Nothing tells how long the first
-        steps may take, but the verdict must be there before a timeout ends the life."""
+        """Return how long a rank may be busy or silent before it counts as late. The first steps have no
+        known duration, but a hung rank must be identified before a timeout ends the life."""
         round_s = self._parts.settings.config.timeouts.round
         timed = len(self._earlier_steps_ticks) > 2
         return min(self._late_ticks() * TICK_S if timed else round_s / 2, round_s, self._limit_s / 2)
@@ -161,7 +161,7 @@ class WaitReports:
         return "" if found is None else found.line
 
     def explained(self, effects: list[f.Effect]) -> list[f.Effect]:
-        """Return ``effects``, with the rank that hangs named in each order to restart. Records the hang."""
+        """Return ``effects`` with the hung rank named in each Exit that restarts, and record the hang."""
         return [
             msgspec.structs.replace(effect, reason=self.record_hang(effect.reason))
             if isinstance(effect, f.Exit) and effect.restart
@@ -170,8 +170,8 @@ class WaitReports:
         ]
 
     def record_hang(self, reason: str) -> str:
-        """Tell the launcher that this life ends in a hang, and whose it is. Returns the line for people.
-        The watchdog's thread calls this too."""
+        """Tell the launcher that this life ends in a hang, and which ranks hang. Returns the message to
+        print. The watchdog's thread calls this too."""
         found = self.holdups.found
         if found is not None:
             reason = f"it {found.line}; {reason}" if reason else f"it {found.line}"

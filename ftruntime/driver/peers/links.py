@@ -233,8 +233,8 @@ class Links:
 
 
 def _sender(who: PeerIdentity) -> tuple[object, ...]:
-    """Identify the sender of a connection, which has only one at a time. The life is part of it, so that an
-    earlier life that resumes cannot displace a later one."""
+    """Return a key for the sender of a connection; each key has one connection at a time. The key includes
+    the life, so that an earlier life that resumes cannot displace a later one."""
     return who.replica, who.position, who.life, who.lane
 
 

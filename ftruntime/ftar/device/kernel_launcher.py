@@ -62,8 +62,8 @@ class KernelLauncher:
             raise failure(ErrorClass.TRANSIENT, reason)
 
     def doze(self) -> bool:
-        """Wait until a further bucket may be launched or has been, for at most ``DOZE_S``. Returns False
-        without waiting if all are launched, or if the round's caller gives no news."""
+        """Wait up to ``DOZE_S`` until another bucket is ready to launch or has been launched. Returns False
+        at once if all buckets are launched, or if the round has no ``Summing.news`` to wait for."""
         assert self._round is not None, "no round has begun"
         wanted = self._round[0]
         if wanted.news is None or self.launched == len(wanted.sums):

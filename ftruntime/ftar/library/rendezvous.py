@@ -116,7 +116,7 @@ class Rendezvous:
 
     @contextlib.contextmanager
     def _asking(self, first: MemberId) -> Iterator[Store]:
-        """Give the store of ``first``, and turn its errors into a Failure that accuses that member."""
+        """Yield the store of member ``first``, and turn store errors into a Failure that accuses it."""
         store = self.store(first)
         try:
             yield store

@@ -95,10 +95,10 @@ def reaches_gpus(library: Path) -> bool:
 
 def keep_to_nearest_nic(found: list[Transport], gpu: Path, index: int, devices: Path = RDMA_DEVICES) -> None:
     """Confine UCX to a NIC at the PCIe switch of the GPU whose folder in /sys is ``gpu``, unless the user has
-    chosen. GPUs that share several NICs take them in turn, by their ``index``.
+    chosen NICs. GPUs that share several NICs take them in turn, by their ``index``.
 
-    UCX would choose the NIC for a write by the GPU, and that for its announcement by the rank's cores. Only
-    one NIC keeps the two in order (!).
+    Otherwise UCX would send a write through the NIC nearest to the GPU, and its notification through the NIC
+    nearest to the rank's cores. The two stay in order only on a single NIC (!).
     """
 
     def shared_bridges(port: str) -> int:
