@@ -100,10 +100,10 @@ class Inquest:
 
 
 def _may_repeat(status: int, joined: bool, job_is_over: bool) -> bool:
-    """Whether an exit without a record is the script's doing, so that every life could end in the same way.
+    """Whether the script caused an exit that left no failure record, so that every life could end that way.
 
-    While the job trains, a signal may come from the hardware. After its last step, a library that crashes
-    when Python shuts down would otherwise have the replica restarted for ever.
+    A signal does not count while the job trains, since it may come from the hardware. After the last step it
+    can count, or a library that crashes at Python's shutdown would have the replica restarted for ever.
     """
     if status > 0:
         return status not in (AGAIN, FOR_GOOD) and (joined or job_is_over)

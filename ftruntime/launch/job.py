@@ -397,7 +397,7 @@ class LaunchedJob:
 
 
 def _reach_checkpoints(options: Options) -> Path:
-    """Choose and try the place of the checkpoints. An object store has deadlines, and a mount has none."""
+    """Choose and test the checkpoint location. A mount gets a deadline here; object stores have their own."""
     choose = partial(choose_checkpoints, options.folder, options.checkpoints, options.command)
     place = location(options.checkpoints) if options.checkpoints else checkpoints_of(options.folder)
     if is_url(place):

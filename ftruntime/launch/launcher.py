@@ -389,8 +389,8 @@ class Launcher:
         self._loop.after(KILL_S, lambda: self._check_killed(replica, life))
 
     def _check_killed(self, replica: _Replica, life: int) -> None:
-        """Look after killed processes whose exit was not reported: one may hang in the kernel, or there was
-        no descriptor left to watch it."""
+        """Poll killed processes whose exit was not reported. Such a process may hang in the kernel, or there
+        may have been no file descriptor left to watch it."""
         if (replica.life, replica.state) != (life, ProcessState.ENDING):
             return
         there = [str(process.pid) for process in replica.processes.values() if process.poll() is None]

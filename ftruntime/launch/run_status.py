@@ -82,8 +82,8 @@ class RunStatus:
 
     @staticmethod
     def _add_from_folder(folder: Path, found: dict[str, Any]) -> None:
-        """Add the full disk, the hosts' records, and the time of a checkpoint that no live leader has seen
-        being recorded."""
+        """Add to ``found`` what the run's folder shows: whether its disk is full, the hosts' records, and the
+        time of the newest checkpoint if no live leader has reported it."""
         found["disk"] = "" if found["status"] in ("running", "ended") else full_disk(folder)
         records = sorted(HostRecords(folder).all.items(), key=lambda item: -item[1].failed_at)
         found["hosts"] = [{"host": host, **msgspec.structs.asdict(record)} for host, record in records]
@@ -96,7 +96,7 @@ class RunStatus:
 
 
 def _notice_silence(found: dict[str, Any]) -> None:
-    """Call a job stalled whose processes are all frozen or cut off, so that none can report a wait."""
+    """Mark a silent job as stalled: if all processes are frozen or cut off, none can report that it waits."""
     if found["status"] == "running" and not found["paused"]:
         silent_s = found["silent_seconds"]
         if silent_s > SILENT_S + 3 * found["step_seconds"]:

@@ -16,13 +16,13 @@ PREFIX: Final = "ranks-"
 
 
 def rank_name(replica: Replica, position: Position) -> str:
-    """Return the path, within the folder of all ranks, with which the names of a rank's files begin."""
+    """Return the prefix of the paths of a rank's files, relative to the top folder of all ranks."""
     first = position - position % POSITIONS
     return f"{PREFIX}{replica}-{first}/{replica}-{position}" if first else f"{replica}-{position}"
 
 
 def top_folder(file: Path) -> Path:
-    """Return the folder of all ranks to which ``file`` belongs."""
+    """Return the top folder of all ranks, given a rank's ``file``, which may lie in a subfolder."""
     is_nested = file.parent.name.startswith(f"{PREFIX}{file.name.partition('-')[0]}-")
     return file.parent.parent if is_nested else file.parent
 

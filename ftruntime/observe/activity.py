@@ -35,7 +35,7 @@ DUMPS: Final[tuple[tuple[str, dict[str, str]], ...]] = (
 
 
 def place_of(frame: FrameType) -> str:
-    """Name the line of ``frame``, and the script's line that has led there if the former is in a library."""
+    """Describe the line of ``frame``. If it is in a library, add the script's line that led there."""
 
     def line(frame: FrameType) -> str:
         return f"{frame.f_code.co_name} ({os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno})"
@@ -50,15 +50,15 @@ def place_of(frame: FrameType) -> str:
 def communicates(frame: FrameType) -> bool:
     """Return whether the innermost ``frame`` of a thread waits for other ranks.
 
-    gloo records no messages between two ranks, so only the line shows a wait for one. Python's own ``wait``
-    methods have a frame, so an innermost line that calls one is in a library such as torch.
+    gloo does not record point-to-point messages, so only the source line shows a wait for one. A ``wait``
+    written in Python has its own frame, so ``.wait(`` in the innermost line calls a library such as torch.
     """
     in_torch = frame.f_globals.get("__name__") in COMMUNICATION
     return in_torch or ".wait(" in _source_line(frame)
 
 
 def waits_for_device(frame: FrameType) -> bool:
-    """Return whether ``frame`` waits for a GPU, which is where its host waits for collectives too."""
+    """Return whether ``frame`` synchronises with a GPU. That is also where the CPU waits for collectives."""
     return SYNCHRONIZES.search(_source_line(frame)) is not None
 
 
@@ -67,7 +67,7 @@ def _source_line(frame: FrameType) -> str:
 
 
 class Entry(msgspec.Struct):
-    """Describes one collective in torch's flight recorder. gloo only retires it; NCCL completes it first."""
+    """A collective in torch's flight recorder. gloo only marks it retired; NCCL marks it completed first."""
 
     process_group: tuple[str, str]  # its name and its description
     collective_seq_id: int
@@ -85,7 +85,7 @@ class Entry(msgspec.Struct):
 
     @property
     def operation(self) -> str:
-        """The collective's name. That of an all-reduce has its size, so that two can be told apart."""
+        """The collective's name. For an all-reduce it includes the size, so that two can be told apart."""
         is_sized = self.profiling_name.endswith("all_reduce") and self.input_sizes
         return f"{self.profiling_name} of {self.input_sizes[0]}" if is_sized else self.profiling_name
 

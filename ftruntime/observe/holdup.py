@@ -175,8 +175,8 @@ def _out_of_step(survey: Survey) -> Iterable[tuple[Activity, str]]:
 
 
 def _astray(survey: Survey, ranks: int) -> Iterable[tuple[Activity, str]]:
-    """Yield a rank that waits in another collective than all the rest, with the reason. If other groups of
-    its kind have finished that collective, its only peer has skipped ahead, and it is not blamed."""
+    """Yield a rank that waits in a different collective than all others, with the reason. It is not blamed if
+    other groups of the same kind have finished that collective: then its only peer has skipped ahead."""
     crowded = [collective for collective, count in survey.waits.items() if count == ranks - 1 > 1]
     for rank in survey.oldest if crowded else ():
         assert rank.collective is not None

@@ -115,7 +115,7 @@ class Observer:
                 act(self, effect)
 
     def absent(self, cause: str) -> None:
-        """Record the failure that missing ranks keep this replica from joining the job."""
+        """Record a failure: this replica cannot join the job, because some of its ranks are missing."""
         self._failed("absent", self._replica, cause)
 
     def waiting(self, cause: str) -> None:
@@ -176,8 +176,8 @@ class Observer:
         self._remember(event, culprit, short(cause), round)
 
     def _gone(self, event: str, member: MemberId, cause: str) -> None:
-        """Record the end of ``member``, which is a failure unless it has announced it. Only a leader hears
-        that; other ranks see that their plan does without it."""
+        """Record the end of ``member``, which is a failure unless the member announced that it would leave.
+        Only a leader sees such announcements; other ranks check whether their plan omits the member."""
         training, catching_up = self._logged_plan
         is_spared = self._position > 0 and training and str(member) not in (*training, *catching_up)
         is_over = self._head is not None and self._head.finished and event != "exit"

@@ -22,7 +22,7 @@ GAP: Final = 0.4  # between two shares: over four standard deviations of their d
 
 
 class Workload(msgspec.Struct, frozen=True, array_like=True):
-    """One rank's ``share`` of work in steps of ``step_s``, and the line at which it worked most."""
+    """The ``share`` of each step of ``step_s`` in which a rank works, and the line where it works most."""
 
     position: Position
     host: str
@@ -64,7 +64,7 @@ def busiest(workloads: Iterable[Workload]) -> tuple[Workload, ...]:
 
 
 def slow_ranks(ranked: tuple[Workload, ...], least_s: float) -> tuple[Workload, ...]:
-    """Return the first of the ``busiest``, if all others wait for them for over ``least_s`` of each step."""
+    """Return the top workloads of ``ranked`` if all other ranks wait over ``least_s`` a step for them."""
     for count in range(1, len(ranked)):
         gap = ranked[count - 1].share - ranked[count].share
         if gap >= GAP and gap * ranked[0].step_s > least_s:

@@ -26,11 +26,11 @@ Mark: TypeAlias = tuple[float, Literal["fault", "close", "work"], Round]
 def lost_time(
     begin: float, end: float, expected: float, marks: Sequence[Mark], joining: bool, unnoticed: bool
 ) -> Iterator[tuple[str, float]]:
-    """Yield each phase and its seconds by which a gap between commits outlasted ``expected`` seconds, unless
-    the excess is within ``TOLERANCE``.
+    """Yield the lost seconds by phase for a gap between commits that took longer than ``expected`` seconds.
+    An excess within ``TOLERANCE`` yields nothing.
 
-    joining:   a replica contributes for the first time in it
-    unnoticed: a fault of the gap before closed no round there (``still_unnoticed``): it may in this one
+    joining:   whether a replica contributes for the first time in this gap
+    unnoticed: whether a fault in the previous gap closed no round (``still_unnoticed``), and may yet do so
     """
     due = begin + expected
     if end - begin <= expected * (1 + TOLERANCE):
@@ -44,7 +44,7 @@ def lost_time(
 
 
 def still_unnoticed(marks: Sequence[Mark]) -> bool:
-    """Whether the ``marks`` between two commits have a fault, but no round that was closed."""
+    """Whether the ``marks`` between two commits include a fault, but no closing of a round."""
     found = {what for _, what, _ in marks}
     return "fault" in found and "close" not in found
 

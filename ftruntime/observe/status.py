@@ -125,7 +125,7 @@ def _placement(launcher: Report | None, leader: Report | None) -> dict[str, Any]
 
 
 def _current(view: View, report: Report) -> bool:
-    """Whether a report still holds, which that of a leader does only until its incarnation has ended."""
+    """Whether ``report`` is still valid. A leader's report is valid only until its incarnation ends."""
     if report.source != "leader":
         return True
     if report.incarnation:

@@ -78,7 +78,7 @@ class HostRecords:
         return self.all.get(host, CLEAN)
 
     def refresh(self, *hosts: str) -> None:
-        """Read the files that have changed, of ``hosts`` or of all. What cannot be read stays as it was."""
+        """Reload the changed records of ``hosts``, or of all hosts. After a read error the old ones stay."""
         with contextlib.suppress(OSError):
             self._take(RUN_FOLDER.unless_stalled(partial(self._read_changed, *hosts)))
 
@@ -134,8 +134,8 @@ class HostRecords:
         durable(self._path(host), msgspec.json.encode(record))
 
     def _read_changed(self, *hosts: str) -> list[tuple[str, Version, HostRecord]]:
-        """Return the records whose files have changed, of ``hosts`` or of all. It changes nothing in memory,
-        because it may end long after its caller has given up."""
+        """Return the changed records of ``hosts``, or of all hosts. This modifies nothing in memory, because
+        on a stalled disk it may finish long after its caller has given up."""
         changed = []
         for host in hosts or [unquote(path.stem) for path in self._folder.glob("*.json")]:
             path = self._path(host)
@@ -153,7 +153,7 @@ class HostRecords:
 
 
 def _decoded(path: Path, content: bytes) -> HostRecord:
-    """Parse a host's record. An unreadable one excludes the host, since it may have said so."""
+    """Parse a host's record. An unreadable record excludes the host, since it may have held an exclusion."""
     content = content.removeprefix(codecs.BOM_UTF8)  # an operator's editor may have added it
     try:
         problem = refusal_of_json(content, FORMAT)

@@ -295,8 +295,8 @@ class NodePool:
     def _choose(self, replica: Replica, lost: frozenset[str]) -> list[Host | None]:
         """Return the node for each part of the next life of ``replica``, or None where none is left.
 
-        Lost GPUs are the worst flaw, and the next is to be a suspect. Among equals, the hosts on which a rank
-        failed most recently come last.
+        Nodes with lost GPUs are the last choice, and suspect hosts the last but one. Among equal nodes, the
+        hosts on which a rank failed most recently come last.
         """
         seats = [part.seat for part in self._parts.get(replica, ())]
         seats = seats or [None] * (self._job.ranks // self._job.local_ranks)

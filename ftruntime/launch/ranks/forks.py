@@ -131,7 +131,7 @@ def serve_forks(connection: Connection, client: int, answer: Callable[[], object
 
 
 def _become_child_of(client: int) -> None:
-    """Fork again and end the process in between, so that ``client`` adopts the one that returns."""
+    """Fork again and exit the intermediate process, so that ``client`` adopts the child, which returns."""
     between = os.getpid()
     if os.fork():
         os._exit(0)

@@ -42,7 +42,7 @@ class HostCheck:
         return self._process is not None
 
     def run(self, then: Callable[[], object]) -> None:
-        """Call ``then`` when the next run has ended, which may have begun already. Raises OSError."""
+        """Start the check unless it is running, and call ``then`` when it has ended. Raises OSError."""
         if not self._command:
             then()
             return

@@ -163,7 +163,7 @@ def _imports_and_changes(file: str, version: object) -> list[tuple[ast.AST, bool
 
 
 def _specs(name: str, path: list[str]) -> Iterator[ModuleSpec]:
-    """Yield the specs of the packages on the way to ``name``, and its own, as far as they exist."""
+    """Yield the specs of the parent packages of module ``name`` and then its own, as far as they exist."""
     parts = name.split(".")
     for count, part in enumerate(parts, 1):
         if not part or (spec := PathFinder.find_spec(part, path)) is None:

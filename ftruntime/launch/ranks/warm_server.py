@@ -142,8 +142,8 @@ def _failure_of(library: str) -> str:
 
 
 def _has_native_threads() -> bool:
-    """Return whether a library has threads that it does not stop for a fork, as OpenBLAS does. A fork would
-    wait for ever for the missing threads of OpenMP's pool."""
+    """Return whether a library has threads that it does not stop before a fork. OpenBLAS stops its threads,
+    but OpenMP does not, and a forked child would wait for ever for the missing threads of that pool."""
     if _count_threads() > 1:
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # of this very danger
             if (trial := os.fork()) == 0:

@@ -60,7 +60,7 @@ def is_gpu_error(error: str) -> bool:
 
 
 def is_gpu_loss(status: int, error: str) -> bool:
-    """Whether a rank failed because its own GPU is lost. Its peers fail too, but of a broken connection."""
+    """Whether a rank failed because its own GPU is lost. Its peers fail too, but with connection errors."""
     return status == -signal.SIGKILL or is_gpu_error(error)
 
 

@@ -206,9 +206,9 @@ class Supervisor:
         return replica.verdict
 
     def _node_is_to_blame(self, replica: ReplicaStatus, end: LifeEnd, now: float) -> bool:
-        """Whether a GPU of the node is broken, or the script starts elsewhere and always fails there.
+        """Whether the node has a broken GPU, or the script always fails to start there but runs elsewhere.
 
-        The second rule applies once. If the replica fails on the next node too, the cause is the replica's.
+        The second rule applies only once: if the replica fails on the next node too, the replica is at fault.
         """
         if not end.node or self.repeated.fatal:
             return False

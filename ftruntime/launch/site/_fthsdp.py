@@ -54,7 +54,7 @@ class _PrivateFinder:
 
 
 class _Aliases:
-    """Gives a script the private module where Python would have found ours under its public name."""
+    """An import finder that returns the private module when a script imports ours by its public name."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: Any = None) -> ModuleSpec | None:
         top = name.partition(".")[0]
