@@ -18,11 +18,11 @@ _Example = TypeVar("_Example")
 
 
 class _StopShrinking(BaseException):
-    """Not an Exception, which hypothesis would take for another failure."""
+    """Ends a Hypothesis search early. It is not an Exception, which Hypothesis would take for a failure."""
 
 
 class Failures:
-    """Collects the failures of one Hypothesis search, which would call one that does not repeat flaky."""
+    """Collects a search's failures, since Hypothesis reports a failure that does not repeat as flaky."""
 
     def __init__(self) -> None:
         self._found: list[Broken] = []

@@ -1,7 +1,7 @@
-"""Other processes for conformance tests, which run functions that are sent to them.
+"""Child processes for conformance tests, which run functions that are sent to them.
 
-They come from a fork server, since a library may have threads in this process. One that has done its work is
-kept for the next test.
+They come from a fork server, since forking this process is unsafe if a library has started threads. A child
+that has finished its work is kept for the next test.
 """
 
 from __future__ import annotations
@@ -192,8 +192,8 @@ def _one_line(error: Exception) -> str:
 
 
 def results(processes: Sequence[Process], works: Sequence[bytes], seconds: float) -> list[Any]:
-    """Run one of ``works`` in each process, all at once, for ``seconds`` beside the time that they need to
-    start. Raises what ``Process.result`` raises."""
+    """Run one of ``works`` in each process, all at once, and return the results. The time limit is
+    ``seconds`` plus an allowance for starting. Raises what ``Process.result`` raises."""
     for process, work in zip(processes, works, strict=True):
         process.start(work)
     end = time.monotonic() + START_S + seconds

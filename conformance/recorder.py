@@ -20,7 +20,7 @@ OUTCOMES: dict[str, Outcome] = {"passed": "passed", "failed": "failed", "skipped
 
 
 class Recorder:
-    """Collects the tests' reports. It is an object because pytest passes their hook no configuration."""
+    """Collects the tests' reports. It holds the config, which pytest does not pass to the report hook."""
 
     def __init__(self, config: pytest.Config) -> None:
         self._config = config

@@ -55,7 +55,7 @@ class Conformance:
 
     capabilities:    what the back end under test declares
     does_not_apply:  capabilities of ``INAPPLICABLE`` that it cannot have, each with the reason, as in
-                     {"relayed": "it is a file"}; a certified back end may have such ones
+                     {"relayed": "it is a file"}; they do not prevent certification
     seed:            of the tests marked ``randomised``; one seed always draws the same examples
     """
 
@@ -98,10 +98,10 @@ def guarantee(test: str) -> int | None:
 
 
 def missing(suite: type[Conformance], wanted: tuple[str, ...]) -> str:
-    """Why a test that needs ``wanted`` is left out, or "" if it is not.
+    """Return why a test that needs the capabilities ``wanted`` is skipped, or "" if it runs.
 
-    Raises ValueError for a capability that the suite does not know, be it wanted or declared, and for one in
-    ``does_not_apply`` that every back end can have.
+    Raises ValueError if a wanted or declared capability is unknown to the suite, or if ``does_not_apply``
+    lists one that every back end can have.
     """
     for name in (*wanted, *sorted(suite.capabilities)):
         if name not in suite.CAPABILITIES:

@@ -91,7 +91,7 @@ class Ring:
         closed.result(BOUND_S)
 
     def restart(self, replica: int, join: Join | None = None) -> None:
-        """Close the back end of ``replica``, and make that of its next life."""
+        """Close the back end of ``replica``, and create a new one for the replica's next incarnation."""
         old = self.ids[replica]
         new = MemberId(replica, old.incarnation + 1)
         self.note(f"{old} ends and returns as {new}")

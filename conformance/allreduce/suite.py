@@ -5,8 +5,8 @@
         sums = "mine"  # as in FTHSDP_SUMS
 
 Instead of ``sums`` a class may have a fixture ``join`` that gives ``lambda me, dtype, timeout_s: Mine(...)``;
-the last parameter is optional. No job can load such a back end, and no other process: tests are left out, so
-it cannot be certified.
+the last parameter is optional. Neither a job nor another process can load such a back end, so some tests are
+skipped and it cannot be certified.
 """
 
 from __future__ import annotations
@@ -55,11 +55,11 @@ class _DeviceEvent(threading.Event):
 class AllReduceConformance(Conformance):
     """Tests an all-reduce back end. Inherit from this class, and name the back end in ``sums``.
 
-    members:    how many there are
+    members:    the number of members in the ring
     examples:   how many sequences of rounds are drawn
-    device:     on which gradients are
+    device:     the device that holds the gradients
     timeout_s:  ``timeouts.chunk`` in tests that may have to wait for it
-    patience_s: ``timeouts.chunk`` in all others, so that a busy machine fails no round
+    patience_s: ``timeouts.chunk`` in all other tests, so that a busy machine fails no round
     """
 
     SEAMS: ClassVar = (AllReduce,)

@@ -1,8 +1,7 @@
 """Invariant 1, agreement: all ranks of a replica apply a round, or all of them drop it.
 
-Deciding is applying or dropping. The first rank of a life that decides a round fixes the verdict
-for all others of that life, so a split verdict within a replica is seen at the second rank, and a
-rank that applies what it dropped (or drops what it applied) is seen as well.
+The first rank of a replica's life that applies or drops a round sets the verdict for that life. A rank that
+then does the opposite is a violation, even if it is the rank that set the verdict.
 """
 
 from __future__ import annotations

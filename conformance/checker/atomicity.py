@@ -1,17 +1,17 @@
 """Invariant 2, atomicity: between steps, all ranks of a live replica have one (step, lineage).
 
-Decisions come down a tree, so for a moment one rank is a decision ahead of another; "between
-steps" must not forbid that. What it forbids, precisely:
+A decision travels down the replica's tree of ranks, so one rank may briefly be a decision ahead of another.
+The invariant allows that. Its exact rules are:
 
-- All ranks of a life walk the same row of states in the same order. A rank whose k-th state is not
-  the k-th state of the others has left them, however briefly.
+- All ranks of a life pass through the same states in the same order. It is a violation if a rank's k-th state
+  differs from the k-th state of the others, however briefly.
 - No rank applies a round that its replica contributes to while another rank is still behind: to
   contribute, every rank has voted for the round, and a rank votes only on the state of that round.
 - Device and history agree: the state that a rank computes on, or applies to, is the last one that
   it reported. All ranks of a life compute one round on one state.
-- Where other positions are run from some time on (``refold``), all ranks of the life hold one state then,
-  and those that were not run before hold the one that the life goes to next.
-- At the end no rank that the run calls healthy is elsewhere than the others of its life.
+- When the emulator changes which positions it runs (``refold``), all ranks of the life hold the same state.
+  The newly run ranks start with the state that the life goes to next.
+- At the end, all ranks of a life that the run reports as healthy follow the same sequence of states.
 """
 
 from __future__ import annotations

@@ -1,22 +1,21 @@
-"""Invariant 10, blast radius: a fault in one replica restarts no rank of another, and costs the
-others at most the stated stall.
+"""Invariant 10, blast radius: a fault in one replica restarts no rank of another, and costs the others at
+most the stated stall.
 
-- Every life that ends has a reason of its own: one of its ranks crashed, a fault touched its replica
-  (or the whole job) while it lived, it was succeeded, or it grows. If the job is over or stops as a whole,
-  that is no one's blast radius; else a life that left without a reason was taken down by another's
-  fault.
-- A crash has a fault as its reason, too: a rank that dies of the runtime itself is a fault of the runtime. It
-  ends its replica's life: a replica does not run on with a rank missing.
+- A life ends only for a reason of its own: one of its ranks crashed, a fault touched its replica (or the
+  whole job) while it lived, a successor replaced it, or it restarts to grow. Lives are exempt if the job is
+  over or stops as a whole. Any other exit counts as caused by another replica's fault.
+- An injected fault must explain every crash; any other crash is a bug of the runtime. A crash ends its
+  replica's life: a replica does not run on with a rank missing.
 - A replica with a rank that hangs is ended within the stated time (``hangs.py``).
-- A step that nothing disturbs takes no longer than two usual ones, and the stated bound: so a replica that
-  comes back costs the others one try at most, for a wrong presumption.
-- Whoever is to contribute and is well begins, or says no soon: others must not find out by a time-out.
-- With enough replicas well and level, a disturbance costs a step few tries: whoever cannot be talked to is
-  left out.
-- Between two commits with disturbances in between there is at most the usual time (the median of
-  undisturbed ones) and the stated stall for each disturbance: a fault that begins or ends, a crash, or, if
-  none of these, a fault that is still on. Only while enough replicas are well, and without a rollback:
-  what a job costs that has lost too many replicas is not the price of one fault.
+- An undisturbed step takes at most twice the usual time plus the stated bound. So a returning replica costs
+  the others at most one attempt, when a plan wrongly presumes that it holds the state.
+- A healthy contributor soon starts computing or votes no. The others must not have to wait for a timeout.
+- While enough replicas are healthy and hold the newest state, a disturbance costs a step only a few attempts,
+  because unreachable replicas are left out.
+- The time between two commits is at most the usual time (the median of undisturbed steps) plus the stated
+  stall for each disturbance in between. A disturbance is a crash, the start or end of a fault or, if there is
+  none of these, a fault that is still active. This holds only while enough replicas are healthy and there is
+  no rollback: the time that a job loses with too few replicas is not the cost of one fault.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Invariant 13, constant batch: every step trains exactly replicas x samples_per_step samples.
 
-Only for jobs with ``batch: constant``. It counts the plans; ``exactly_once`` holds the devices to them.
+It applies only to jobs with ``batch: constant``, and counts the samples in each plan. ``exactly_once`` checks
+that the devices follow the plans.
 """
 
 from __future__ import annotations

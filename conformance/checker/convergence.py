@@ -1,10 +1,10 @@
 """Invariant 7, convergence: after the last fault all live replicas reach one lineage within a bound.
 
-"Reach" means that there is a lineage at which all ranks of each replica have been, after the last
-fault; replicas need not be there at the same instant, since a job that trains never stands still.
-"All" are those that the run calls healthy at its end, or that have finished the job. What was shared
-before the last fault does not count, unless nothing has moved since and it is still shared at the end.
-A run that ends before the bound has passed, and has not converged, says nothing either way.
+There must be one lineage that all ranks of each replica have held since the last fault. They need not hold it
+at the same instant, since a training job never stands still. A replica counts if the run reports it as
+healthy at the end, or if it has finished the job. A lineage from before the last fault counts only if the job
+has not moved since and all still hold it at the end. A run that has not converged, but ends before the bound
+has passed, gets no verdict.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Tracks the ranks whose state an injected fault has corrupted, so that they do not count as violations.
 
-A bit that flips in a state (``corrupt_parameter``, ``corrupt_optimizer``) makes a rank differ from its peers
-from then on, until it installs another state. Unless replicas compare their states (guarantee 4), it
-spreads to whoever fetches the state from that rank, or restores a checkpoint that it wrote. The checker holds
-such a rank's states against nobody's, and counts each that it has seen to differ; a state that differs where
-no fault explains it is a violation. Who installs a state before anybody else was seen to hold it, where one
-is corrupt, is in doubt until the next comparison: what it shows is no measure for others either.
+A flipped bit (``corrupt_parameter``, ``corrupt_optimizer``) makes a rank's state differ from its peers' until
+the rank installs another state. Unless replicas compare their states (guarantee 4), the damage spreads to any
+rank that fetches this state or restores a checkpoint of it. The checker never uses a corrupt rank as a
+reference, and counts each one that it sees differ. A difference that no fault explains is a violation. Where
+a state is corrupt, a rank that installs a state which no other rank was yet seen to hold is *in doubt*: it is
+not used as a reference either, until its next comparison.
 """
 
 from __future__ import annotations

@@ -1,15 +1,15 @@
 """Invariant 11, durability: a committed step is lost only when all of its holders are.
 
-Judged when the chain is cut. Holders of a lost commit, found from what ranks did, not from what
-records say: a live life all of whose ranks are at a lost state; and, though it may not have applied
-it, the life that committed it and its right neighbour in the ring, for a committer votes only when
-it has every bucket and its neighbour has acknowledged every chunk (design 3.3). A life counts only if no
-fault was on it, nor on the store, since some time before the recovery began: whoever cannot reach
-the store is rightly taken for lost. Besides, a rollback follows a recovering head; the records that
-it is made of are true when it is made, and there is one of each live member in reach; it goes to the
-best state that such a record offers; it says what it loses. Where a crash costs nothing, the commit
-that follows it on the whole chain is the check. A rollback that an operator ordered may give up any step,
-but it must come from no replica, and it must say what it loses.
+It is checked at each rollback, from what ranks did and not from what their records say. A running life holds
+a lost commit if all its ranks are at a lost state. The committer and its right neighbour in the ring hold the
+commit even before they apply it: a committer votes only when it has every bucket and that neighbour has
+acknowledged every chunk (design 3.3). A life counts only if no fault has touched it or the store since some
+time before the recovery began, because a life that cannot reach the store is rightly presumed lost.
+
+A rollback must also follow a recovering head, use a true record of every reachable live member, go to the
+newest state that those records offer, and state which steps it loses. If a crash causes no rollback, the next
+commit must extend the whole chain. A rollback that an operator ordered may give up any step, but no replica
+may have written it, and it must state which steps it loses.
 """
 
 from __future__ import annotations

@@ -24,12 +24,12 @@ class BadEntry(ValueError):
 class Config(msgspec.Struct, frozen=True):
     """Holds the settings of a run, which are the first entry of its log. Times are in seconds.
 
-    hang_bound_s: within which a replica with a rank that hangs is ended
-    calm_bound_s: what a step may take beyond twice the usual time when nothing disturbs it, and for how long
-                  a contributor may neither begin nor say no
+    hang_bound_s: the time within which a replica with a hanging rank must be ended
+    calm_bound_s: how much longer than twice the usual time an undisturbed step may take, and how long a
+                  contributor may take to start computing or to vote no
                   (None for either: the run promises none)
-    positions, counts: of a run that folds: the positions that are run, and how many each stands for
-    origin_step, origin_ledger: steps and samples that the initial state has behind it; none: it has none
+    positions, counts: in a folded run, the positions that are run, and how many each stands for
+    origin_step, origin_ledger: the steps and samples that the initial state was already trained on, if any
     on_unreadable: "wait" if the job promises to wait for a checkpoint that nobody can read
     timed: differences of times are durations; otherwise times only give the order
     """
@@ -204,8 +204,8 @@ class Fenced(_Entry, frozen=True, array_like=True, tag="fenced", forbid_unknown_
 class Computed(_Entry, frozen=True, array_like=True, tag="computed", forbid_unknown_fields=True):
     """Logs that a rank has computed gradients, with the state and the samples that it used.
 
-    In a retry of a constant batch ``ranges`` may be the last of the plan's alone. ``grads`` then includes the
-    gradients that the rank has kept of the others.
+    When a step with a constant batch is retried, ``ranges`` may be only the last of the planned ranges.
+    ``grads`` then includes the gradients of the earlier ranges, which the rank has kept.
     """
 
     replica: int

@@ -1,10 +1,10 @@
 """Invariant 4, equality: equal lineage at equal position means equal bits.
 
-Every digest of a state that the log carries is held against the first one seen for the same
-(lineage, position), over all replicas and lives: initial states, states computed on, states applied
-to and applied, installed states, shards of checkpoints. In fidelity ``fingerprint`` the states of
-step 0 are held against their formula as well. The table covers the newest lineages; step 0 and
-recorded checkpoints stay. A state that differs because of a fault is counted as seen (``corrupt.py``).
+Every state digest in the log is compared with the first one seen for the same (lineage, position), over all
+replicas and lives. That covers initial states, states computed on, states before and after an update,
+installed states and checkpoint shards. In fidelity ``fingerprint`` the states of step 0 are also compared
+with their formula. Digests are kept for the newest lineages, for step 0 and for recorded checkpoints. A state
+that differs because of an injected fault is counted, and is no violation (``corrupt.py``).
 """
 
 from __future__ import annotations

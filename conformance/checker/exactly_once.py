@@ -2,17 +2,17 @@
 
 Judged by what the devices computed, not by what the ledger claims:
 
-- A commit needs, of each contributor, every position to have computed (or reused) its round, each
-  once, on exactly the ranges that the plan gave it. Then, and only then, do these ranges count.
+- Before a commit, every rank of every contributor must have computed (or reused) the round's gradients
+  once, on exactly the ranges that the plan gave it. Only then do these ranges count as trained.
 - From the ranges so counted each stream's cursor is computed anew along the chain: a range must
   begin at the cursor, neither before it (trained twice) nor after it (skipped). The ledger that the
   next plan writes must be this one; after a rollback it must be the target's.
 - The one exception is what an operator has told the job to skip. A cursor passes exactly those samples
   without training them, and no plan contains one of them.
-- All that read one row of ranges read the same tokens, at whatever position, in whatever round.
+- Ranks that read the same list of ranges get the same tokens, at any position and in any round.
 - In an audited real job, all processes find the same content in the samples that they probe. Otherwise one
   number names different samples, and some are trained twice and others never.
-- There, too, the shards of iterable data have no samples in common (``overlap.py``).
+- In such a job, the shards of iterable data have no samples in common (``overlap.py``).
 - Gradients are reused only by the rank that computed them, on the same state and ranges, unchanged.
   With a constant batch it may add to them: kept and added ranges together must be the plan's.
 """

@@ -1,10 +1,10 @@
 """Tracks which injected faults are in effect, and which replicas they affect.
 
-The log carries faults as maps of an open vocabulary: ``kind`` and whom they hit are all that the
-checker reads. A fault that it cannot place is taken to touch the whole job: the checker then claims
-less rather than too much. How long a fault is on: until its ``heal``; if it is bound to processes
-(crash, hang, slow ...) at most until the life that suffered it is over; if the store lost its content,
-until the store begins a new epoch; some strike once and are over at once.
+The log has each fault as a map with arbitrary keys, of which the checker reads only ``kind`` and the target.
+If it cannot tell the target, it assumes the whole job, and so checks too little rather than too much. A fault
+is in effect until its ``heal`` entry. A fault of processes (crash, hang, slow ...) ends at the latest with
+the life that it hit, and a loss of the store's content ends when the store begins a new epoch. Some kinds are
+instantaneous.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ class Active(NamedTuple):
 def touched(fault: dict[str, Any]) -> frozenset[int]:
     """Return the replicas that ``fault`` affects. EVERYONE stands for the job, and STORE for the store.
 
-    Read off, in this order: the kind (of the store, or of nobody); ``groups`` of a partition, of which
-    the one with the store, or else the largest, counts as untouched; ``rank``, ``host``, ``rack``,
-    ``replica``, ``replicas``; ``target``: "store", 3, [3, position], [[3, 0], [4, 0]], {"replica": 3},
-    "3/12".
+    The first of these fields that gives an answer counts: the kind, if it hits the store or nobody;
+    ``groups`` of a partition, where the group with the store, or else the largest, is unaffected; ``rank``,
+    ``host``, ``rack``, ``replica`` and ``replicas``; and ``target``, which may be "store", 3, [3, position],
+    [[3, 0], [4, 0]], {"replica": 3} or "3/12".
     """
     kind = str(fault.get("kind", ""))
     if kind in NOBODY:

@@ -1,11 +1,10 @@
 """Invariant 9, fencing: an incarnation of a replica has no effect once a later one has registered.
 
-From the moment that the head has accepted (replica, k), an earlier life (replica, j < k) changes no
-head, and no plan made from then on counts on it: neither as contributor nor as catcher.
-Incarnations only grow. Whoever made a commit is a contributor of its plan. A write is refused only to
-a life that has been succeeded, and that life then ends, without being started again, and does nothing after.
-(A round that was planned before the register may still commit with the old life's gradients in
-its sum: they are the gradients of that plan.)
+Once the head has accepted (replica, k), an earlier life (replica, j < k) changes no head, and no new plan
+lists it as a contributor or a catcher. Incarnations only grow. The member that makes a commit is a
+contributor of the committed plan. The store refuses a write only to a life that has a successor; that life
+then exits, is not restarted, and logs nothing more. A round that was planned before the successor registered
+may still commit with the old life's gradients in its sum, because they belong to that plan.
 """
 
 from __future__ import annotations

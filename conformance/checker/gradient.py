@@ -1,15 +1,15 @@
-"""Invariant 6, gradient: each committed update is the sum over exactly the plan's contributors, over
-exactly its divisor.
+"""Invariant 6, gradient: each committed update is the sum over exactly the plan's contributors, divided by
+exactly the plan's divisor.
 
-Gradients are added up, for each position, as the devices report them. At the first ``applied`` of a
-round at a position the sum, the scalar and the new state are computed anew and compared; the other
-replicas' entries must then equal that first one, so each update is recomputed once and compared R
-times. The plan's own numbers are held against the configuration. In fidelity ``fingerprint`` each
-reported gradient is recomputed as well, from the state and the samples that the device reports. One
-that is wrong after a ``corrupt_gradient`` or ``inf_gradient`` fault on its rank is what that fault does: the
-protocol cannot know, the sum is still exactly that of its contributors, and the checker counts it as seen.
-A rank whose state is corrupt (``corrupt.py``) is no measure for others; its update must follow from what it
-has. In fidelity ``tensor`` sums are compared within 1e-6 of the summed magnitudes, and states are opaque.
+The checker adds up the reported gradients of each position. At a round's first ``applied`` entry for a
+position, it recomputes and compares the sum, the scalar and the new state. The other replicas' entries must
+equal that first one, so each update is recomputed once and compared R times. The plan's numbers are checked
+against the configuration. In fidelity ``fingerprint`` each gradient is recomputed too, from the state and the
+samples that the device reports. A wrong gradient after a ``corrupt_gradient`` or ``inf_gradient`` fault on
+its rank is only counted: the protocol cannot detect it, and the sum is still exactly that of the
+contributors. A rank with a corrupt state (``corrupt.py``) is no reference for others; its update must follow
+from its own state. In fidelity ``tensor`` sums are compared within 1e-6 of the summed magnitudes, and states
+are opaque.
 """
 
 from __future__ import annotations
@@ -220,7 +220,7 @@ class Gradient(Invariant):
     def _scalars(self, e: Entry, book: Book) -> list[float]:
         """Return the scalars that the round's votes must carry, or the entry's if they cannot be computed.
 
-        Rows of positions that have no update yet hold sums that are not reduced; others are.
+        A position's sums are not yet taken modulo 2**64 before its first update, hence the mask.
         """
         assert book.sums is not None
         if not self._exact or not e[10] or any(row is None for row in book.sums):

@@ -1,8 +1,8 @@
 """Checks that a replica with a hanging rank is ended in time, so that it can restart.
 
-The clock begins when the rank stops, which may be long after the fault: who is to hang in an exchange goes
-on until it has one. It begins anew at each fault and each heal, since the bound is on what one costs; and
-while the job has too few replicas that are well, or no store, when nobody may do anything.
+The clock starts when the rank stops. That may be long after the fault, since a rank that is to hang in an
+all-reduce runs on until its next one. The clock restarts at each fault and each heal, because the bound is
+for one disturbance. It also restarts while the job cannot act, for lack of healthy replicas or of its store.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Tracks the sequence of states, called the walk, that the ranks of one life of a replica pass through.
 
-Within a replica every rank must pass through the same states in the same order; a rank may be
-behind the others for as long as a decision takes to come down the tree, but it may never be
-elsewhere. So a life keeps one walk, and for each rank only how far along it the rank is. What all
-ranks have passed is forgotten: memory is a few words a rank, whatever the number of steps.
+All ranks of a replica must pass through the same states in the same order. A rank may lag while a decision
+travels down the replica's tree, but may never leave the sequence. So a life stores one walk, and each rank's
+index in it. States that all ranks have passed are dropped, so memory does not grow with the number of steps.
 """
 
 from __future__ import annotations

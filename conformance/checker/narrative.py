@@ -19,8 +19,8 @@ WORK = ("computed", "reused", "applied", "dropped")
 def narrate(entries: Iterable[Entry], violation: Violation, lines: int = LINES) -> list[str]:
     """Return at most ``lines`` lines that tell what led to ``violation``, in the order of the log.
 
-    Heads of the rounds around it, the lives of the members involved, the faults before it; what many
-    ranks did alike is one line with their number. ``entries`` is read once and may be a LogReader.
+    They show the heads of nearby rounds, the lives of the members involved, and earlier faults. Equal actions
+    of many ranks become one line with a count. ``entries`` is read once and may be a LogReader.
     """
     story: list[str] = []
     crowd = _Crowd()

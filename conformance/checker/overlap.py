@@ -1,7 +1,7 @@
 """Finds shards of iterable data that overlap, by the content of the samples in an audited real job.
 
-Data may hold a sample twice. Such twins fall into one shard as readily as into any other, so the repeats
-within shards tell how many to expect between them. Only far more than that prove an overlap.
+Data may contain duplicates. They fall into any shard with equal chance, so the repeats within shards predict
+how many to expect between shards. Only far more repeats than predicted prove an overlap.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Invariant 8, progress: with enough replicas well and consensus reachable, steps are committed.
+"""Invariant 8, progress: with enough replicas healthy and the store reachable, steps are committed.
 
-The clock runs while at least ``min_replicas`` replicas are up and untouched by a fault, and no fault
-is on the store. It starts anew at a commit, when the condition becomes true, and at each fault and
-each heal, since the bound is on what one disturbance costs. A replica's crashes and restarts of its
-own do not start it anew: one that keeps crashing is no excuse for the others.
+The clock runs while at least ``min_replicas`` replicas are up and untouched by a fault, and no fault affects
+the store. It restarts when that condition becomes true, at each commit, and at each fault and each heal,
+since the bound is for one disturbance. A replica's own crashes and restarts do not restart the clock: the
+others must make progress even if one replica keeps crashing.
 """
 
 from __future__ import annotations

@@ -102,7 +102,7 @@ class LogReader:
 
 
 def write(path: str | Path, entries: Iterable[Entry], block: int = 65_536) -> None:
-    """Write ``entries`` as a log; for logs made by hand, shortened, or taken apart."""
+    """Write ``entries`` to a log file. This is for logs that were built by hand, shortened or split."""
     with Path(path).open("wb") as file:
         pending: list[Entry] = []
         for entry in entries:

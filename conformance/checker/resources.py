@@ -1,11 +1,10 @@
 """Invariant 12, resources: recoveries leak nothing, so resource counters return to their earlier values.
 
-Counters are compared at quiet moments only: all replicas contribute, nobody catches up, no fault is
-on, and this has been so for some commits. Quiet moments between two disturbances (fault, crash, start
-or exit) are one epoch. Of an epoch each replica's *smallest* value of a counter counts, since what is
-merely in use comes and goes while what has leaked stays; it may not exceed the *largest* value that
-any replica showed in the first epoch. Besides it may not grow in four epochs in a row within one life,
-however small it is. Counters named ``..._bytes`` are measured, not counted, and have a tenth to spare.
+Counters are compared only at quiet moments: for several commits all replicas have contributed, none has been
+catching up, and no fault was active. The quiet moments between two disturbances (fault, crash, start or exit)
+form an epoch. A replica's *smallest* value in an epoch counts, since normal use varies and a leak stays. That
+value must not exceed the *largest* that any replica showed in the first epoch. However small it is, it must
+not grow in four epochs in a row of one life. Counters named ``..._bytes`` are measured, and may be 10 % over.
 """
 
 from __future__ import annotations

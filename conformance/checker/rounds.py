@@ -88,7 +88,7 @@ class Book:
         return sorted(part for owned in self.ranges for part in owned)
 
     def adds_to_kept(self, member: Member, ranges: list[list[int]]) -> bool:
-        """Whether ``ranges`` are fewer than planned for ``member``, which must have kept the others."""
+        """Whether ``ranges`` are fewer than planned for ``member``, which then reuses kept gradients."""
         return member in self.index and len(ranges) < len(self.ranges[self.index[member]])
 
     def samples(self) -> int:

@@ -1,7 +1,7 @@
 """Invariant 16, same_program: no round has contributors that run different programs.
 
-A life that a fault has given another program says so when it registers, in a fault entry with its
-incarnation. Such lives may train with each other, as when a whole job starts again with an edited script.
+If a fault gives a life another program, the life logs a fault entry with its incarnation when it registers.
+Such lives may train with each other, as when a whole job starts again with an edited script.
 """
 
 from __future__ import annotations

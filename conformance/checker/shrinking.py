@@ -5,7 +5,8 @@ Only for logs with a shrunk life. Its layout is taken from what its driver logge
 
 - Elastic batch: a shrunk contributor has the whole microbatches that fit into a usual step, and at least one.
   The others have ``samples_per_step``. ``gradient`` checks that divisor and rate follow the samples.
-  No stream falls further behind than with equal shares. Only for fingerprints: real streams may end.
+  No stream falls further behind than with equal shares. This is checked only in fidelity
+  ``fingerprint``, since real streams may end.
 - Constant batch: in the first attempt at a step, no other contributor could finish the last microbatch of a
   shrunk one sooner. Not checked where measured slowdowns count too, since the log does not have them.
 - A life exits to grow only after a round was planned without it, for ``min_replicas`` others that hold the

@@ -4,11 +4,11 @@
   round that is open can be committed, only while running, and only a training round.
 - A commit extends the end of the chain by one step, with a lineage that no commit had before. Only a
   recorded rollback shortens the chain, and only to a state on it. Every plan builds on the end of the
-  chain. Since lineages never come twice, a state that was cut can never be a base again.
+  chain. Since lineages never come twice, a discarded state can never be a base again.
 - A rank computes round r only on the base of r's plan; it applies r only after the head that committed
   r, and gets exactly that commit's state; it installs only states that were committed once.
-- Once the job is over, nothing is committed or rolled back unless it is asked to go on; whoever ends well,
-  ends with the last state.
+- Once the job is over, nothing is committed or rolled back unless it is asked to go on; a rank that exits
+  normally holds the last state.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Finds what is missing from the journals of a job, which the checker alone would not notice.
 
-A killed process may leave a journal that ends early, or none. One that ended well has left a whole one.
+A killed process may leave a truncated journal, or none. A process that exited normally leaves a complete one.
 """
 
 from __future__ import annotations

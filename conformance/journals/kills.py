@@ -31,9 +31,9 @@ def is_presumed(entry: Entry) -> bool:
 class WithKills:
     """Iterates over ``entries``, which are sorted by time, and adds a fault for each life that was killed.
 
-    Either the launcher saw the signal, or it was killed too: then a life falls silent, and a later one
-    registers. ``hung`` are the lives that were ended because a rank hung. Other deaths stay unexplained, and
-    the checker holds them against the runtime.
+    A life counts as killed if the launcher saw the signal, or if the life falls silent and a later one
+    registers, as when the launcher was killed too. ``hung`` lists the lives that were ended because a rank
+    hung. Other deaths get no fault, so the checker blames them on the runtime.
     """
 
     def __init__(self, entries: Log) -> None:

@@ -1,8 +1,8 @@
 """Translates the times of one process to the store's clock.
 
 Each entry gets the earliest time that its causes allow, given the durations that its process measured and
-clock rates within ``DRIFT`` of each other. In a correct run that is never later than its true time, so it
-also precedes its effects. If it does not, no offset between the clocks makes the run correct.
+clock rates within ``DRIFT`` of each other. In a correct run this is never later than the true time, so the
+entry also precedes its effects. If it follows an effect, no clock offset makes the run correct.
 """
 
 from __future__ import annotations

@@ -21,8 +21,8 @@ Life = tuple[int, int]
 def join_boots(heads: Log, journals: Sequence[Log], *outside: list[Entry]) -> bool:
     """Shift the times of later boots behind those of earlier ones. Each sequence is in the order of writing.
 
-    The store's log shows each reboot, and in which boot each life registered. ``outside``: logs of the
-    launcher's machine about lives, which may outlast its boot. Returns whether there was a reboot.
+    The store's log shows each reboot, and in which boot each life registered. ``outside`` are logs from
+    the launcher's machine, about lives that may outlast its boot. Returns whether there was a reboot.
     """
     lives = {}
     last_boot = 0

@@ -88,7 +88,7 @@ def whole_log(folder: Path) -> list[Entry]:
 
 
 def streamed_log(folder: Path) -> Iterator[Entry]:
-    """Yield the entries of ``whole_log`` in constant memory. Raises what that does, and sqlite3.Error.
+    """Yield the entries of ``whole_log`` in constant memory. Raises the same errors, and sqlite3.Error.
 
     The opening entry has lines about the journals under ``missing`` and ``caveats``.
     """

@@ -39,10 +39,10 @@ LIVES: Final = 5  # of the rank in a job with restarts
 class LoaderConformance(Conformance):
     """Tests iterable data. Inherit from it, and provide the fixture ``make``, which builds a rank's data.
 
-    shards:    into how many the data is split
-    batches:   how many of a shard are compared
+    shards:    the number of shards into which the data is split
+    batches:   how many batches of each shard are compared
     distinct:  all samples of an epoch differ; False if the data has duplicates
-    samples:   how many an epoch has in all shards together; 0: they are not counted
+    samples:   how many samples an epoch has in all shards together; 0: they are not counted
     maker:     ``make`` as MODULE:NAME, for other processes, if it cannot be pickled
     """
 

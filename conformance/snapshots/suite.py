@@ -5,8 +5,8 @@
         def kept(self, tmp_path):
             return Kept(tmp_path, lambda replica: MyShelf(tmp_path, replica), [state, another, a_third])
 
-A checkpoint is read when everything else is lost. So it is intact or refused, whatever has happened to the
-disk, and the newest is kept until the head lists a newer one.
+A checkpoint is read when everything else is lost. So a read must return it intact or fail, whatever has
+happened to the disk, and the newest checkpoint must be kept until the head lists a newer one.
 """
 
 from __future__ import annotations

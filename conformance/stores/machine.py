@@ -62,8 +62,8 @@ class StoreMachine(RuleBasedStateMachine):
             raise Broken(f"{what} {promised}", came, guarantee=FENCING if fences else None)
 
     def _shows_the_same(self) -> None:
-        """Compare the views. The lease of an incarnation that only a record supersedes may last until it
-        expires: the protocol does not rely on it."""
+        """Compare the store's view with the model's. If only a record, and not the head, shows that an
+        incarnation has a successor, its lease may last until it expires: the protocol does not rely on it."""
         view, expected = self._members[0].ask(s.Read(True)), self.model.view()
         succeeded = self.model.succeeded
         registered = {} if view.head is None else dict(enumerate(view.head.incarnations))

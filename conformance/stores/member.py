@@ -116,8 +116,8 @@ class Member:
         return self.answer(self.send(request))
 
     def answer(self, call: int) -> Any:
-        """Wait for the answer to ``call``. A store may lose one, as an overloaded etcd does, but must answer
-        when asked again. A write may then have been executed twice, so there is no verdict."""
+        """Wait for the answer to ``call``. A store may lose an answer, as an overloaded etcd does, but must
+        answer when asked again. A repeated write may have run twice, so the test is then skipped."""
         self.wait(self._patience_s / 3, lambda: call in self.answers)
         if call in self.answers:
             return self.answers[call][0]
@@ -138,8 +138,8 @@ class Member:
         return next(self.answers[call][0] for call in calls if call in self.answers)
 
     def _unanswered(self, request: s.Request, times: int) -> Exception:
-        """Return the error for an unanswered request. If the store has refused every write so far, it is a
-        Misuse, which spares the remaining tests the same wait."""
+        """Return the error for an unanswered request. If the store has refused every write so far, the error
+        is a Misuse, so that the remaining tests do not run into the same timeout."""
         reason = self.client.reason
         written = any(call in who.answers and not isinstance(one, s.Read) for who, call, one in self._asked)
         if reason and self.client.up and not written:

@@ -170,8 +170,7 @@ class ConsensusStoreConformance(Conformance):
     def test_g3_a_swap_whose_answer_is_lost_is_never_said_to_be_refused(
         self, place: Place, relay: Relay
     ) -> None:
-        """If the swap was executed, no answer is acceptable, but "refused" would make the client repeat
-        it."""
+        """An executed swap may stay unanswered, but the answer "refused" would make the client repeat it."""
         watcher, member, lost = place.member(), place.member(relay.endpoint), 0
         before = None
         for attempt in range(16):
@@ -471,5 +470,5 @@ def _renewed(member: Member, watcher: Member, lease: MemberId) -> float:
 
 
 def _held() -> int:
-    """Threads and descriptors of this process."""
+    """Count the threads and open file descriptors of this process."""
     return threading.active_count() + len(os.listdir("/dev/fd"))
