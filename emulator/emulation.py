@@ -306,8 +306,8 @@ class Emulation:
         }
 
     def _stated(self, t: Timeouts) -> dict[str, float]:
-        """Return the checker's bounds that hold only in virtual time, as a stalled machine would break
-        them."""
+        """Return the checker's time bounds that apply only in virtual time. In real time, a stalled machine
+        would exceed them."""
         return {"hang_bound_s": 2 * (t.lease + LOOKS_EVERY_S) + t.round, "calm_bound_s": 3 * t.chunk}
 
     # -- faults ------------------------------------------------------------------------------------

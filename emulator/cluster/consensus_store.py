@@ -1,6 +1,6 @@
 """The consensus store of the emulator: one register served in virtual time, with faults of its own.
 
-Requests travel ``latency_s`` to the store and their answers as long back, each replica's in order.
+A request and its answer each take ``latency_s``, and each replica's messages keep their order.
 Requests that arrive at one time are served in the order of (replica, order of sending), and leases
 that end at that time end after them: nothing depends on which rank happened to run first.
 

@@ -6,11 +6,11 @@ than ``reset_after``, the connection is reset: the message, and all later ones u
 arrive, and the sender learns ``PeerLost`` at the reset. What is sent after the reset goes over a fresh
 connection. A ``lossy`` link breaks the connection at a message instead: the sender learns of a
 *transient* failure after ``TRANSIENT_AFTER`` and what it sends until then is lost.
-What a link loses now and then is sent again, later each time, and breaks the connection after ``TRIES``;
-whatever comes late holds up what was sent after it on the same link, and nothing else.
+A randomly lost message is sent again with a growing delay, and after ``TRIES`` losses the connection breaks.
+A late message delays only the later messages on the same link.
 
-A fault has a start and an end, and is looked at when a message is sent; so add a fault no later than
-it starts. Which messages a lossy link breaks is a hash of (seed, link, number of the message on it).
+Faults are evaluated when a message is sent, so add each no later than its start time. A hash of (seed, link,
+number of the message on the link) decides at which messages a lossy link breaks.
 """
 
 from __future__ import annotations

@@ -104,7 +104,7 @@ class Network:
         return ROUNDED * self._latency[Tier.RACK]
 
     def nic(self, address: Address) -> tuple[int, list[float]]:
-        """Return an index and a list, which there holds the time at which the NIC of ``address`` is free."""
+        """Return (index, times), where ``times[index]`` is when the NIC of ``address`` is next free."""
         return address[0] * self._ranks + address[1], self._free
 
     def link(self, source: Address, target: Address) -> tuple[float, float]:
@@ -113,10 +113,11 @@ class Network:
         return self._latency[tier], self._byte[tier] * self.rings_per_nic[source[0]]
 
     def arrival(self, source: Address, target: Address, size: int, now: float) -> float:
-        """Return when ``size`` bytes sent at ``now`` reach ``target``. A sender's times must not go back.
+        """Return when ``size`` bytes sent at ``now`` reach ``target``. A sender's ``now`` must never
+        decrease.
 
-        Infinity: never; ``failure`` then says when and how the sender learns of it. A ``size`` of HOST goes
-        over the network of the hosts, beside the NIC.
+        Infinity means that the message never arrives; ``failure`` then says when and how the sender learns of
+        it. With a ``size`` of HOST, the message uses the hosts' network and does not occupy the NIC.
         """
         if self.faulty:
             self.doubled = False

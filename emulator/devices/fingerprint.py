@@ -243,7 +243,7 @@ class FingerprintDevice:
         return [self.chunk_sum(bucket) for bucket in self._by_bucket(grads)], self._compute(ranges, now)[-1]
 
     def differing_bucket(self, expected: list[int]) -> int:
-        """Return the first bucket of the last launch with an unexpected checksum, or -1. Overflows pass."""
+        """Return the last launch's first bucket with an unexpected checksum; -1 if none, or on overflow."""
         for index, bucket in enumerate(self._by_bucket(self._grads)):
             if self.chunk_sum(bucket) != expected[index] and not self.not_finite:
                 return index
@@ -345,8 +345,8 @@ class FingerprintDevice:
         self._rounds[round] = buffer
 
     def buffer(self, round: Round) -> Any:
-        """Return the ``Exchange`` or ``HeldRound`` of ``round``, or None if it is freed. An applied one stays
-        while learners may ask for it."""
+        """Return the ``Exchange`` or ``HeldRound`` of ``round``, or None if it is freed. The buffer of an
+        applied round stays while replicas that catch up may ask for its sums."""
         if self._served is not None and self._served[0] == round:
             return self._served[1]
         return self._kept_sums[round] if round in self._kept_sums else self._rounds.get(round)
@@ -442,7 +442,7 @@ class FingerprintDevice:
         return self._copied(now, self.shared.memory.state)
 
     def twin(self, position: Position, state: State) -> FingerprintDevice:
-        """A copy of this device for ``position``, with ``state``. This one must hold nothing but a state."""
+        """Copy this device for ``position``, with ``state``. The original must hold nothing but its state."""
         other = FingerprintDevice(self.replica, position, self.shared, self.lineage)
         other.step, other.state, other.slow, other.speed = self.step, state, self.slow, self.speed
         for own, its in ((self.hbm, other.hbm), (self.host, other.host)):
@@ -487,7 +487,7 @@ class FingerprintDevice:
         self.slow = factor
 
     def flip_bit(self, bit: int, probability: float = 0.0) -> None:
-        """Flip one bit of the next gradient, or with ``probability`` of that share of all later ones."""
+        """Flip one bit of the next gradient or, if ``probability`` is given, of each with that chance."""
         self.flip, self.flip_probability = bit & 63, probability or self.flip_probability
 
     def overflow(self) -> None:

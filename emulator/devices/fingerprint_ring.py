@@ -184,7 +184,7 @@ class Exchange:
 
     @property
     def gradients(self) -> Sequence[int]:
-        """The own gradients, per bucket."""
+        """This rank's gradients, one for each bucket."""
         return self._grads
 
     @property

@@ -1,7 +1,7 @@
 """Memory of a mock GPU and of its share of the host: limits, and errors that carry the numbers.
 
-What a rank holds is counted when a whole buffer is taken or given back, a few times a step, never
-for each chunk. Sizes are the same for all ranks of a job (``hardware.MemoryConfig``); a rank keeps two sums.
+Memory is counted when a whole buffer is allocated or freed, a few times a step, and never for each chunk. All
+ranks of a job have the same sizes (``hardware.MemoryConfig``), so a rank keeps only a GPU and a host total.
 """
 
 from __future__ import annotations

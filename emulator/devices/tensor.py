@@ -106,7 +106,7 @@ class TensorDevice(FingerprintDevice):
     def _updated(
         self, round: Round, reduced: Any, divisor: int, lr_factor: float, scalars: Sequence[float]
     ) -> State:
-        """One step of the real optimizer on a copy. A square norm that is not finite skips it."""
+        """Return the state after one real optimizer step, or unchanged if the squared norm is not finite."""
         if skipped(scalars):
             return self.state
         config = self.shared.tensor
@@ -167,13 +167,13 @@ def initial_state(shared: Shared, position: int) -> Tensor:
 
 
 def count_bytes(corpus: Corpus, config: TensorConfig) -> tuple[Tensor, int]:
-    """How often each byte comes in the samples, and how many bytes there are."""
+    """Return how often each byte value occurs in the samples, and the total number of bytes."""
     tokens = torch.frombuffer(bytearray(corpus.tokens()), dtype=torch.uint8).to(torch.int64)
     return torch.bincount(tokens, minlength=256).to(dtype(config)), len(tokens)
 
 
 def shift(position: int, bucket: int) -> int:
-    """Return by how much the byte frequencies are rotated for a bucket, so that all learn something else."""
+    """Return by how much a bucket's byte frequencies are rotated, so that buckets learn different targets."""
     return (position * 7 + bucket * 3) % 256
 
 

@@ -1,8 +1,8 @@
 """The data plane of FTAR in tensor fidelity: a chunk is a slice of a bucket's tensor.
 
-Every chunk of a finished sum has one place among the pieces of the rank's gradient, so what is finished
-is kept as it came and put together once, on demand. Tensors that were given out or taken in
-are never changed in place: a chunk in flight may be a view of the sender's gradient.
+A rank's gradient is cut into pieces, one for each chunk. Fully summed chunks are stored as they arrive, and
+concatenated once, on demand. Tensors that were sent or received are never changed in place, because a chunk
+in flight may be a view of the sender's gradient.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ class TensorShares:
 
 
 def _sum_in_turns(shares: Tensor, turns: Tensor) -> Tensor:
-    """``shares[i, e]`` of member i, added up for each element e in the order of ``turns``."""
+    """Sum ``shares[i, e]`` over the members i, for each element e in the order that ``turns`` gives."""
     total, *others = shares.gather(0, turns).unbind()
     for share in others:
         total = total + share
@@ -172,7 +172,7 @@ class TensorExchange:
         return self._shares
 
     def take(self, number: int, data: Tensor) -> Tensor:
-        """Consume received chunk ``number``; returns what is passed on, if anything is."""
+        """Add this rank's share to received chunk ``number``, unless it is fully summed, and return it."""
         place, adds, finishes = self._layout.received[number]
         if adds:
             data = data + (self._shares or self._split())[place]

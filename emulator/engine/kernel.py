@@ -37,8 +37,8 @@ class KernelError(Exception):
 class Lane:
     """The event queue of one position's ring. Its events affect only that position's ranks.
 
-    What a lane has due before the next event outside lanes can run in one go (``Kernel.run``): the few
-    ranks of a ring stay in the processor's cache, where a wave over all ranks would not.
+    All events of a lane up to the next event outside lanes can run in one batch (``Kernel.run``). The few
+    ranks of a ring then stay in the processor's cache, which they would not in a pass over all ranks.
     """
 
     __slots__ = ("_due", "_kernel", "_times", "awake", "behind", "number", "stands", "voting")
@@ -97,8 +97,8 @@ class Lane:
         self._times = [time for time, _ in due]
 
     def run(self, look: Callable[[Handler, float], object] | None = None) -> int:
-        """Run what is due before the kernel's ``limit``, but no further than the instant at which something
-        outside the lane was scheduled: it may come back to a rank of the lane. Returns the number of events.
+        """Run the events due before the kernel's ``limit``, and return their number. Stop after an instant
+        that schedules an event outside the lane, since that event may affect a rank of this lane.
 
         look: called with (handler, time) after each event
         """
@@ -121,18 +121,18 @@ class Lane:
 
 class Kernel:
     """A clock in virtual seconds and the events that are still to come. Nothing is ever cancelled:
-    the machine that set a timer knows whether it still means anything.
+    the state machine that set a timer ignores it if it is obsolete.
 
     now:        time of the event that runs, or of the last one that ran
     events:     how many events have run
-    lookahead:  no message from one lane to another takes less, seconds
-    careful:    numbers of lanes that must not run ahead, for something may make them differ; None: all
-    tie:        up to when lanes may run ahead at most
+    lookahead:  the least seconds that a message from one lane to another takes
+    careful:    numbers of lanes that must not run ahead, as a fault may make them differ; None: all
+    tie:        the latest time to which lanes may run ahead
     settle:     applies a lane's deferred recordings to its ranks
-    runner:     runs lanes that may run ahead, returns how many events that were (``lockstep.py``)
+    runner:     runs the lanes that may run ahead, and returns the number of events (``lockstep.py``)
     horizon:    least seconds from a vote to its effect
-    until:      before which everything may run now but *leaves*: lanes that receive no votes
-    limit:      before which lanes may run now, ``voting_limit`` those that vote, ``lane_limit`` this one
+    until:      all events before this time may run now; *leaves*, lanes that receive no votes, may go further
+    limit:      lanes may run up to this time, voting ones to ``voting_limit``, the current to ``lane_limit``
     heavy:      an instant with more entries is left to the next run, so other workers get results first
     inner_lanes: lanes of lower numbers receive votes from other lanes
     border:     only lanes of lower numbers receive votes from other processes
@@ -245,8 +245,8 @@ class Kernel:
         """Run every event due before ``until`` (strictly); afterwards ``now`` is the time of the last event,
         so events may still be scheduled between it and ``until``.
 
-        leaves_until: how far leaf lanes may run, if further
-        elsewhere:    no lane of another process has anything due before
+        leaves_until: how far leaf lanes may run, if that is later than ``until``
+        elsewhere:    the earliest time at which a lane of another process has an event
         """
         self.until, self._leaves_until, self._elsewhere = until, max(until, leaves_until), elsewhere
         before = self.events
@@ -323,8 +323,8 @@ class Kernel:
         self._run_free(free, first, limit)
 
     def _run_inner(self, lanes: list[Lane], leaves: list[Lane], first: float) -> None:
-        """Run inner ``lanes``, deepest first. None may pass a vote that it could receive, or its own vote
-        would count too early."""
+        """Run the inner ``lanes`` of the vote tree, deepest first. A lane must stop before the earliest time
+        at which it could receive a child's vote, or its own vote would count too early."""
         deeper = min((lane.next_time for lane in leaves), default=math.inf)
         for begin, end in zip(self._levels[-2::-1], self._levels[:0:-1], strict=True):
             level = [lane for lane in lanes if begin <= lane.number < end]
@@ -421,7 +421,7 @@ class Kernel:
         return self._far_times[0] + self.horizon if self._far_times else math.inf
 
     def next_of(self, entries: int) -> float:
-        """Time of the next instant with more than ``entries`` outside lanes; infinity when there is none."""
+        """Return the next time at which the queues outside lanes are longer than ``entries``, or infinity."""
         times = [*self._times, *self._vote_times]
         return min((time for time in times if self._entries(time) > entries), default=math.inf)
 

@@ -25,7 +25,7 @@ class Injector:
     happened:    every fault that took effect, as the schedule has it
     lasting:     those that have not ended yet; some never do
     last_ended:  when the last of them had ended, seconds
-    careful:     positions at which messages of a ring may end in a no, though no link fails
+    careful:     positions at which a ring's messages may cause a no vote, although no link fails
     """
 
     def __init__(self, job: EmulatedJob, hub: Hub | None, effects: Effects, of_the_hub: Effects) -> None:

@@ -32,7 +32,7 @@ Pool: TypeAlias = tuple[Stream, int, bool]  # stream, pool of a CUDA graph or 0,
 
 @dataclass(slots=True, eq=False)
 class Use:
-    """Holds the size and purpose of one allocation. The list of what filled the peak outlives its block."""
+    """Holds the size and purpose of one allocation, which the record of the peak needs after it is freed."""
 
     size: int
     purpose: str

@@ -19,7 +19,7 @@ def scaled_dot_product(
     q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None, dropout: float = 0.0, causal: bool = False,
     *, scale: float | None = None, enable_gqa: bool = False,
 ) -> Any:  # fmt: skip
-    """Choose and run a kernel as ``aten::scaled_dot_product_attention`` does. Flash also stands for cuDNN."""
+    """Choose and run a kernel as ``aten::scaled_dot_product_attention`` does. Flash replaces cuDNN."""
     _check(q, k, v, mask)
     if mask is not None and mask.dtype == torch.bool:
         mask = torch.zeros_like(mask, dtype=q.dtype).masked_fill_(~mask, -math.inf)

@@ -69,7 +69,7 @@ class Backend:
         return iter(self._library.mock_next_released, 0)
 
     def use_cpu_kernel(self, name: str) -> None:
-        """Run an operator's CPU kernel for CUDA too. It must touch no memory itself, as a view does not."""
+        """Use an operator's CPU kernel for CUDA too. Only for operators that touch no memory, like views."""
         self._library.mock_use_cpu_kernel(name.encode())
 
     def resize_storage(self, storage: torch.UntypedStorage, size_bytes: int) -> None:

@@ -13,7 +13,7 @@ from .machine import INTEGER_FACTOR, Machine, PlainTorch, host_view
 
 
 def visited_share(machine: Machine, indices: Tensor, *counts: Tensor | None) -> float | None:
-    """Return the share of its blocks that a mask visits, or None if a skipped operation has made it.
+    """Return the share of blocks that a mask visits, or None if the mask came from a skipped operation.
 
     ``counts`` are the numbers of partial and of full blocks in each row of ``indices``.
     """
@@ -69,5 +69,5 @@ class BlockMasks:
 
 
 def _corner(index: Tensor, size: int, length: int) -> Tensor:
-    """Return the first position of block 0 for the index 0, its last for 1, and so on."""
+    """Map the indices 2k and 2k + 1 to the first and the last position of block k."""
     return (index // 2 * size + index % 2 * (size - 1)).clamp(max=length - 1)

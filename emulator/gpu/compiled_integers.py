@@ -1,7 +1,7 @@
-"""Computes the integers of a graph of ``torch.compile`` ahead of it, because its kernels are skipped.
+"""Computes a ``torch.compile`` graph's integer tensors before the graph runs, since its kernels are skipped.
 
-These are the integers that it returns, and the block masks of its FlexAttention. They become further inputs
-of the graph. An integer that depends on floating-point values stays where it is.
+These are the graph's integer outputs and the block masks of its FlexAttention. They become additional inputs
+of the graph. An integer tensor that depends on floating-point values stays in the graph.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Prelude:
         return run
 
     def remainder(self) -> tuple[GraphModule, list[Tensor]]:
-        """Return the graph with ``results`` as its last arguments, and examples of these."""
+        """Return the graph with ``results`` as additional last inputs, and an example tensor for each."""
         rest = Graph()
         copies: dict[Node, Node] = {}
         for node in self._graph.graph.find_nodes(op="placeholder"):

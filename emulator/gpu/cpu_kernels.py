@@ -1,4 +1,4 @@
-"""What computes an operator's values on the CPU, where that is not simply the operator."""
+"""Finds the CPU and meta kernels of an operator, including replacements where its own will not do."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def _convolution_shape(given: Tensor, weight: Tensor, *options: Any) -> Tensor:
 
 
 def _without_out(op: Any) -> Any:
-    """Return the overload that makes the results which ``op`` takes as ``out``, or None."""
+    """Return the overload of ``op`` that has the same inputs and no ``out`` arguments, or None."""
     inputs = [(each.name, each.type) for each in op._schema.arguments if not each.is_out]
     others = (getattr(op.overloadpacket, name) for name in op.overloadpacket.overloads())
     alike = (other for other in others if [(a.name, a.type) for a in other._schema.arguments] == inputs)
@@ -126,8 +126,8 @@ def _without_out(op: Any) -> Any:
 
 
 def _resize_outs(op: Any, functional: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Resize the ``out`` arguments, which Inductor always gives, even if only ``functional`` has a meta
-    kernel."""
+    """Run the meta kernel of ``op``. If it has none, resize the ``out`` arguments, which Inductor always
+    passes, to the shapes that the overload ``functional`` returns."""
     try:
         return op(*args, **kwargs)
     except RuntimeError as error:

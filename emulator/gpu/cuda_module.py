@@ -80,7 +80,7 @@ def replace(owner: Any, **attributes: Any) -> None:
 
 
 def refused(name: str) -> type:
-    """Return a stand-in that raises Unsupported when called. As a class, it also fits a type or a base."""
+    """Return a stand-in that raises Unsupported when called. It is a class, so it can replace a type too."""
 
     def refuse(*args: Any, **kwargs: Any) -> NoReturn:
         raise Unsupported(name)
@@ -143,7 +143,7 @@ def _scatter_to_one_gpu(module: Any, inputs: Any, kwargs: Any, device_ids: Seque
 
 
 def _patch_initialization(machine: Machine) -> None:
-    """Make CUDA count as initialized only after its first use. A device mesh selects a GPU only before."""
+    """Report CUDA as initialized only after its first use: a DeviceMesh selects a GPU only until then."""
     select = _C._accelerator_setDeviceIndex
 
     def set_device(device: int) -> None:

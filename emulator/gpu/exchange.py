@@ -57,8 +57,8 @@ def _duplicate_gpu(first: int, second: int, message: Message) -> str:
 class Exchange:
     """Carries one group's messages. ``ranks`` are its global ranks, and ``own`` is an index into them.
 
-    process_of:  for each member, the process that speaks for it: a folded rank repeats the real one before it
-    weights:     for each process, how many members it speaks for
+    process_of:  for each member, the process that acts for it; for a folded rank, the last real one before
+    weights:     for each process, how many members it acts for
     """
 
     def __init__(self, store: dist.Store, ranks: Sequence[int], own: int, timeout: timedelta) -> None:

@@ -281,7 +281,7 @@ class Kernel:
         return result
 
     def _work_of_inputs(self, named: dict[str, Any], tensors: list[Tensor]) -> Work | None:
-        """Describe a call whose results are not known yet. None: it only moves its tensors."""
+        """Describe a call's work before its results are known. Return None if it only moves memory."""
         if self._foreign:
             return workloads.foreign_work(self._op.name(), tensors, [], 0)[0]
         return workloads.computing_work(self._name, named, tensors, [])
@@ -362,7 +362,7 @@ class Kernel:
         return float(named.get("mean", 0)) if self._name == "normal_" else 1
 
     def _constant(self, call: Call, output: Tensor) -> float:
-        """Return the placeholder of integers or booleans: the result for one element of each input.
+        """Return the placeholder of an integer or boolean result, by running on one element of each input.
 
         So ``isfinite(x).all()`` holds for skipped values, and ``isnan(x).any()`` does not.
         """

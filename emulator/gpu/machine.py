@@ -145,7 +145,7 @@ class Machine:
         return self._visible if self.user_pid else visible_gpus(self.count)
 
     def use(self, device: int = 0) -> None:
-        """Initialize CUDA. Raises RuntimeError in a fork of a process that had, or for a hidden device."""
+        """Initialize CUDA. Raises RuntimeError if a parent did so before forking, or for a hidden device."""
         if not self.user_pid:
             self._visible = self.visible()
             self.user_pid = os.getpid()
@@ -246,7 +246,7 @@ class Machine:
     def access(self, tensor: Tensor, writes: bool = False, exact: bool = False) -> Access:
         """Return ``tensor`` with its block. Raises RuntimeError if its storage has been freed.
 
-        ``exact`` says that it gets the program's own values. Indices keep those up to a larger size.
+        ``exact``: it gets real values, not placeholders. An index tensor then keeps them up to a larger size.
         """
         if not tensor.numel():
             return Access(tensor, None, writes)

@@ -300,7 +300,7 @@ class MockGroup(_Group):  # type: ignore[misc]
         return self._run("barrier()", [], [], opts, Collective.gather)
 
     def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
-        """Wait for all ranks. As with gloo, the timeout holds at the first. Only one late rank is named."""
+        """Wait for all ranks. As with gloo, ``timeout`` applies at rank 0. Only one late rank is named."""
         self._in_flight.finish()
         limit = (timeout if self._own == 0 else None) or self.exchange.timeout
         try:

@@ -1,4 +1,4 @@
-"""Finds accesses of two streams to the same bytes, one of them a write, that nothing orders."""
+"""Finds data races: unordered accesses of two streams to the same bytes, at least one of them a write."""
 
 from __future__ import annotations
 

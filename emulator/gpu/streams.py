@@ -1,7 +1,7 @@
-"""The order of work on streams, as vector clocks, and its execution.
+"""Tracks the order of work on streams with vector clocks, and executes that work.
 
-Without a seed, work runs when it is queued. With one it runs as late as CUDA allows, and streams that no
-event orders overtake each other as the seed decides.
+Without a seed, work runs as soon as it is queued. With a seed, it runs as late as CUDA allows, and streams
+that no event orders are interleaved at random.
 """
 
 from __future__ import annotations

@@ -110,5 +110,5 @@ def _count(kernel: Any, grid: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
 
 
 def _pointer(tensor: Tensor) -> Tensor:
-    """Return a tensor that stands for the address and the type of another. Nothing is read through it."""
+    """Return a one-element CPU tensor of the same dtype, to pass as a pointer. It is never read."""
     return torch.empty(1, dtype=tensor.dtype, device="cpu")

@@ -188,7 +188,7 @@ def moved_bytes(name: str, read: Sequence[Tensor], written: Sequence[Tensor]) ->
 
 
 def memory_work(name: str, read: Sequence[Tensor], written: Sequence[Tensor], moved: int) -> Work:
-    """Describe a kernel that memory limits. It is vectorized only if its tensors have one dense layout."""
+    """Describe a memory-bound kernel. It counts as vectorized only if its tensors share a dense layout."""
     tensors = [tensor for tensor in (*read, *written) if tensor.ndim]
     elementwise = all(tensor.shape == tensors[0].shape for tensor in tensors)
     alike = all(t.stride() == tensors[0].stride() and t.dtype == tensors[0].dtype for t in tensors)

@@ -30,8 +30,8 @@ class Start(HubMessage, frozen=True, array_like=True, tag=True):
     """Start the processes of ``life``. ``warm_up_s``: how long its throw-away step takes.
 
     hang:           positions whose processes hang as soon as they have started
-    misconfigured:  with another configuration than the job's
-    layout:         if it lacks GPUs
+    misconfigured:  whether it starts with another configuration than the job's
+    layout:         its shrunk layout, if it lacks GPUs
     other_program:  whether its results differ from the job's
     """
 
@@ -91,8 +91,8 @@ class Died(HubMessage, frozen=True, array_like=True, tag=True):
 
 
 class Left(HubMessage, frozen=True, array_like=True, tag=True):
-    """A process ended itself: fenced, or because its replica is broken. ``restart``: whether it asks for a
-    successor."""
+    """Reports that a process has exited by itself, because it was fenced or its replica is broken.
+    ``restart`` says whether it asks to be restarted."""
 
     life: Life
     position: Position

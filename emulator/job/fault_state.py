@@ -29,7 +29,7 @@ class Clock:
         self._shown, self._since = self.read(now) + seconds, now
 
     def run(self, rate: float, now: float) -> None:
-        """From ``now`` on it runs ``rate`` times as fast as before; 1 / rate undoes it."""
+        """Multiply this clock's speed by ``rate`` from ``now`` on. A call with 1 / rate undoes that."""
         self._shown, self._since = self.read(now), now
         self._rate *= rate
 
@@ -37,14 +37,14 @@ class Clock:
 class ProcessFaults:
     """What is wrong with one process. Times in seconds.
 
-    clock:        None: the true one
+    clock:        its wrong clock, or None if it has the true time
     doom:         the error with which the next kernel fails
-    chunks, ranges: how many of those that it sends next are corrupted in transit
+    chunks, ranges: how many of the next chunks and state ranges that it sends are corrupted in transit
     asks:         how many of its next range requests kill their donor
     host_slow:    how many times slower it hands out ranges
     late:         (until, seconds): a step that begins before ``until`` waits so long for its samples
-    samples_at:   no samples before
-    full_until:   nothing can be saved before
+    samples_at:   the time before which the loader delivers no samples
+    full_until:   the time until which the disk is full
     other_program: of a leader: its replica's results differ from the job's
     """
 

@@ -111,7 +111,7 @@ class Hub:
     # -- reports from leaders -----------------------------------------------------------------------------
 
     def noted(self, leader: AnyLeader, note: f.Note, now: float) -> None:
-        """A leader reports its phase: update spans and states, and trigger faults that wait for it."""
+        """Handle a leader's report: update spans and states, and trigger faults that wait for its phase."""
         if note.what == "registered":
             self._log_start(leader, now)
         elif note.what == "growing":
@@ -123,7 +123,7 @@ class Hub:
             self._phase(leader, PHASES[note.what], now)
 
     def _nothing(self, leader: AnyLeader, note: f.Note, now: float) -> None:
-        """The note is only informational."""
+        """Ignore a note that needs no action."""
 
     def _log_start(self, leader: AnyLeader, now: float) -> None:
         replica, incarnation = leader.address[0], leader.incarnation
@@ -207,7 +207,7 @@ class Hub:
         self._spans.begin(replica, "restart", now)
 
     def all_down(self, now: float) -> None:
-        """End a run that waits for its replicas' own ends, because none runs or will run again."""
+        """End a run that waits for its replicas to exit (``agreed_end``), as none runs or will run again."""
         if self.settings.agreed_end:
             self.over = min(self.over, now + 2 * COMMAND_S)
             self.kernel.end_by(self.over)

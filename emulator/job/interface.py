@@ -26,7 +26,7 @@ from .process_state import (
 
 
 class HostsOfJob(HostsOfProcess, Protocol):
-    """Starts and ends processes. ``teams``: those of each life that has not been ended."""
+    """Starts and ends processes. ``teams`` has the processes of each life that has not been ended."""
 
     teams: dict[Life, dict[Position, Process]]
 
@@ -78,7 +78,7 @@ class Crossing(OtherWorkers, Protocol):
 
 
 class WorkersWithHub(OtherReplicas, Protocol):
-    """The other workers, as one that runs replicas sees them. One of them has the hub."""
+    """The other processes of a run, including the hub's, as a worker that runs replicas sees them."""
 
     @property
     def hub(self) -> HubOfLeaders: ...
@@ -96,7 +96,7 @@ class WorkersOfHub(Protocol):
 class EmulatedJob(JobOfProcess, Protocol):
     """One job, as hosts, hub, faults and shortcuts see it.
 
-    positions:  that are run here
+    positions:  the positions that this worker runs
     zombies:    leaders that were taken for dead
     """
 

@@ -75,7 +75,7 @@ class Launcher:
             self._hub.kernel.at(now + LOOKS_EVERY_S, self._look, replica)
 
     def runs(self, replica: Replica) -> bool:
-        """Whether the replica has processes that are not to be ended."""
+        """Whether the replica has running processes that are not being ended."""
         return self.states[replica] in ("up", "catching up")
 
     def hear(self, report: HubMessage, now: float) -> None:
@@ -166,7 +166,7 @@ class Launcher:
     # -- ending --------------------------------------------------------------------------------------
 
     def _present(self, life: Life) -> bool:
-        """Whether ``life`` is the one that runs, and not to be ended already."""
+        """Whether ``life`` is the replica's newest life, and is running and not being ended."""
         replica, number = life
         return number == self.lives[replica] - 1 and self.runs(replica)
 
@@ -204,7 +204,7 @@ class Launcher:
         self._restart_later(replica, now)
 
     def _fail(self, replica: Replica, end: LifeEnd, now: float) -> str:
-        """Tell the supervisor that the present life is over, and return its reason for what follows.
+        """Tell the supervisor that the current life is over, and return the reason for its decision.
 
         The modelled delay of a restart includes the wait for the processes, so they count as gone at once.
         """
@@ -283,4 +283,4 @@ HEAR: dict[type[HubMessage], Callable[[Launcher, Any, float], None]] = {
 
 
 def _ignore(answer: s.Answer, now: float) -> None:
-    """A launcher does not wait for the store's answer."""
+    """Discard the store's answer, which a launcher does not wait for."""

@@ -210,7 +210,7 @@ class Process(ProcessState):
                 buffers.at(arrival, buffers.right, chunk)
 
     def _deliver_chunk(self, buffers: RingBuffers, chunk: m.Chunk, arrival: float, now: float) -> None:
-        """The slow path: a remote or dead neighbour, a fault, or a completion that must be reported."""
+        """Deliver a chunk on the slow path: for a remote or dead neighbour, a fault, or a ``Sent`` event."""
         if buffers.right is None and self.job.elsewhere is None:
             broken_links.refused(self, buffers.target, now, now)
             return
@@ -276,8 +276,8 @@ class Process(ProcessState):
             job.lanes[to[1]].voting = True  # what it answers may end the round without any vote
 
     def _note_vote(self, yes: bool, arrival: float) -> bool:
-        """Whether this vote needs ordered delivery. Only the first no is forwarded, so simultaneous no votes,
-        and what follows them, are ordered by sender."""
+        """Note a vote, and return whether it needs ordered delivery. Only the first "no" is forwarded, so
+        simultaneous "no" votes, and the votes after them at that instant, are ordered by sender."""
         if not yes:
             self.no_at = arrival
         return self.no_at == arrival
@@ -474,7 +474,7 @@ class Process(ProcessState):
         """Do nothing, because messages of a round whose buffers are freed are ignored anyway."""
 
     def drop(self, effect: f.Drop, now: float) -> None:
-        """Free the round's buffers; unless the round was applied here, this is the decision to drop it."""
+        """Free the round's buffers, and log the round as dropped unless this rank has applied it."""
         round = effect.round
         if self.device.has(round):
             self.device.drop(round)
@@ -533,7 +533,7 @@ class Process(ProcessState):
         self.job.hosts.left(self, effect.reason, effect.restart, now)
 
     def finish(self, effect: f.Finish, now: float) -> None:
-        """The job is over. When the leader exits, the launcher ends the replica's other ranks."""
+        """Log the job's end at this rank. The leader exits, and the launcher then ends the other ranks."""
         member = self.member
         who = [member.replica, member.incarnation, self.address[1]]
         self.job.log(["over", now, *who, effect.step, effect.lineage])

@@ -102,7 +102,7 @@ def asks_doomed_donor(process: ProcessState, message: m.Message, to: Address, no
 
 
 def _donor_dies(job: JobOfProcess, address: Address, now: float) -> None:
-    """The fault names the requesting rank, so log which donor it killed."""
+    """Crash the donor at ``address``, and log it, since the scheduled fault names only the requester."""
     process = job.processes.get(address)
     if process is not None and process.alive:
         job.log(["fault", now, {"kind": "donor_lost", "rank": list(address)}])

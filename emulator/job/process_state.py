@@ -86,12 +86,12 @@ class ProcessState(abc.ABC):
 
     @property
     def at_step(self) -> Step:
-        """The step of the state that the replica holds, for its leader."""
+        """The step of the replica's state. Call it only on the leader's process."""
         return self.rank.member.step
 
     @property
     def trains(self) -> bool:
-        """Whether the replica is in a round that trains it, for its leader."""
+        """Whether the replica is training in the current round. Call it only on the leader's process."""
         return self.rank.leader is not None and self.rank.leader.run is not None
 
     @abc.abstractmethod
@@ -146,7 +146,7 @@ class HubOfLeaders(Protocol):
 
 
 class LanesInStep(Protocol):
-    """Runs positions that do the same once. ``deferred_lanes``: how many lanes have ranks that are behind."""
+    """Runs one of several equal lanes and copies the result. ``deferred_lanes`` counts pending copies."""
 
     deferred_lanes: int
 

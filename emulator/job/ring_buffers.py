@@ -1,4 +1,4 @@
-"""What FTAR of one round needs at one emulated rank, laid out for the hot path."""
+"""One emulated rank's buffers and link for a round of FTAR, laid out for the hot path."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def transfer_sizes(shape: Geometry, index: int) -> tuple[int, ...]:
 class RingLink(NamedTuple):
     """How a rank sends chunks to the next one of its ring.
 
-    incarnation: its own
+    incarnation: the sender's
     at:          schedules an event of its position's ring
-    reduce_s:    what its device needs for a byte, seconds
+    reduce_s:    the seconds that its device needs to reduce a byte
     target:      the next rank; ``hears``: its handler of chunks, None where it is not run here
     nic, free:   the rank's own NIC, and until when each NIC is busy
-    latency_s, byte_s: of the link, while the network is whole
+    latency_s, byte_s: of the link, while the network has no fault
     """
 
     incarnation: Incarnation

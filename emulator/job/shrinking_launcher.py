@@ -20,7 +20,7 @@ from .operator_actions import OperatedLauncher
 
 
 class ShrinkingLauncher(OperatedLauncher):
-    """A launcher that shrinks and grows replicas. ``layouts`` has that of each shrunk life that runs."""
+    """A launcher that shrinks and grows replicas. ``layouts`` maps each running shrunk life to its layout."""
 
     def __init__(self, hub: HubOfLaunchers, first_warm_up_s: float) -> None:
         super().__init__(hub, first_warm_up_s)

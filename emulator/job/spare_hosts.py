@@ -38,8 +38,8 @@ class SpareHosts:
         return sum(self._free)
 
     def place(self, replica: Replica, broken: Mapping[int, float]) -> None:
-        """Choose the hosts of the next life of ``replica``. ``broken`` has the seats whose hosts leave, with
-        the end of each repair, and there must be as many spares."""
+        """Choose the hosts of the next life of ``replica``. ``broken`` maps the index of each broken host in
+        the replica to the time at which it is repaired. There must be a spare for each of them."""
         if len(self._free) == 1:  # all spares are alike
             self._free[0] -= len(broken)
             for repaired_at in broken.values():

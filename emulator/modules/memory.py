@@ -1,4 +1,4 @@
-"""What a GPU would hold of a mocked model: reported, not allocated."""
+"""Computes the GPU memory that a mocked model would need, without allocating it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Footprint(NamedTuple):
     gradients:   of its shard
     optimizer:   the optimizer's tensors; 0 before it has any
     gathered:    parameters of two FSDP modules at once: the one that computes, and the next
-    kept:        for the backward pass, by modules, in the last forward pass
+    kept:        the activations that modules saved for backward in the last forward pass
     """
 
     numbers: int

@@ -1,9 +1,9 @@
-"""The mock of one module: it gives what the module would give, of the right shapes, and computes nothing.
+"""The mock of one module: it returns outputs of the right shapes, and computes nothing.
 
-The module's own code runs once for each kind of input, on tensors without memory. That determines the
-outputs, which parameters get a gradient and what a GPU would keep for the backward pass. From then on one
-node of autograd takes the place of all of it. A module with hooks further down runs its own code every time,
-and the modules in it are mocked instead: so every hook of FSDP and of the user fires, and in its order.
+The module's own code runs once for each kind of input, on meta tensors. That determines the outputs, which
+parameters get a gradient and what a GPU would keep for the backward pass. From then on a single autograd node
+replaces the module. If a submodule has hooks, the module runs its own code every time and its submodules are
+mocked instead. So all hooks of FSDP and of the user fire, in their usual order.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Output(NamedTuple):
 class Signature(NamedTuple):
     """Records a module's outputs, gradients and saved memory for one kind of input.
 
-    outputs:  tensors, and values as they are
+    outputs:  an ``Output`` for each returned tensor, and other values unchanged
     used:     which of its inputs and parameters get a gradient
     kept:     bytes that a GPU keeps for the backward pass, parameters not counted
     """
@@ -46,9 +46,9 @@ class Signature(NamedTuple):
 class Common:
     """Holds the state that all mocks of one model share.
 
-    kept:      bytes for the backward pass, since tensors of the script came in
+    kept:      bytes saved for the backward pass since the script last passed real tensors in
     inside:    how many modules run their own code at present
-    learning:  the modules within one of them do so, too
+    learning:  a ``Signature`` is being recorded, so nested modules run their own code too
     """
 
     def __init__(self) -> None:

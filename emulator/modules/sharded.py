@@ -1,7 +1,7 @@
-"""FSDP2 over mocked parameters: its own code runs, and only what it puts on the wire is small.
+"""Runs the real FSDP2 code over mocked parameters, and sends only small tensors in its collectives.
 
-``fully_shard`` shards, gathers and frees tensors without memory, in its own order and at its own moments. Two
-seams that it offers, one for each of its collectives, let small real tensors travel over the same group.
+``fully_shard`` shards, gathers and frees meta tensors, in its usual order and at its usual times. Its custom
+all-gather and reduce-scatter are set to send small real tensors over the same process group.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from .small import small, small_gradient
 class Bucket:
     """A proxy for one FSDP module and its parameter ``group``, which gives the trainer small gradients.
 
-    names:   of its parameters, for those that are trained
+    names:   the names of its trained parameters
     values:  this rank's shard of their small stand-ins
     """
 

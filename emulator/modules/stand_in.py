@@ -1,4 +1,4 @@
-"""What ``ftruntime.train`` finds with FTHSDP_EMULATE=1: a stand-in for every model."""
+"""The entry point through which ``ftruntime.train`` mocks every model if FTHSDP_EMULATE=1."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from . import weightless
 
 
 class Emulated:
-    """Mocks the Trainer's model. After ``begin`` modules take no memory; ``train`` returns what to train."""
+    """Mocks the Trainer's model. ``begin`` puts new modules on meta; ``train`` returns the small stand-in."""
 
     def begin(self) -> None:
         weightless.begin()

@@ -1,4 +1,4 @@
-"""Schedules that random faults found on the emulator, each of which once broke it (README.md here)."""
+"""Regression schedules: randomly drawn faults that each once broke the emulator (README.md here)."""
 
 from .exhibits import Exhibit, exhibits
 

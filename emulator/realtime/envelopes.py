@@ -141,7 +141,8 @@ class Begin(Envelope, frozen=True, array_like=True, tag=True):
 
 
 class Peer(Envelope, frozen=True, array_like=True, tag=True):
-    """Announces that worker ``number`` now runs ``replicas``. Dial its ``port``; with none, it dials."""
+    """Announces that worker ``number`` now runs ``replicas``. The receiver connects to ``port`` or, if that
+    is None, waits for that worker to connect."""
 
     number: int
     replicas: tuple[Replica, ...]

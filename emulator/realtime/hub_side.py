@@ -61,9 +61,9 @@ class Leader:
 class HubSide(Side):
     """The hub's links to its workers.
 
-    start:     starts a worker for these replicas, with the number and the time of zero
+    start:     starts a worker, given its number, its replicas, and the clock's reading at virtual time 0
     final_states:  of all leaders, once workers have been shut down
-    gone:      numbers of those that sent Farewell
+    gone:      the numbers of the workers that sent Farewell
     farewells: of workers that ended by themselves
     """
 
@@ -267,7 +267,7 @@ class HubSide(Side):
             self.drop(other)
 
     def _listens(self, other: int, envelope: w.Listening) -> None:
-        """Introduce a worker to those that came before it. It dials them."""
+        """Introduce the new worker ``other`` and the earlier ones to each other. The new one connects."""
         for number, port in self._ports.items():
             self.say(number, w.Peer(self.until, other, self.workers[other].replicas))
             self.say(other, w.Peer(self.until, number, self.workers[number].replicas, port))

@@ -71,7 +71,7 @@ class Launch:
         return status
 
     def _adapt(self, environment: dict[str, str]) -> dict[str, str]:
-        """Tell a rank of the launcher its place among the folded ranks, and report a needless restart."""
+        """Give a process its rank in the unfolded replica, and report a restart that no fault explains."""
         rehearsal = self.rehearsal
         if not rehearsal.replicas:
             return environment

@@ -18,8 +18,8 @@ from .origin import ForkedOrigin
 def mock_ranks(gpus: str, command: tuple[str, ...]) -> Iterator[None]:
     """Let a node that runs in this context start ``command`` on mock GPUs.
 
-    The mock is told its folder now, and the job's is unknown until the launcher has answered. So it gets a
-    link, which is redirected then. Raises ConfigError, BuildError and OSError.
+    The mock needs a folder now, but the job's folder is unknown until the launcher has answered. So the mock
+    gets a symbolic link, which is redirected then. Raises ConfigError, BuildError and OSError.
     """
     with (
         tempfile.TemporaryDirectory(prefix="fthsdp-node-") as scratch,

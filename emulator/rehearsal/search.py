@@ -138,7 +138,8 @@ def _next_guess(spare_bytes: dict[int, int], too_large: int, misses: int) -> int
 
 
 def _alike(faster: Trial, slower: Trial) -> bool:
-    """Return whether two trials' speeds are within the prediction's error, which one GPU mostly shares."""
+    """Return whether two trials' speeds differ by no more than the prediction's error. The margin is smaller
+    on the same GPU model, where most of the error is common to both."""
     if faster.step is None or slower.step is None:
         return False
     if model_name(faster.summary["gpus"]) != model_name(slower.summary["gpus"]):

@@ -70,7 +70,7 @@ def injector_of(rehearsal: Rehearsal, address: Address) -> RehearsalInjector:
 
 
 class RehearsedDriver(StrikingDriver):
-    """The driver of a rank that may be one of few in a folded replica."""
+    """The driver of a rehearsed rank. In a folded replica, it hears only from the ranks that are run."""
 
     def join(self, injector: RehearsalInjector) -> None:
         """Take part in the injector's rehearsal. Call it before ``start``."""

@@ -216,7 +216,7 @@ def _overfull_gpus(reports: Sequence[Report]) -> Iterator[str]:
 
 
 def _no_room_for_context(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
-    """Yield a line if the tensors fit only without the allowance."""
+    """Yield a line if the tensors fit, but leave too little memory for the CUDA context and NCCL."""
     most = max(_usages(reports), key=partial(_needed_bytes, rehearsal), default=None)
     if most and _needed_bytes(rehearsal, most) > most.capacity_bytes:
         yield (

@@ -75,7 +75,7 @@ class Stalls:
 class Timeline:
     """Takes in the entries of a log in order, and keeps a few numbers for each round.
 
-    steps: what the run was asked for: after that commit the time until the end is no gap
+    steps: the number of steps that the run was asked for. Time after the last one's commit is not lost time
     """
 
     def __init__(self, steps: int | None = None) -> None:
@@ -198,7 +198,7 @@ class Timeline:
                 self._weigh(self._gap, plan["ranges"])
 
     def _weigh(self, gap: Gap, ranges: list[list[list[int]]]) -> None:
-        """Set the open round's length and worth from its samples, if contributors have unequal shares."""
+        """Derive the open round's expected duration and trained shares from its unequal sample counts."""
         samples = [sum(count for _, _, count in owned) for owned in ranges]
         speeds = [self._speeds.get(member, 1.0) for member in self._plan]
         longest = max(round(count / speed, 6) for count, speed in zip(samples, speeds, strict=True))

@@ -32,7 +32,8 @@ def check_descriptors(settings: RunSettings, first: bool = True) -> str:
 
 
 def needed(settings: RunSettings, first: bool = True) -> int:
-    """Return the most files that a worker opens, as measured with 2 to 8. The ``first`` starts the others."""
+    """Return the most files that a worker opens, as measured with 2 to 8 workers. The ``first`` worker needs
+    more, because it starts the others."""
     workers = settings.workers
     if workers == 1:
         return OF_ONE

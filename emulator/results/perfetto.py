@@ -132,7 +132,7 @@ class TraceWriter:
 
 
 def _track(replica: int, lane: int) -> dict[str, int]:
-    """Return a lane's ids. They avoid process 0, which Perfetto takes for idle, and no two are equal."""
+    """Return a lane's pid and a unique tid. The pid is never 0, which Perfetto treats as idle."""
     process = replica + 2
     return {"pid": process, "tid": process * THREADS + lane}
 

@@ -52,8 +52,8 @@ class RunDir:
     def create(cls, path: Path | None, settings: RunSettings) -> RunDir:
         """Make the folder of a new run and write its settings. An earlier run in it is replaced.
 
-        None: a new folder in ``runs``. Raises ConfigError for a folder that is in use for something else, and
-        where the run would run out of file descriptors.
+        Without ``path`` it is a new folder in ``runs``. Raises ConfigError for a folder that is in use for
+        something else, or if the run would run out of file descriptors.
         """
         if line := check_descriptors(settings):
             raise ConfigError(line)

@@ -171,7 +171,7 @@ def states(replicas: Sequence[str]) -> str:
 
 
 def _left(done: int, steps: int, wall: float) -> str:
-    """How long the rest will take at this pace, once there is a pace."""
+    """Return the estimated remaining time as a suffix, or "" if the run has just begun or is done."""
     if not 0 < done < steps or wall < 2:
         return ""
     return f" (about {clock(wall / done * (steps - done))} left)"

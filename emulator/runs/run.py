@@ -92,7 +92,7 @@ def run(
     """Run an emulation, check its log, and write the results into ``folder``.
 
     meeting: the rendezvous of externally started workers
-    A run that folds begins anew, with more faults known ahead, when one struck a rank that was folded.
+    If a fault hits a folded rank, the run restarts and looks further ahead in the faults.
     Raises RunError or ConfigError for what the user can fix, OSError of the disk.
     """
     began, window = time.perf_counter(), 0

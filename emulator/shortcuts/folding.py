@@ -28,8 +28,8 @@ LOOK_AFTER_S = 0.1  # from a commit: in the middle of the update, which takes tw
 
 
 class Widen(Exception):
-    """A fault struck a position that is folded: begin again with ``window``; ``faults`` are the same
-    faults."""
+    """Raised when a fault hits a folded position. The run must restart with the same ``faults``, and unfold
+    the targets of the next ``window`` faults in advance."""
 
     def __init__(self, window: int, faults: Schedule | DrawnFaults) -> None:
         super().__init__(f"a fault struck a rank that was folded; again with {window} faults ahead")

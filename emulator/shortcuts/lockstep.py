@@ -1,4 +1,4 @@
-"""Of positions whose rings are in the same state, one runs and the others copy its result.
+"""Runs only one of the positions whose rings are in the same state, and copies its result to the others.
 
 Between outside events, the rings of all positions usually have equal counters, times and messages in flight.
 One of them then runs through the protocol, event by event, and its result (ring states, NIC times, messages
@@ -40,7 +40,7 @@ FEWEST = 4  # with fewer lanes, comparing them does not pay
 
 
 class LaneRank(NamedTuple):
-    """A rank of a lane, and the round that it reduces, if it does."""
+    """A rank of a lane. ``share`` is its part in the round that it is reducing, or None if it is idle."""
 
     process: Process
     share: Share | None
@@ -63,10 +63,10 @@ Party = list[LaneRank]  # the ranks of one position, by replica
 class RecordedRank(NamedTuple):
     """The state of one rank after its lane ran.
 
-    ring, share: images; the share as it was before the vote, if it has come so far
+    ring, share: snapshots (``image``); if the rank has voted, that of the share is from before the vote
     sent, stale: messages sent, beside the vote, and messages ignored
-    free:        the NIC's time
-    computed:    whether its device is through with backward since
+    free:        the time at which its NIC is free
+    computed:    whether its backward pass ended while the lane ran
     """
 
     ring: tuple[object, ...]
@@ -81,9 +81,9 @@ class Recording(NamedTuple):
     """The result of running a lane, which equal lanes copy.
 
     number: identifies the recording, and the state of lanes that are at its end
-    marks: of each rank of the party
+    marks: the resulting state of each rank of the lane
     ready: (time, number) of each rank that may vote, or has voted, in order of time
-    due:   what is still under way
+    due:   the events that are still queued
     voting: whether a rank may have voted
     """
 
@@ -120,10 +120,10 @@ class _Recordings:
 
 
 class LockStep:
-    """Runs lanes for the kernel, alike ones once.
+    """Runs lanes for the kernel. Of several lanes in the same state, it runs one and copies the result.
 
     folded:   counts the lanes that were not run
-    deferred_lanes: how many lanes are at the end of a recording, untouched since
+    deferred_lanes: how many lanes have a recorded result that is not yet copied to their ranks
     """
 
     def __init__(self, job: EmulatedJob) -> None:
@@ -181,7 +181,7 @@ class LockStep:
         return lane.voting, self._links_of(lane.number), images, moving
 
     def _links_of(self, position: Position) -> tuple[Tier, ...]:
-        """Part of the key: rings with no message in flight look equal even if their links differ."""
+        """Return the ring's link tiers, by which the key tells apart rings with no message in flight."""
         links = self._links.get(position)
         if links is None:
             links = self._links[position] = self._job.network.topology.across(position)
@@ -454,6 +454,6 @@ def _without_data(chunk: m.Chunk) -> m.Chunk:
 
 
 def _heard_in_ring(message: m.Message, share: Share | None) -> bool:
-    """Whether ``message`` does no more than move a ring on, or comes to one that is gone."""
+    """Whether ``message`` only advances the rank's open ring, or is addressed to a ring that has ended."""
     kind = type(message)
     return kind is m.Ack or (kind in RING and share is not None and message.round == share.plan.round)  # type: ignore[attr-defined]

@@ -1,10 +1,9 @@
-"""Which positions do the same, and which of them is run for all: arithmetic on the tree of a replica.
+"""Groups the positions in a replica's tree into classes that behave alike, and picks one of each to run.
 
-The positions of a replica are coloured by all that makes them differ: their links, what is about to happen
-to them, their state. A *class* is a set of positions of one colour whose parents are of one class, and
-whose children fall into the same classes as often (colour refinement; on a tree, once up and once down is
-all of it). Then what one position of a class sends and receives, the others do, too: one is run and
-counted.
+Positions are coloured by everything that makes them differ: their links, their upcoming faults and their
+state. A *class* is a set of positions of one colour whose parents share a class, and which have equally many
+children in each class. This is colour refinement, which on a tree needs only one pass up and one down. All
+positions of a class send and receive the same messages, so one is run and counted for all.
 """
 
 from __future__ import annotations
@@ -28,10 +27,10 @@ class Route(NamedTuple):
 
 
 def classes(colours: Sequence[int], fan_out: int) -> list[int]:
-    """The coarsest partition that refines ``colours`` and that no message can tell apart: class by position.
+    """Return each position's class in the coarsest refinement of ``colours`` that no message can tell apart.
 
-    Up the tree a position is named by its colour and the names of its children, so equal names mean equal
-    subtrees; down the tree, by that name and its parent's class.
+    The upward pass labels a position by its colour and its children's labels, so equal labels mean equal
+    subtrees. The downward pass derives its class from that label and its parent's class.
     """
     ranks = len(colours)
     names: dict[object, int] = {}
@@ -50,8 +49,8 @@ def classes(colours: Sequence[int], fan_out: int) -> list[int]:
 
 
 def link_colours(topology: Topology, fan_out: int) -> list[int]:
-    """Return a colour for each position that is equal where its links are: those to its parent and to its
-    ring. Position 0, the leader, has a colour of its own."""
+    """Return a colour for each position. Positions share one if their links to their parents and within their
+    rings are of the same tiers. Position 0, the leader, has a colour of its own."""
     firsts = topology.first_building  # other buildings are laid out alike
     names: dict[object, int] = {}
     colours = []
@@ -99,7 +98,7 @@ class Seating:
         return [self.counts[position] for position in self.positions]
 
     def alone(self, position: Position) -> bool:
-        """Whether ``position`` is run, and for itself only."""
+        """Whether ``position`` is run, and represents no other position."""
         return self.counts[self.stands_in[position]] == 1
 
     def family(self, position: Position) -> tuple[Position, ...]:

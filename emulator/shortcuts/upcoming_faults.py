@@ -1,4 +1,4 @@
-"""The faults that are still to come, as far as a run that folds must know them."""
+"""Looks ahead at the upcoming faults, whose targets a folded run must unfold in advance."""
 
 from __future__ import annotations
 

@@ -145,8 +145,8 @@ class Recorder:
             self._tokens[vocabulary] += tokens
 
     def optimizer_stepped(self, stream: int, optimizer: int) -> None:
-        """End a step if the model has run since this optimizer's last one. The ``Trainer`` also calls an
-        optimizer on trial, and for a part of the parameters at a time."""
+        """End a step, but only if the model has run since this optimizer last stepped. The ``Trainer`` also
+        calls an optimizer as a trial, and on one part of the parameters at a time."""
         if self.captured is not None:
             self.captured.append(lambda: self.optimizer_stepped(stream, optimizer))
             return

@@ -81,7 +81,7 @@ class _Rank:
         self._calls = Counter[str]()
 
     def run(self) -> Iterator[Callable[[], object]]:
-        """Play the entries. Where other ranks must come first, yield a function that tells if they have."""
+        """Replay the entries. To wait for other ranks, yield a function that tests whether they arrived."""
         works = self._recording.works
         durations = [(self._costs.host_seconds(work), self._costs.seconds(work)) for work in works]
         streams = self._streams

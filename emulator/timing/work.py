@@ -60,7 +60,7 @@ def attention(
 ) -> Work:
     """Describe fused attention. ``query`` is the shape: batch, heads, length and head size.
 
-    ``share`` is that of the scores which a block mask visits, if it is known.
+    ``share`` is the fraction of the scores that a block mask visits, if it is known.
     """
     batch, heads, length, size = query
     scores = batch * heads * length * keys

@@ -63,7 +63,7 @@ class RunTotals(NamedTuple):
 
 
 class Interruptible(Protocol):
-    """``interrupted``: the run is to end at its next check."""
+    """A run that ends at its next check once ``interrupted`` is set."""
 
     interrupted: bool
 
@@ -92,7 +92,7 @@ def gently(crossing: Interruptible) -> Iterator[None]:
 class Crew:
     """Worker 0's handle on all workers of a run. ``parts`` holds the others' results once they end.
 
-    crossing: what the emulation of worker 0 needs of them; None where it runs everything by itself
+    crossing: the link from worker 0's emulation to the other workers, or None if there are none
     """
 
     def __init__(
@@ -115,7 +115,7 @@ class Crew:
                     self._take_log(self._wire, rank, part.log_bytes)
 
     def _take_log(self, wire: Wire, rank: int, size: int) -> None:
-        """Put the log of a worker elsewhere beside this one's."""
+        """Receive ``size`` bytes of a remote worker's log, and store them beside worker 0's log."""
         assert self._log is not None
         with part_path(self._log, rank).open("wb") as file:
             while size > 0:
@@ -142,10 +142,10 @@ def crew(
     meeting: Meeting | None = None,
     on_arrival: OnArrival = lambda here, workers: None,
 ) -> Iterator[Crew]:
-    """The workers of a run. They write their logs beside ``log``.
+    """Yield the connected workers of a run. They write their logs beside ``log``.
 
     meeting: the rendezvous of externally started workers; None: this one starts the others
-    on_arrival:    how many are there, while they are waited for
+    on_arrival: called with (arrived, total) while the workers connect
     Raises WorkersError when they do not meet.
     """
     if settings.workers == 1:
@@ -253,7 +253,7 @@ def agree(wire: Wire, settings: RunSettings) -> None:
 
 
 def part_path(log: Path, rank: int) -> Path:
-    """Where worker ``rank`` writes what worker 0 writes to ``log``."""
+    """Return the path of the log of worker ``rank``, given worker 0's ``log``."""
     return log.with_name(f"{log.stem}.{rank}{log.suffix}")
 
 
@@ -271,7 +271,7 @@ def _spawned(settings: RunSettings, schedule: Schedule | None, meeting: Meeting,
 
 
 def _end_with_parent() -> None:
-    """Whatever this process waits for, it does not outlive worker 0."""
+    """Wait for worker 0 to exit, and then end this process, whatever its other threads are waiting for."""
     parent = multiprocessing.parent_process()
     assert parent is not None
     parent.join()
@@ -284,7 +284,7 @@ def work(
 ) -> None:
     """Run any worker other than worker 0.
 
-    elsewhere: ``log`` lies where worker 0 does not see it, and is sent
+    elsewhere: worker 0 cannot read the file ``log``, so it is sent over the network
     Raises WorkersError when the workers do not meet, do not match, or one is lost.
     """
     if line := check_descriptors(settings, first=False):

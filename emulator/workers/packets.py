@@ -28,7 +28,8 @@ _message = msgspec.msgpack.Decoder(InTree)
 
 
 class Delivery(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """``message`` (an index) from one rank of ``life`` to another, at ``time``; ``ordered``: after others."""
+    """Delivers the packet's message number ``message`` from one rank of ``life`` to another at ``time``. If
+    ``ordered``, it comes after the other events of that time."""
 
     time: float
     life: Life
@@ -114,6 +115,6 @@ def decode(raw: bytes) -> Packet:
 
 @lru_cache(maxsize=1024)
 def decoded(raw: bytes) -> m.Message:
-    """The message; one object for equal bytes."""
+    """Decode a message. The result is cached, so equal bytes give the same object."""
     found: m.Message = _message.decode(raw)
     return found

@@ -83,9 +83,9 @@ def split(ranks: int, fan_out: int, workers: int) -> Split:
 
 
 def _dealt(ranks: int, fan_out: int, workers: int) -> Iterator[tuple[int, Position]]:
-    """Yield each subtree's worker and top position. Worker 0 keeps all positions above those tops.
+    """Yield (worker, root position) for each subtree. Worker 0 keeps all positions above these roots.
 
-    Neighbours in number are neighbours in the network: each worker gets a stretch of the tops.
+    Each worker gets consecutive roots, because positions with close numbers are close in the network.
     """
     tops = list(children(0, ranks, fan_out))
     while len(tops) < workers - 1:  # a narrow tree: its next level

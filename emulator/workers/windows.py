@@ -5,9 +5,9 @@ can arrive. Leaf lanes receive nothing before a vote completes, so they run furt
 of other workers' events outside lanes (``kernel.py``). Sending a message shortens the window, because a reply
 may come.
 
-Usually only the leaders' worker receives votes from other workers. A yes affects the rest only through the
-store, ``horizon`` later, unless a leader already knows the round's outcome. So they run past each other's
-votes, and all reach the end of a round together.
+Usually only the leaders' worker receives votes from other workers. A yes vote affects the other workers only
+through the store, ``horizon`` later, unless a leader already knows the round's outcome. So workers run past
+each other's votes, and all reach the end of a round together.
 """
 
 from __future__ import annotations
@@ -104,8 +104,8 @@ class Windows:
         self._note_sent(out, now + SEES_DEATH_S, self._horizon)
 
     def _note_sent(self, out: Outbox, arrival: float, distance: float, quiet: float = 0.0) -> None:
-        """A message arrives at ``arrival``, so end the window before a reply can come: ``distance`` later, or
-        ``quiet`` later for a yes to which no leader reacts at once."""
+        """Shorten the window so that it ends before a reply to a sent message can come. That is ``distance``
+        after ``arrival``, or ``quiet`` after it for a yes vote to which no leader reacts at once."""
         answered, quietly = arrival + distance, arrival + (quiet or distance)
         out.first, out.felt = min(out.first, arrival), min(out.felt, answered)
         out.quiet = min(out.quiet, quietly)
@@ -240,7 +240,7 @@ class EffectBounds:
 
 
 def _nothing(_: object, now: float) -> None:
-    """The receiver has ended."""
+    """Discard a message whose receiver has ended."""
 
 
 def _deliver(process: Process, delivery: Delivery, message: m.Message) -> None:

@@ -121,7 +121,7 @@ class Wire:
         return self._receive(rank)
 
     def _send(self, rank: int, packet: bytes) -> list[Any]:
-        """Start sending."""
+        """Start sending ``packet`` to worker ``rank``, and return the handles to wait for."""
         first, room = self._out[rank].numpy(), FIRST - HEADER.size
         first[: HEADER.size] = np.frombuffer(HEADER.pack(len(packet)), np.uint8)
         head = packet[:room]
