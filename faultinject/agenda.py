@@ -49,8 +49,8 @@ class Agenda:
     def at_phase(self, replica: int, step: int, phase: Phase) -> tuple[AnyFault, ...]:
         """Remove and return the faults that are due now that ``replica`` is in ``phase`` of ``step``.
 
-        ``step`` is the number of updates before this one. A fault waits for its own replica, or, if it
-        has none (one of the store, a partition), for any; and it waits for its step or a later one.
+        ``step`` is the number of updates before this one. A fault is due in its step or any later one, at its
+        target replica. One without such a target, like a store fault or a partition, is due at any replica.
         """
         waiting = self._by_phase.get(phase)
         if not waiting:

@@ -1,7 +1,7 @@
-"""Whether a job can survive a schedule: a simple, cautious count of replicas that are out at once.
+"""Decides whether a job can survive a schedule, by a conservative count of the replicas that are out at once.
 
-A schedule within its budget leaves a healthy core at every moment, so whatever goes wrong under it
-is a bug. Cautious means that a schedule that could be survived may still be refused.
+A schedule within this budget leaves enough replicas healthy at every moment, so any failure under it is a
+bug. The count may refuse a schedule that the job could survive.
 """
 
 from __future__ import annotations

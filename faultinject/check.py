@@ -1,6 +1,6 @@
 """Validates faults: their types, ranges and onsets, and their targets against the shape of a job.
 
-Used for what a file says and for what a program built, so both are refused in the same words.
+Faults from a file and faults that a program built pass the same checks, and so get the same error messages.
 """
 
 from __future__ import annotations

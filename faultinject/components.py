@@ -1,8 +1,8 @@
 """Models failures by component: each GPU, host, link and process fails independently, and is then as new.
 
-Each unit's times between failures are Weibull distributed. With shape 1 (exponential) a unit has no memory;
-below 1 it fails soon after it failed, or was new, and then for a long time not; above 1 it wears out. How
-often each fails follows from how many units a component has, and from its share of the cause table.
+Each unit's times between failures are Weibull distributed. With shape 1 (exponential) the failure rate is
+constant. Below 1 it is highest when the unit is new or has just failed, and above 1 the unit wears out. A
+unit's mean rate follows from its component's number of units and share of the cause table.
 
 The shapes here are this project's choice: the source counts causes and says nothing of times.
 """
@@ -20,7 +20,7 @@ from .shape import RANKS_PER_HOST, JobShape, Rank
 
 
 class Component(NamedTuple):
-    """Describes a kind of part that fails. ``units`` counts them in a job; ``first`` gives one's first rank.
+    """Describes a kind of part that fails. ``units`` counts them; ``first`` gives a unit's first rank.
 
     causes: rows of the cause table that are this component's
     weibull_shape: of a unit's times between failures
@@ -74,7 +74,7 @@ def component_interruptions(
 ) -> Iterator[tuple[float, Rank, Cause]]:
     """Yield (seconds, failing rank, cause) for ever, in order of time and on average ``mtbf`` apart.
 
-    weibull_shape: of every component; None: each its own
+    weibull_shape: one shape for all components; with None, each uses its own
     """
     waiting: list[tuple[float, int, int]] = []  # when the unit of a component fails next
     scales = []

@@ -35,10 +35,10 @@ class Patterns(msgspec.Struct, frozen=True, kw_only=True):
     """Configures how failures correlate in place and time. By default they are independent.
 
     bursts:          share of interruptions at which power fails, for a whole rack or building
-    offenders:       hosts, drawn by the seed, that fail again and again
-    offender_share:  share of interruptions that hits one of them
-    per_component:   every unit fails by itself (``components.py``); else arrivals are the job's
-    weibull_shape:   of times between failures; None: 1 for the job's, each component its own
+    offenders:       the number of hosts, drawn by the seed, that fail again and again
+    offender_share:  share of interruptions that hits one of those hosts
+    per_component:   each part fails by itself (``components.py``); else times are drawn for the whole job
+    weibull_shape:   of times between failures; None: 1 for the whole job, or each component's default
     """
 
     bursts: float = 0.0
@@ -67,8 +67,8 @@ PLAIN = Patterns()
 def default_mtbf(shape: JobShape) -> float:
     """Return the mean time between failures, in seconds, of a job of this size.
 
-    Two sizes are published. Below and above them every server fails as often as there; between them the time
-    is a power of the size.
+    Figures for two job sizes are published. Between them the time follows a power law of the size. Outside
+    them, each server fails as often as at the nearer published size.
     """
     if shape.ranks <= SMALLER_RANKS:
         return SMALLER_MTBF_SECONDS * SMALLER_RANKS / shape.ranks

@@ -1,8 +1,8 @@
 """Named fault points: places in the protocol and its drivers at which a fault may strike, and be counted.
 
-A point costs the protocol nothing. It is something that a driver sees anyway: an event on its way in, an
-effect or a message on its way out, a call to the store, a timer that still means something. One table knows
-them for every driver (``recognise.py``), so the names hold for the compiled core and real processes as well.
+A point costs the protocol nothing, because it is something that a driver sees anyway: an incoming event, an
+outgoing effect or message, a call to the store, or a timer that is not obsolete. All drivers share one table
+of points (``recognise.py``), so the names also hold for the compiled core and for real processes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Maps the events and effects of a rank to the named fault points (``points.py``).
 
-Every driver of ranks sees events on their way in and effects on their way out, so one table serves the
-emulator and real processes alike. Where nobody asks, nothing of it runs.
+Every driver sees a rank's incoming events and outgoing effects, so one table serves both the emulator and
+real processes. None of this code runs unless a driver asks for points.
 """
 
 from __future__ import annotations

@@ -94,7 +94,8 @@ def window_seconds(events: Sequence[Event], scale: float) -> float:
 
 @lru_cache(maxsize=8)
 def hot_spot(events: tuple[Event, ...], width: float) -> HotSpot | None:
-    """Return the worst window of ``width`` times the cluster, if it fails more often than chance explains."""
+    """Return the window of hosts with most failures, or None if chance explains their number. ``width`` is
+    the window's share of the cluster."""
     hosts = sorted(event.host for event in events)
     logged = hosts[-1] + 1
     reach = width * logged * (1 - ROUNDING)
@@ -119,7 +120,7 @@ def _log_seconds(events: Sequence[Event]) -> float:
 
 
 def _speed(scale: float) -> float:
-    """Return by how much the log is sped up, which only a job that needs too many copies requires."""
+    """Return the factor by which the log is sped up. It is 1 unless the job needs too many copies of it."""
     return max(1.0, scale / MOST_COPIES)
 
 
@@ -135,7 +136,7 @@ def _window_starts(events: Sequence[Event], width: float) -> list[float]:
 def _in_windows(events: Sequence[Event], width: float) -> list[_Strike]:
     """Play the log once for each window, with the failures of that window's hosts alone.
 
-    ``width`` is a window's share of the cluster. The last windows go on at the first host.
+    ``width`` is a window's share of the cluster. The last windows wrap around to the first host.
     """
     logged = max(event.host for event in events) + 1
     log_s = _log_seconds(events)

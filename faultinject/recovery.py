@@ -1,8 +1,7 @@
 """What a failure costs a whole job: the published figures, as functions of its size.
 
-Every function says what it is made from. They describe the systems that were published, not this one: what
-this project's runtime does is emulated, never assumed. Source of all figures: second-hand notes on arXiv
-2602.00277.
+Each function names the figures that it uses. They describe the published systems only: the costs of this
+project's runtime are emulated, never assumed. Source of all figures: second-hand notes on arXiv 2602.00277.
 """
 
 from __future__ import annotations

@@ -58,7 +58,7 @@ def draw_restart(
 ) -> RestartTime:
     """Draw the duration of a replica's ``life``-th restart. Equal arguments give equal results.
 
-    seconds: how long the whole of it takes where that is known; its parts then keep their proportions
+    seconds: the total duration, if it is known; the drawn phases are then scaled to it
     Only communicator init grows with the replica. Allocation and first step are done by all processes
     side by side, and the published ranges are those of whole jobs already. Raises ScheduleError
     for fewer ranks than one.

@@ -1,7 +1,7 @@
 """Draws the faults of a case: kinds, onsets, targets and lengths, some of them close together.
 
-Swarm testing: each case knows only some of the kinds, so that some cases have much of one kind and
-none of another, which no even mixture ever has.
+Each case draws from only a subset of the kinds (swarm testing). So some cases have many faults of one kind
+and none of another, which a uniform mixture would not give.
 """
 
 from __future__ import annotations

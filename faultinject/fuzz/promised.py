@@ -1,7 +1,7 @@
-"""Whether the protocol promises to survive a case, so that whatever goes wrong in it is a bug.
+"""Decides whether the protocol promises to survive a case, so that any failure of that case is a bug.
 
-Wider than ``budget.fits_budget``, which keeps ``min_replicas`` replicas healthy at every moment: here all
-may be out for a while, for the job must come back when they do, if need be from its beginning.
+This accepts more than ``budget.fits_budget``, which keeps ``min_replicas`` replicas healthy at every moment.
+Here all replicas may be out for a while. The job must resume when they return, if necessary from its start.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ LOSES_HEAD = StoreEmpty | StoreRestoredOld
 
 
 def is_promised(faults: Iterable[AnyFault], shape: JobShape) -> bool:
-    """Whether the job must survive ``faults`` (docs/guarantees.md) and come to its last step.
+    """Whether the job must survive ``faults`` (docs/guarantees.md) and reach its last step.
 
-    Enough replicas are left in the end, and when the store loses its head all are there and have seen it:
-    what nobody alive knows of cannot be mended (guarantee 3).
+    Enough replicas must be left in the end. When the store loses its head, all replicas must be up and have
+    seen that head, because a head that no living replica knows cannot be rebuilt (guarantee 3).
     """
     faults = tuple(faults)
     lost = {fault.replica for fault in faults if isinstance(fault, GONE)}

@@ -1,7 +1,7 @@
 """Draws the settings of ``JobConfig`` that the shape of a case does not fix already.
 
 A third of the cases keeps the protocol's defaults, a third has those of a ``Trainer``, and a third has some
-settings at random on top of either. A setting is withdrawn where the job would rightly stop under it.
+settings at random on top of either. A setting is dropped if it would make the job stop by design.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ SIMPLER: dict[str, tuple[Any, ...]] = {
 def shrink(case: Case, fails: Callable[[Case], bool], tries: int = TRIES) -> Case:
     """Return the smallest variant of ``case`` that still ``fails``, after at most ``tries`` attempts.
 
-    Every case asked about is valid and promised to survive, as ``case`` is.
+    ``fails`` gets only variants that are valid and that the protocol promises to survive, like ``case``.
     """
     left = tries
     while True:

@@ -147,7 +147,7 @@ def bytes_to_spoil(i: Injector, trainee: Any) -> Iterator[Any]:
 
 
 def _of_other_program(works: Iterable[Any]) -> Iterator[Any]:
-    """Negate every backward pass of this life, and end the replica for good if it is admitted even so."""
+    """Negate this life's gradients. Raises ConfigError if it is admitted to train with others anyway."""
     from ftruntime.protocol.errors import ConfigError  # needs msgspec, which only a Trainer's Python has
 
     _scale_backward(itertools.repeat(-1.0))

@@ -44,7 +44,7 @@ class Written(dict[str, Any]):
         return self.get(name)
 
     def hits(self, address: tuple[int, int]) -> bool:
-        """Return whether the target includes a rank. Any other kind of target is the caller's to judge."""
+        """Return whether the fault targets ``address``. It checks only ``rank``, ``host`` and ``replica``."""
         if self.rank:
             return tuple(self.rank) == address
         if self.host:
@@ -139,8 +139,8 @@ class Injector:
                     yield index, fault, time.time() - struck_file(self.folder, index).stat().st_mtime
 
     def active(self, kind: str) -> list[Written]:
-        """Return the faults of a kind that hit this process and whose duration is not over. They count as
-        having acted, so ask only where they do."""
+        """Return the faults of a kind that hit this process and whose duration is not over. This marks them
+        as having acted, so call it only where their effect is applied."""
         lasting = (fault for _, fault, age_s in self.struck(kind) if age_s < fault.duration)
         found = [fault for fault in lasting if fault.hits(self.address())]
         for fault in found:
@@ -181,13 +181,13 @@ class Injector:
             ctypes.PyDLL(None).poll(None, 0, 1 + int(1000 * left))
 
     def doom_device(self, kind: str, fault: Written | None = None) -> None:
-        """Let the device hang, or fail with one of ``DEVICE_ERRORS``, when it is next used. That is then the
-        effect of ``fault``."""
+        """Make the device hang, or fail with one of ``DEVICE_ERRORS``, when it is next used. At that moment
+        ``fault`` is marked as having acted."""
         self._device_fault = kind
         self._doomed_by = fault or self._doomed_by
 
     def fail_device(self) -> None:
-        """Hang or raise the device error that ``doom_device`` has set, if any. Called at each use of it."""
+        """Hang or raise the error that ``doom_device`` has set, if any. Called at each use of the device."""
         if self._device_fault and self._doomed_by:
             self.acted(self._doomed_by)
         if self._device_fault == "hang":

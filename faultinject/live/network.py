@@ -51,8 +51,8 @@ class Network:
         }
 
     def _hitting(self, source: Party, target: Party) -> Iterator[tuple[Any, float, Written]]:
-        """Yield each active fault that hits these messages, the seconds that it has left, and the same fault
-        as the injector has it."""
+        """Yield (fault, seconds left, the injector's ``Written`` form of the fault) for each active fault
+        that hits messages from ``source`` to ``target``."""
         for kind in LASTING_KINDS if self._faults else ():
             for index, written, age_s in self._injector.struck(kind):
                 if age_s < written.duration and affects(self._faults[index], self._shape, source, target):

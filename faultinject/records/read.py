@@ -304,8 +304,8 @@ def _numbered(failures: Sequence[HostFailure], cluster_hosts: int) -> tuple[Even
 
 
 def _own_numbers(names: Sequence[str], cluster_hosts: int) -> list[int]:
-    """Return the numbers in sorted names such as gpu017, counted from the first, if the cluster has room for
-    them. They keep the distance between hosts, which the hosts that never failed would otherwise lose."""
+    """Return the numbers in sorted host names such as gpu017, relative to the first, or [] if they do not fit
+    the cluster. Unlike consecutive numbers, they leave gaps for the hosts that never failed."""
     parts = [re.fullmatch(r"(.*?)(\d{1,9})(\D*)", name) for name in names]
     if len({part and (part[1], part[3]) for part in parts}) > 1:
         return []

@@ -36,7 +36,8 @@ class HostFailure:
 class Paired:
     """Holds the failures of a log after pairing, and in ``ends`` the number of rows that ended one.
 
-    state:  the index in ``HostFailure.states`` of the cell that marked the ends; past them, the cause did
+    state:  the index in ``HostFailure.states`` of the cell that marked the end rows. An index beyond that
+            list means that the cause marked them
     """
 
     failures: list[HostFailure]
@@ -70,7 +71,8 @@ def _cell(row: HostFailure, state: int) -> str:
 
 
 def _pair(rows: Sequence[HostFailure], state: int, is_end: Callable[[str], bool]) -> Paired:
-    """Pair start and end rows. An end closes its host's oldest open failure of that cause, or else all."""
+    """Pair start and end rows. An end row closes its host's oldest open failure of the same cause or, if
+    there is none, all open failures of that host."""
     failures: list[HostFailure] = []
     open_by_host: dict[str, dict[str, list[int]]] = {}
     ends = 0
