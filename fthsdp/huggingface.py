@@ -57,7 +57,7 @@ ALWAYS = "dropout and group_by_length draw other random numbers; a request to st
 def fault_tolerant(trainer_class: type[T], **options: Any) -> type[T]:
     """Return a subclass of ``trainer_class`` whose ``train`` joins the job.
 
-    ``options`` are more arguments of fthsdp's ``Trainer``, such as ``config``. That is in ``trainer.job``.
+    ``options`` are more arguments of fthsdp's ``Trainer``, such as ``config``. It becomes ``trainer.job``.
     """
     check_class(trainer_class, transformers.Trainer)
     return cast(type[T], type(trainer_class.__name__, (_Replica, trainer_class), {"job_options": options}))
@@ -73,7 +73,7 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
     _resumed = ""  # the checkpoint-N that the script has named, until the first step
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
-        """Train as a replica. The job continues by itself, so a checkpoint-N of its own is not loaded."""
+        """Train as a replica. The job resumes by itself, so it loads none of its ``checkpoint-N`` folders."""
         self._resumed = checkpoint_to_resume(resume_from_checkpoint, self.args.output_dir)
         if args:
             return super().train(None, *args, **kwargs)
@@ -216,7 +216,8 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
             self._event("on_epoch_begin")
 
     def _log_update(self, update: Update, ends_epoch: bool) -> None:
-        """Log the mean loss since the last scheduled entry. The sums are state, for the next main rank."""
+        """Log the mean loss since the last scheduled entry. The running sums are part of the job's state, so
+        that the next main rank can continue them."""
         loss = self._loss
         steps = update.step - loss["logged_step"]
         if math.isfinite(update.loss):

@@ -39,10 +39,10 @@ def write_evaluation(trainer: Any, earlier: int) -> None:
 
 
 def read_evaluations(trainer: Any) -> int:
-    """Load the results from before the trainer's step, and return their number. Later ones were cut off by a
-    rollback.
+    """Load the results from before the trainer's step, and return their number. Results of later steps are
+    ignored, since a rollback has discarded those steps.
 
-    Two replicas can evaluate at the same time, so files are read back to one that covers all before it.
+    Two replicas can evaluate at once, so files are read backwards until one that covers all earlier results.
     """
     folder = folder_of(trainer)
     steps = sorted(int(file.stem) for file in folder.glob("*.json") if file.stem.isdigit())

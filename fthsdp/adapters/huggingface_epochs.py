@@ -1,8 +1,8 @@
-"""Lays the samples of a job out in the steps and epochs that transformers has on as many processes.
+"""Divides a job's samples into the steps and epochs that transformers would have with as many processes.
 
-A *round* is one microbatch for each process. transformers completes an epoch's last round with its first
-samples, or drops it, and then ends the epoch with a step of fewer rounds. A job deals equally many places in
-every step, so the places that such a step lacks stay empty.
+A *round* is one microbatch for each process. transformers fills an epoch's last round with the epoch's first
+samples, or drops that round, and then ends the epoch with a step of fewer rounds. Every step of a job has the
+same number of sample slots (*places*), so the unused places of such a short step stay empty.
 """
 
 from __future__ import annotations

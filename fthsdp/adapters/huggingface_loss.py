@@ -1,8 +1,8 @@
 """Gives each microbatch of a transformers Trainer the share of the update that it has in a stock run.
 
-There, a process adds up the losses of its microbatches, and processes are averaged. Each loss is told the
-number of labels in the whole step. A replica cannot know that number, so it passes the one that the step
-would have if all microbatches were like this one, and the job's weighted mean corrects it:
+In a stock run a process adds up the losses of its microbatches, and processes are averaged. Each loss is told
+the number of labels in the whole step. A replica cannot know that number, so it extrapolates from the current
+microbatch, and the job's weighted mean corrects the error:
 
     the loss                             its weight    against stock
     -----------------------------------  ------------  -----------------------------------------------------
@@ -39,7 +39,7 @@ class Kind(IntEnum):
 
 
 def _kind_of(whole: float, rest: float) -> Kind:
-    """Return the kind of a loss that is ``whole`` if it is told one label, and ``rest`` if countless."""
+    """Classify a loss by its values for a label count of 1 (``whole``) and a huge count (``rest``)."""
     if abs(whole - rest) < abs(whole) * NOISE:
         return Kind.IGNORES
     return Kind.MIXED if abs(rest) > abs(whole) * 1e-9 else Kind.DIVIDES

@@ -59,7 +59,8 @@ def check_setup(chunks: list[Any], optimizer: Any) -> None:
 
 
 def check_names(chunks: list[Any], optimizer: Any) -> None:
-    """Refuse a release without the names that only an update or a recovery uses, or that are only set."""
+    """Refuse a Megatron release that lacks an attribute whose absence would show late or never: one that the
+    adapter uses only in an update or a recovery, or that it only sets."""
     needed = [(optimizer, "step_with_ready_grads")]
     for chunk in chunks:
         needed += [(chunk, "start_param_sync")]

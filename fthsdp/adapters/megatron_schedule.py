@@ -67,7 +67,7 @@ class Schedule:
         return next((size for size in sizes if not 0 < microbatches % size < stages), microbatches)
 
     def _forward(self, batches: Any, chunk: Any, *more: Any) -> Any:
-        """Seed Megatron's generators from the microbatch, which then draws the same at any replica."""
+        """Run the script's forward, seeded by the microbatch so that any replica draws the same numbers."""
         stage = self._chunks.index(chunk) * parallel_state.get_pipeline_model_parallel_world_size()
         stage += parallel_state.get_pipeline_model_parallel_rank()
         tensor_parallel.model_parallel_cuda_manual_seed(self._seeds[self._calls[chunk]] + STAGE_SEEDS * stage)

@@ -64,9 +64,9 @@ def refuse_resumed(step: int) -> None:
 
 
 def log(metrics: Any, update: Update) -> bool:
-    """Log the loss and the norm of all replicas, and this rank's throughput, if that is due.
+    """Log the loss and the gradient norm of all replicas, and this rank's throughput, if an entry is due.
 
-    Returns whether it was. A replica that catches up is silent.
+    Returns whether it logged. A replica that is catching up logs nothing.
     """
     again = update.step == getattr(metrics, "step_last_log", None)  # after a rollback, 0.4 would divide by 0
     due = metrics.should_log(update.step) and metrics.data_loading_times and not again
@@ -77,7 +77,7 @@ def log(metrics: Any, update: Update) -> bool:
 
 
 def check_export(checkpointer: Any) -> None:
-    """Refuse a release without the names that ``export`` sets, since it would save elsewhere."""
+    """Refuse a release without the attributes that ``export`` sets: it would save to the wrong place."""
     for name in ("folder", "last_save_model_only"):
         if not hasattr(checkpointer, name):
             refuse("torchtitan", f"{type(checkpointer).__name__}.{name}")

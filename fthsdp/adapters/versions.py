@@ -1,6 +1,6 @@
 """Checks a framework for the names that its adapter uses, many of which are private.
 
-No number of a release is checked. A new one works if it has these names, or is refused with one it lacks.
+Version numbers are not checked. A release that has these names works; otherwise the error names one it lacks.
 """
 
 from __future__ import annotations

@@ -91,7 +91,7 @@ def check_run(folder: Path, as_json: bool) -> int:
 
 
 class _Seen:
-    """Notes a log's opening entry, whether the log has digests of states, and how many probes of data."""
+    """Notes a log's opening entry, whether it has state digests, and how often ranks probed their data."""
 
     def __init__(self) -> None:
         self.meta: dict[str, Any] = {}

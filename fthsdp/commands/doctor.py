@@ -155,7 +155,7 @@ def _examine(request: Request, token: str, out: Path) -> int:
 
 
 def _ratio(findings: list[Finding]) -> str:
-    """If the newest finding is the library's speed, return how FTAR's compares with it."""
+    """If the newest finding is another all-reduce's speed, return a clause that compares FTAR's with it."""
     rates = [found for found in findings if "bytes_per_second" in found.facts]
     if len(rates) < 2 or rates[-1] is not findings[-1] or "ftar" in rates[-1].check:
         return ""
@@ -165,7 +165,7 @@ def _ratio(findings: list[Finding]) -> str:
 
 @contextlib.contextmanager
 def _member(request: Request, token: str) -> Iterator[tuple[subprocess.Popen[bytes], IO[bytes]]]:
-    """Run a member, and give its process and the pipe of its messages."""
+    """Start one of the doctor's two member processes, and yield it with the pipe of its messages."""
     ours, theirs = os.pipe()
     encoded = msgspec.json.encode(request).decode()
     command = bound([sys.executable, "-P", "-m", "fthsdp.doctor.member", encoded, str(theirs)])

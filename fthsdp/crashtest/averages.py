@@ -1,6 +1,7 @@
 """Recognises the moving averages of weights among the tensors that a job keeps beside its model.
 
-An average moves from its last value towards a parameter. Sketches are linear, so they show that too.
+An average moves from its last value towards a parameter. A tensor's sketch (its random projections) is
+linear, so the sketches move in the same way.
 """
 
 from __future__ import annotations

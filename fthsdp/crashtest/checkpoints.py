@@ -46,7 +46,7 @@ def kind_of_file(path: Path | str) -> str:
 
 
 def saves_optimizer(records: Sequence[Record]) -> bool:
-    """Return whether a job was seen to save an optimizer. Its other saves are then no checkpoints."""
+    """Return whether the job was seen to save an optimizer. If so, saves without one are not checkpoints."""
     return any(isinstance(record, Wrote) and record.has_optimizer for record in records)
 
 
@@ -78,7 +78,8 @@ def saves(records: Sequence[Record], with_optimizer: bool) -> list[Save]:
 
 
 def step_in_name(file: Path, updates: int) -> int:
-    """Return the script's own number for a checkpoint of so many ``updates``. Some name their last update."""
+    """Return the step number that the script gives to a checkpoint of so many ``updates``. Some scripts name
+    a checkpoint after the index of its last update, which is one less."""
     numbers = {int(number) for number in re.findall(r"\d+", f"{file.parent.name}/{file.name}")}
     return updates - 1 if updates - 1 in numbers - {0} and updates not in numbers else updates
 

@@ -409,7 +409,8 @@ class Menu:
 
 
 def _writers(run: Run) -> dict[int, int]:
-    """Return the replica that has written each save. Which others touch its files depends on timing."""
+    """Map each save's step to the replica that wrote it: the one with most file operations. Which other
+    replicas touch the files depends on timing."""
     counts = Counter((each.step, each.replica) for each in run.records if isinstance(each, Operation))
     return dict(key for key, _ in reversed(counts.most_common()))
 

@@ -107,7 +107,7 @@ class Leeway:
 
 
 def matches(pattern: str, aspect: Aspect, name: str) -> bool:
-    """Return whether a pattern of ``--allow`` is the line of ``aspect``, or a part of ``name``."""
+    """Return whether an ``--allow`` pattern names ``aspect``, or matches ``name`` as substring or glob."""
     if pattern in tuple(Aspect):
         return pattern == aspect
     return pattern in name or fnmatchcase(name, pattern)
@@ -128,7 +128,7 @@ def _finding(aspect: Aspect, step: int, prefix: str, differences: Sequence[Diffe
 def describe(
     name: str, mine: Whole | None, theirs: Whole | None, other: str, subject: str = ""
 ) -> Difference:
-    """Say how ``mine`` differs from ``theirs``, which is that of ``other``."""
+    """Say how the value ``mine`` differs from ``theirs``. ``other`` names where ``theirs`` comes from."""
     subject = subject or name
     if mine is None:
         return Difference(name, f"{subject} is missing")
@@ -151,9 +151,9 @@ def describe(
 def unmatched(
     theirs: dict[str, Whole], mine: dict[str, Whole], is_close: Callable[[str, Whole, Whole], bool]
 ) -> Iterator[tuple[str, Whole | None]]:
-    """Yield the name of each value in ``theirs`` that none in ``mine`` equals, and its counterpart there.
+    """Yield (name, counterpart in ``mine``) for each value in ``theirs`` that no value in ``mine`` equals.
 
-    A script that has resumed has more variables, so an object of the same class under any path will do.
+    A resumed script has more variables, so an object of the same class matches under any path.
     """
     equal = {name for name in theirs if name in mine and is_close(name, theirs[name], mine[name])}
     left = [name for name in mine if name not in equal]

@@ -154,8 +154,8 @@ class Step:
 
     @cached_property
     def samples(self) -> Counter[int]:
-        """How often it trains each sample. All ranks of a tensor-parallel group record a microbatch, and it
-        counts once: a replica that shrinks has fewer of them."""
+        """Count how often this step trains each sample. A microbatch counts once, although all ranks of a
+        tensor-parallel group record it, because a shrunk replica has fewer such ranks."""
         by_position: dict[int, Counter[tuple[int, ...]]] = defaultdict(Counter)
         for batch in self.trained:
             by_position[batch.position][(batch.replica, *batch.rows)] += 1
@@ -304,7 +304,7 @@ def places(ranges: Iterable[Range]) -> set[tuple[int, int]]:
 
 
 def _microbatches(batches: list[Batch]) -> list[Batch]:
-    """Keep, of each backward pass, the calls of the module that ran first. Later ones get no samples."""
+    """Keep each backward pass's calls of the module that ran first. Later modules' inputs are not samples."""
     ordered = sorted(batches, key=lambda batch: batch.call)
     first = {batch.backward: batch.module for batch in reversed(ordered)}
     return [batch for batch in ordered if batch.module == first[batch.backward]]

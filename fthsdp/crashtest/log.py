@@ -32,7 +32,7 @@ def read_records(folder: Path) -> list[Record]:
 
 
 def _without_steps(records: list[Record], pid: int) -> list[Record]:
-    """Leave out the updates of a process and their batches. Later batches belong to its next update."""
+    """Drop the updates of process ``pid`` and their batches, but keep its batches after the last update."""
     updates = [place for place, each in enumerate(records) if isinstance(each, Update) and each.pid == pid]
     end = max(updates, default=-1) + 1
     kept = [each for each in records[:end] if each.pid != pid or not isinstance(each, Update | Batch)]

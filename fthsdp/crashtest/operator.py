@@ -90,8 +90,8 @@ class Operator:
             self._tasks[-1].start()
 
     def look_after_end(self) -> None:
-        """Check what the status and the page say about a submission that has ended, and give the orders
-        that were to wait for that."""
+        """After a submission has ended, check what the status and the live page say about it, and give the
+        orders that need a stopped job."""
         self._finish_tasks()
         self._look_at_foreign_files()
         present = self._present
@@ -114,8 +114,8 @@ class Operator:
             self._skip(status)
 
     def _check_listed(self, names: Sequence[str]) -> None:
-        """Read the checkpoints that the status offers, if they are in the job's folder. A restart reads only
-        the newest."""
+        """Verify all checkpoints that the status lists, if they are in the job's folder. A restart would read
+        only the newest."""
         folders = {checkpoint.parent for checkpoint in recorded_checkpoints(self._job)}
         for name in names if folders else ():
             problems = [damage(folder / name) for folder in folders]
@@ -227,7 +227,8 @@ class Operator:
         return self._tell("go-back", step, while_ended=before is not None)
 
     def _skip(self, status: dict[str, Any]) -> None:
-        """Recover from a loss spike in the last step, as the manual says. Its steps count from 1."""
+        """Skip the last step's samples and go back, as the manual advises for a loss spike. ``fthsdp tell``
+        counts steps from 1."""
         last = status.get("step", 0)
         if last and self._tell("skip", last, while_ended=True):
             self._present.skipped = last - 1
@@ -338,7 +339,7 @@ class Operator:
         self._check(shows_life, "the page does not show the job that is training")
 
     def _page_comes_to(self, is_right: Callable[[object], bool]) -> bool:
-        """Follow the page's events as a browser does, until the state of the job is right."""
+        """Follow the live page's events as a browser does. Return whether a status ``is_right`` in time."""
         end = time.monotonic() + PATIENCE_S
         connection = http.client.HTTPConnection("127.0.0.1", self._page_port, timeout=PATIENCE_S)
         with contextlib.closing(connection), contextlib.suppress(OSError, http.client.HTTPException):

@@ -122,9 +122,9 @@ class Reached(Record):
 
 @dataclass(kw_only=True)
 class Attempt(Record):
-    """A Trainer begins the gradient of ``ranges`` on the state ``base``; "" if it will be thrown away.
+    """A Trainer begins the gradient of ``ranges`` on the state ``base``, which is "" for a throw-away step.
 
-    Any job has thrown away the batches since its last update if it records this.
+    In any job, this record also means that the batches since the last update were discarded.
     """
 
     base: str
@@ -219,7 +219,7 @@ class WarmedUp(Record):
 
 @dataclass(kw_only=True)
 class Operation(Record):
-    """A process is about to change a file. It is its ``number``-th change since ``step`` updates."""
+    """A process is about to change a file, in its ``number``-th file operation after ``step`` updates."""
 
     step: int
     number: int

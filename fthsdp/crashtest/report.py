@@ -91,7 +91,7 @@ class Report:
         return "held" if self.exercised[aspect] else "not exercised"
 
     def allow(self, findings: list[Finding]) -> None:
-        """Note findings that ``--allow`` covers, each thing once."""
+        """Keep the findings that ``--allow`` covers, without repeating any with the same aspect and names."""
         for finding in findings:
             if not any((each.aspect, each.names) == (finding.aspect, finding.names) for each in self.allowed):
                 self.allowed.append(finding)

@@ -62,7 +62,7 @@ def _finding(finding: Finding) -> dict[str, Any]:
 
 
 def _results(report: Report) -> list[Result]:
-    """Return the result of each case. A job that fails without a fault has none, so that failure is one."""
+    """Return the result of each case. If the job failed before any case ran, return that failure instead."""
     return report.results or [
         Result(each.case, each.findings, [], True, each.replay) for each in report.failures
     ]

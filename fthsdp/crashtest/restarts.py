@@ -66,8 +66,8 @@ def _needed_by_trainer(run: Run, before: Step, step: Step) -> tuple[int, str]:
 def _needed_by_plain_job(run: Run, history: History, step: Step, with_optimizer: bool) -> tuple[int, str]:
     """Return the earliest step at which a job without a Trainer may go on at ``step``, and the reason.
 
-    A script may keep several series of checkpoints, such as the last and the best. So only the series that it
-    has read count, and of each the newest complete save.
+    A script may keep several series of checkpoints, such as the last and the best. Only the series that it
+    has read are considered, each with its newest complete save.
     """
     earlier = run.records[: step.place]
     complete = [save for save in saves(earlier, with_optimizer) if save.finished_at]

@@ -1,6 +1,6 @@
 """Checks states that must be equal to the bit: those of two replicas, and a restored one and its source.
 
-Neither needs the undisturbed job, so both hold however an elastic job has trained before.
+Neither check needs the undisturbed run, so both also apply to an elastic job, whose steps vary between runs.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ def replicas_differ(step: Step, leeway: Leeway) -> list[Finding]:
 class Restores:
     """Compares each state that a Trainer has restored or fetched with the one that an update had left.
 
-    steps: all of the run, also those that were lost
-    held:  gets the steps at which each aspect was compared and equal
+    steps: all steps of the run, including lost ones
+    held:  collects, for each aspect, the steps at which the comparison passed
     """
 
     def __init__(self, steps: Sequence[Step], records: Sequence[Record], leeway: Leeway, held: Held) -> None:
@@ -89,8 +89,8 @@ class Restores:
         return [step for step in steps if step.view.is_complete and step.view.after.updates]
 
     def _compare(self, view: View, number: int, sources: list[Step], counted: Step | None) -> list[Finding]:
-        """Compare ``view`` with the state that one of ``sources`` has left. If it is equal, the step
-        ``counted`` has held; a loop's end has no step."""
+        """Compare ``view`` with the state after one of the steps ``sources``. For each equal aspect, add the
+        step ``counted`` to ``held``. ``counted`` is None for the state at the end of a loop."""
         if not (view.is_complete and sources):
             return []
         # A new store may name states anew, so any source with these weights can be the right one.

@@ -26,8 +26,8 @@ def has_trained_all_epochs(history: History) -> bool:
 
 
 def ledger_faults(run: Run, history: History) -> Iterator[Finding]:
-    """Yield a finding wherever a stream's samples are repeated, skipped without an operator's order, or
-    trained against one."""
+    """Yield a finding wherever a stream's samples are repeated, are skipped without an operator's order, or
+    are trained despite an order to skip them."""
     ordered, in_force = _skipped_places(run, history)
     cursors: dict[int, int] = {}
     for number, (stream, start, count) in _ranges(history):
@@ -44,7 +44,8 @@ def ledger_faults(run: Run, history: History) -> Iterator[Finding]:
 
 
 def _skipped_places(run: Run, history: History) -> tuple[set[tuple[int, int]], set[tuple[int, int]]]:
-    """Return the places of the ledger that were to be skipped, and those of them whose store has survived."""
+    """Return each (stream, index) that an operator ordered to be skipped, and the subset whose order is still
+    in force because the store has survived."""
     ordered: set[tuple[int, int]] = set()
     in_force: set[tuple[int, int]] = set()
     for number, each in enumerate(run.submissions):
@@ -60,7 +61,7 @@ def _skipped_places(run: Run, history: History) -> tuple[set[tuple[int, int]], s
 
 
 def other_content(history: History, expected: History) -> Iterator[Finding]:
-    """Yield a finding for each range of the ledger whose samples differ from the undisturbed job's there."""
+    """Yield a finding for each range of sample numbers whose content differs from the undisturbed run's."""
     assert history.trainer is not None
     known = {ranges: batches for step in expected.steps for ranges, batches in step.shares.items()}
     for step in history.steps:

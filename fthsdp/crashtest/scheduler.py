@@ -233,8 +233,8 @@ class Scheduler:
         return stack.enter_context(contextlib.closing(started))
 
     def _settings_of(self, number: int) -> ProbeSettings:
-        """Return a submission's probe settings. One that can resume gets new seeds, as an unseeded job
-        does."""
+        """Return a submission's probe settings. If it can resume from a checkpoint, it gets a new seed, as a
+        script without seeds would."""
         newest = self._newest_checkpoint()
         if newest is None:
             return dataclasses.replace(self._settings, submission=number)
@@ -335,7 +335,7 @@ class Scheduler:
         return following
 
     def _delete_parent_job(self) -> None:
-        """Delete the job whose checkpoint this one began with, once this one has its own and must go on."""
+        """Delete the job from whose checkpoint this job started, once this job has its own checkpoint."""
         if self._parent_job is not None and recorded_checkpoints(self._job_folder):
             shutil.rmtree(self._parent_job, ignore_errors=True)
             self._parent_job = None
@@ -364,7 +364,7 @@ class Scheduler:
 
 
 class _Deadline:
-    """Passes when the log in ``file`` has shown no ``PROGRESS`` for ``seconds``."""
+    """A deadline that expires when the log in ``file`` has had no ``PROGRESS`` record for ``seconds``."""
 
     def __init__(self, file: Path, seconds: float) -> None:
         self._file = file

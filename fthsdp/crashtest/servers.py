@@ -20,7 +20,7 @@ from . import submission
 
 
 class Servers:
-    """Fork servers that have imported torch. Two have different hash seeds, as two real starts would."""
+    """Holds up to two fork servers with torch imported. Their hash seeds differ, as in two real starts."""
 
     def __init__(self) -> None:
         self._servers: dict[str, ForkServer] = {}

@@ -1,4 +1,4 @@
-"""Checks the all-reduce of a Trainer. Sketches are linear, so those of the addends give that of the sum."""
+"""Checks a Trainer's all-reduce: the random projections of the gradients must add up to those of the sum."""
 
 from __future__ import annotations
 

@@ -64,7 +64,7 @@ def gpu(device: str) -> Finding:
 
 
 def every_gpu(device: str) -> Finding:
-    """Multiply matrices of small integers on each GPU. Every order of additions gives the CPU's result."""
+    """Compare a matrix product on each GPU with the CPU's. Small integers make it exact in any order."""
     devices = [f"cuda:{index}" for index in range(torch.cuda.device_count())] if device != "cpu" else [device]
     factors = torch.randint(-3, 4, (2, MATRIX, MATRIX), generator=torch.Generator().manual_seed(0)).float()
     expected = factors[0] @ factors[1]

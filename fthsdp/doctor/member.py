@@ -142,7 +142,7 @@ class Member:
         return Finding("", "ok", "both members have come")
 
     def _swap(self, value: bytes) -> bytes:
-        """Give ``value`` to the other member, and return its value of the same turn."""
+        """Send ``value`` to the other member, and return the value from that member's matching call."""
         turn = next(self._swaps)
         index = self._request.index
         self._store.set(f"{turn}/{index}", value)

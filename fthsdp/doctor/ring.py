@@ -115,7 +115,7 @@ def _both(site: Site, wants: bool) -> bool:
 
 @contextlib.contextmanager
 def in_background(work: Callable[[threading.Event], object]) -> Iterator[None]:
-    """Run ``work`` on a thread during the block. It must return when its argument is set."""
+    """Run ``work`` on a thread during the block. ``work`` gets an event, and must return once that is set."""
     stop = threading.Event()
     thread = threading.Thread(target=work, args=(stop,), name="load", daemon=True)
     thread.start()
@@ -154,7 +154,7 @@ def speed(site: Site, sums: str, direct: bool = False) -> Finding:
 
 
 def kill(site: Site) -> Finding:
-    """Kill member 1 in a round. Member 0 must name it, and then sum without it."""
+    """Kill member 1 during a round. Member 0 must report member 1 as failed, and then sum without it."""
     with contextlib.closing(Ring(site, "ftar")) as ring:
         half_s = ring.sum(before=lambda: site.swap(b"")) / 2
 

@@ -25,10 +25,10 @@ ORDINARY: Final = "a loaded kernel"
 
 
 def beside_the_kernel(device: str) -> Finding:
-    """Time each action beside a kernel that gets nothing to do, and must end by its own deadline.
+    """Time several GPU actions while FTAR's kernel waits for work that never comes, until its deadline.
 
-    An action that takes about that long has waited for the kernel. FTAR allows for that, but a step would
-    lose its overlap if ordinary kernels waited.
+    An action that takes about as long as that deadline was blocked by the kernel. FTAR allows for that, but a
+    step would lose its overlap if ordinary kernels were blocked.
     """
     matrix = torch.ones(512, 512, device=device).add_(1)
     actions: dict[str, Callable[[], object]] = {

@@ -115,8 +115,8 @@ def answer(
     drill: SeedResult,
     bursts: Sequence[SeedResult] = (),
 ) -> Answer:
-    """Return the answer from the runs of all seeds. The ``drill`` counts for safety alone, and the runs of
-    the worst ``bursts`` also for stalls and lost steps."""
+    """Build the answer from the runs of all seeds. The ``drill``, a run with very frequent failures, counts
+    only for safety. The runs of the worst ``bursts`` also count for stalls and lost steps."""
     emulated = _effective(job, runs)
     effective, lost = _with_long_term_losses(job, runs, emulated)
     compared = _compared(job, emulated, lost)
@@ -156,8 +156,8 @@ def answer(
 
 
 def _struck(job: PlannedJob, run: SeedResult) -> float:
-    """Count the failures of a run. One near its end counts by the part of its cost that falls into the
-    run."""
+    """Count the failures of a run. A failure near the end counts as the fraction of its downtime that falls
+    within the run."""
     away = away_seconds(job)
     return sum(min(1.0, (run.seconds - strike.at) / away) for strike in run.history.strikes)
 
@@ -174,8 +174,8 @@ def _effective(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
 
 
 def _left_by_failures(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
-    """Return the share of time that trains at the job's failure rate. If no failure struck in the runs, each
-    is assumed to cost one replica a restart, and at worst all replicas."""
+    """Return the effective training time at the job's failure rate. If no failure struck in the runs, assume
+    that a failure costs one replica a restart, and at worst costs every replica one."""
     struck = [_struck(job, run) for run in runs]
     lost = [max(0.0, 1 - run.effective - run.lost.get(SHRUNK, 0.0)) * run.seconds for run in runs]
     if not sum(struck) or not sum(lost):

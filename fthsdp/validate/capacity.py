@@ -95,7 +95,8 @@ def network(job: PlannedJob, suggest: bool = True) -> Check:
 
 
 def catch_up(job: PlannedJob, suggest: bool = True) -> Check:
-    """Check that a fetch ends within the steps that may be held. Otherwise it begins again for ever."""
+    """Check that a returning replica fetches the state within ``runtime.window`` steps, the most whose sums
+    it may hold. Otherwise its fetch restarts for ever."""
     used, limit = held_steps(job), job.runtime.window
     fetches = f"a returning replica fetches for {fetch_seconds(job):,.1f} s"
     why = f"{fetches} and must hold {used} steps; it may hold {limit}"
@@ -183,9 +184,9 @@ def _absorbed_hosts(job: PlannedJob) -> int:
 
 
 def _larger_replicas(job: PlannedJob, check: Callable[[PlannedJob, bool], Check]) -> str:
-    """Suggest the largest smaller number of replicas with which ``check`` passes, or return "".
+    """Suggest the smallest reduction of the number of replicas with which ``check`` passes, or return "".
 
-    Fewer replicas of the same GPUs are larger ones, and each GPU has a smaller shard.
+    With the same number of GPUs, fewer replicas are larger, so each GPU holds a smaller shard.
     """
     for replicas in _divisors_below(job.layout.replicas, job.cluster.gpus):
         other = changed(job, "layout.replicas", replicas)

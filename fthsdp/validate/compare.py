@@ -1,7 +1,7 @@
 """Compares the job with synchronous training and with published FT-HSDP, at the same failure rate.
 
-Those are charged the published cost of each failure, and this runtime the time lost in its emulation. Each
-saving names the test that demonstrates it.
+Those two systems are charged the published cost of each failure. This runtime is charged the time lost in its
+emulation. Each saving names the test that demonstrates it.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ class System(msgspec.Struct, frozen=True):
 
 
 class Part(msgspec.Struct, frozen=True):
-    """Compares the published and the emulated seconds of one part of a failure's stall, which ``test``
-    shows."""
+    """Compares the published and the emulated seconds of one part of a failure's stall. ``test`` names the
+    test that demonstrates the saving."""
 
     name: str
     published: float

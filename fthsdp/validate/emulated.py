@@ -74,8 +74,8 @@ def settings_of(job: PlannedJob, seed: int) -> RunSettings:
 
 
 def _shrinking(job: PlannedJob, settings: RunSettings) -> RunSettings:
-    """Turn shrinking on. A microbatch gets one sample for each GPU, so a lost domain takes its share
-    along."""
+    """Return ``settings`` with shrinking on. A microbatch gets one sample for each GPU, so a replica that
+    loses a domain of GPUs loses the same share of its samples."""
     gpus, shrink = job.ranks_per_replica, job.shrink
     return replace(
         settings,
@@ -155,9 +155,9 @@ def faults_of(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
 
 
 def _hung_in_training(faults: tuple[AnyFault, ...], patience_s: float) -> tuple[AnyFault, ...]:
-    """Make a logged hang end as a real one does. An emulated hang freezes a whole process, but a real rank
-    still runs the protocol on another thread. So it is never the leader that freezes, and ``timeouts.round``
-    only begins when the others have gone on, after ``patience_s``."""
+    """Adjust a logged hang so that it ends as a real one does. An emulated hang freezes a whole process, but
+    a real rank still runs the protocol on another thread. So the hang is moved off the leader. The restart is
+    delayed by ``patience_s``, since ``timeouts.round`` only begins once the other replicas have gone on."""
     *before, last = faults
     if not isinstance(last, Hang):
         return faults
@@ -237,7 +237,8 @@ def _interruptions(
 
 
 def _begin_seconds(job: PlannedJob, seed: int) -> float:
-    """Return where a run begins among the job's failures. Each seed begins before another logged one."""
+    """Return the time in the job's failure log at which a run begins. Each seed picks a logged failure, and
+    begins shortly before it."""
     if job.burst_at is not None:
         return job.burst_at
     if not job.recorded:

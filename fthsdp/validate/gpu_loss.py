@@ -79,7 +79,7 @@ class Curve(Policy, frozen=True):
 
 
 class GpuLossEstimate(msgspec.Struct, frozen=True):
-    """Holds a curve for each policy. The first is for restarts; the last, for those with unlimited spares."""
+    """Holds a curve for each policy. The first is for restarting, the last for that with unlimited spares."""
 
     failures_a_day: list[float]
     spare_hosts: int

@@ -93,7 +93,7 @@ def parse_job(text: str) -> PlannedJob:
 
 
 def _typed(text: str) -> tuple[dict[str, Any], Lines]:
-    """Return the values of a text under their full keys, in the units of those, and the line of each key."""
+    """Parse a job file. Return its values, with keys completed and units converted, and each key's line."""
     values, lines = parsed(text)
     if not isinstance(values, dict):
         raise ConfigError(f": {shown(values)} is no job; write sections, as cluster: and model:")

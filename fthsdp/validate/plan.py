@@ -87,7 +87,7 @@ def plan(
 ) -> Plan:
     """Return the plan for a job that trains ``effective`` of the time and loses ``lost`` to each cause.
 
-    ``go`` is the verdict on the job as it is. No worse assumption is accepted where that is not.
+    ``go`` is the verdict on the job as it is. If that is False, no worse assumption gets a go either.
     """
     return Plan(
         days=job.plan.days,

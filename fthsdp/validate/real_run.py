@@ -74,8 +74,8 @@ def measure_log(entries: Sequence[Entry]) -> MeasuredRun:
 
 
 def _outages(entries: Sequence[Entry]) -> tuple[list[float], int]:
-    """Return the seconds from the end of each training replica until it trained again, and the number of
-    ends that a new start followed. The end of the whole job is no failure, even if it is continued later."""
+    """Return the seconds from each exit of a training replica until it trained again, and the number of
+    restarts. The end of the whole job does not count, even if the job is continued later."""
     training: dict[int, int] = {}  # The incarnation of each replica that last contributed.
     ended_at: dict[int, float] = {}
     restarted: set[tuple[int, int]] = set()

@@ -32,7 +32,7 @@ def scale_of(job: PlannedJob) -> float:
 def failure_share(job: PlannedJob) -> float:
     """Return the ratio of the job's failure rate to that of the log.
 
-    The log does not say which hosts a smaller job gets. If some are worse than the rest, it gets those.
+    The log does not say which hosts a smaller job gets. If some fail more often, it is assumed to get those.
     """
     scale = scale_of(job)
     if scale < 1 and (hot := hot_spot(job.recorded, scale)):

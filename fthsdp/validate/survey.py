@@ -133,7 +133,7 @@ def _surveyed(
 
 
 def _bursts(downs: Iterable[_Down]) -> Iterator[Burst]:
-    """Yield the replicas that are down at each failure which takes one more of them away."""
+    """Yield a ``Burst`` of all replicas that are down, whenever a failure takes one more replica down."""
     down_since: dict[int, tuple[float, float]] = {}  # For each replica: when it failed, and when it is back.
     for down in downs:
         down_since = {replica: span for replica, span in down_since.items() if span[1] > down.at}

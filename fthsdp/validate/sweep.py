@@ -135,7 +135,7 @@ class Plan:
 def _best(axes: Sequence[str], points: Sequence[Point]) -> dict[str, Any] | None:
     """Return the settings with the most training time, averaged over the varied ``failures`` settings.
 
-    They must be sound under each of those: all checks pass, except possibly that of the training time.
+    Under each ``failures`` setting they must pass all checks, except possibly that of the training time.
     """
     chosen = [number for number, place in enumerate(axes) if not place.startswith("failures.")]
     groups: dict[tuple[Any, ...], list[Answer]] = {}
@@ -147,7 +147,7 @@ def _best(axes: Sequence[str], points: Sequence[Point]) -> dict[str, Any] | None
 
 
 def _trains(answers: Sequence[Answer]) -> float:
-    """Return the mean share of time that trains, or -1 if an answer fails a check other than that one."""
+    """Return the mean effective training time, or -1 if an answer fails a check of anything else."""
     for each in answers:
         if each.effective is None or not all(c.ok for c in each.acceptance if c.name != TRAINING_TIME):
             return -1.0

@@ -77,7 +77,7 @@ class ProgressBar:
             self._stream.flush()
 
     def _advise(self, steps: int, wall: float) -> None:
-        """Say once how to get an answer sooner, if it is far away."""
+        """Print once how to get an answer sooner, if the remaining runs will take long."""
         if self._advised or wall < PACE_SECONDS or self._seconds_left(steps, wall) < LONG_SECONDS:
             return
         self._advised = True

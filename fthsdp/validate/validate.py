@@ -1,4 +1,4 @@
-"""From a job to its answer: capacity first, and only if the job fits its machines, the runs."""
+"""Validates a job: checks that it fits its machines and, only if it does, emulates it."""
 
 from __future__ import annotations
 

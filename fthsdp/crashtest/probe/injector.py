@@ -117,7 +117,7 @@ class Injector(injector.Injector):
         return services.bad_node_file(self.folder, self.node() or f"{self.parent}-{self.address()[0]}")
 
     def _symptom(self) -> str:
-        """Return how this rank's host fails every life, or "" if it is healthy."""
+        """Return the symptom with which each life fails on this rank's host, or "" if the host is healthy."""
         try:
             symptom, until = self.bad_node_file().read_text().split()
         except (FileNotFoundError, ValueError):
@@ -143,7 +143,7 @@ def repair_gpus(i: Injector, fault: Written) -> None:
 
 
 def kill_launcher(i: Injector, fault: Written) -> None:
-    """Kill the launcher. If the scheduler has started it, freeze until the scheduler kills it."""
+    """Kill the launcher. If the scheduler started it, freeze this process and let the scheduler do that."""
     if launcher := services.pid_of(i.folder, services.LAUNCHER):
         os.kill(launcher, signal.SIGKILL)
     else:

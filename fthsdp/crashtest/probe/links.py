@@ -16,7 +16,8 @@ RENAME_EXCHANGE: Final = 2
 
 
 def make_private(path: Path, run: Path, is_writable: Callable[[Path], bool], with_content: bool) -> None:
-    """Make the folders above ``path`` real ones in ``run``, and ``with_content`` also the file itself."""
+    """Replace the symlinked folders above ``path`` in ``run`` by real ones. With ``with_content``, also
+    replace a symlinked file by a copy."""
     if not path.is_relative_to(run) or is_writable(path.resolve()):
         return
     lock = os.open(run, os.O_RDONLY)

@@ -83,9 +83,9 @@ class Saves:
         self._recorder.write(record)
 
     def note_rested_threads(self) -> None:
-        """Record the threads that have finished their save.
+        """Wait briefly for the threads that write a checkpoint, and record those that have finished.
 
-        The first update after a save waits for none, so that it can still spoil a state that was not copied.
+        The first update after a save does not wait, so that it can corrupt a state that was not copied.
         """
         waits = self._training.index > self._in_background[0] + 1
         end = time.monotonic() + SAVING_S * waits

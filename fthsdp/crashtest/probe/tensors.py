@@ -40,7 +40,7 @@ def tensors_in(content: Any, depth: int = DEPTH) -> Iterator[Tensor]:
 
 
 def row_digests(batch: Any) -> list[int]:
-    """Return a digest of each sample: of its row in every tensor that is as long as the largest one."""
+    """Return a digest of each sample, over its rows in all tensors with the largest tensor's batch size."""
     tensors = [_on_host(tensor) for tensor in tensors_in(batch) if tensor.ndim and tensor.numel()]
     if not tensors:
         return []

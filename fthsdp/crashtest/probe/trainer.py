@@ -211,7 +211,7 @@ def _hooks_of(job: Job, given: Arguments) -> tuple[str, ...]:
 
 
 def absent_seconds(steps: int, start_s: float) -> float:
-    """Return how long to delay a step that follows so many ``steps`` without a replica."""
+    """Return how long to delay a step after a replica has been absent for ``steps`` steps."""
     if steps >= len(ABSENT_S) - 1:
         return ABSENT_S[-1]
     return ABSENT_S[steps] * min(max(start_s / QUICK_START_S, 1.0), MOST_SLOWDOWN)

@@ -223,7 +223,8 @@ class TrainingProbe:
         self.on_update()
 
     def _has_undone_warm_up(self, optimizer: Any, update: Update) -> bool:
-        """Begin anew if the script has put its first weights back, or loaded others, after its first steps.
+        """Return whether the script has just restored its first weights, or loaded others, after its first
+        steps. If so, those steps were a warm-up, and counting starts again.
 
         A script that has saved is past its warm-up, and may load what it likes.
         """
@@ -270,8 +271,8 @@ class TrainingProbe:
         self._random = now
 
     def _begin_epoch(self, create: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        """Begin a DataLoader's epoch, and overlook the seed that it draws. The samples show if that
-        matters."""
+        """Begin a DataLoader's epoch, without counting the seed that it draws as a use of random numbers. If
+        that seed matters, the samples will differ."""
         is_unchanged = random_state_digest() == self._random
         create(*args, **kwargs)
         if is_unchanged:

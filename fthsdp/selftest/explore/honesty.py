@@ -17,9 +17,9 @@ def stands(device: WorldDevice) -> str:
 def dishonest(put: s.Put, device: WorldDevice, alone: bool) -> list[str]:
     """Return a message for each way in which the record in ``put`` misstates the device's state.
 
-    A record must say what is held now, and as of which round every earlier outcome was carried out.
+    A record must name the state that is held now, and all rounds before ``as_of`` must be applied or dropped.
 
-    alone: this rank is all of the replica; with more, the others may be behind this one
+    alone: the replica has only this rank; otherwise its other ranks may be behind this one
     """
     record, wrong = put.record, []
     changing = [p.round for p in device.pending if isinstance(p, e.Applied)]

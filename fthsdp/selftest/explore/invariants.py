@@ -75,9 +75,9 @@ class Invariants:
     # -- a commit ------------------------------------------------------------------------------------
 
     def committed(self, row: Row) -> tuple[str, ...]:
-        """Check at a commit that two contributors, or a sole one, have the round's whole sum.
+        """Check at a commit that two contributors, or the only one, have the round's whole sum.
 
-        So one crash after a commit never loses it (design 3.3, rule 3). Dead members are exempt.
+        Then a single crash cannot lose a committed step (design 3.3, rule 3). Dead members are exempt.
         """
         job = self._job
         head = job.registers.table[row[job.register]].head

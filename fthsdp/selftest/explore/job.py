@@ -145,7 +145,7 @@ class ExploredJob(Carrier):
         return [("repair", last)] if row[self.gpu_lost] and row[last * self.width] else []
 
     def _quickest_first(self, row: Row, moves: list[Move], at_rest: bool) -> list[Move]:
-        """Keep of ``moves`` the faults, and of the other moves only those of the quickest kind."""
+        """Filter ``moves``: keep all faults, and of the other moves only those of the quickest kind."""
         lengths = [self._duration(row, move, at_rest) for move in moves]
         least = min(filter(None, lengths), default=None)
         return [move for move, length in zip(moves, lengths, strict=True) if length in (None, least)]
@@ -230,7 +230,7 @@ class ExploredJob(Carrier):
 
     def _may_shrink(self, row: Row) -> bool:
         """Whether the last replica may lose a GPU now. At the pace ``quickest-first``, the first loss must
-        come before it has applied a step, since later steps only repeat that one."""
+        come before the replica has applied a step, since later steps only repeat the first."""
         leader, first = (
             row[(self.replicas - 1) * self.width],
             row[self.budget + SHRINKS] == self.bounds.shrinks,

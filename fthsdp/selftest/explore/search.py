@@ -56,8 +56,8 @@ class Search:
         return self.violation is None
 
     def walk(self, count: int, seed: int, progress: Progress | None) -> bool:
-        """Take ``count`` long random orders, until one violates something or there are too many states.
-        True if all were taken."""
+        """Try ``count`` long random orders of events. Stop and return False at a violation or after too many
+        states; otherwise return True."""
         self._enter(self.start, 0, ("start",))
         for number in range(count):
             if self.violation is not None or len(self._found) > self.bounds.max_states:

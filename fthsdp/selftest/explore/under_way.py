@@ -86,8 +86,8 @@ class UnderWay(Layout):
         return found
 
     def _looks(self, row: Row, at_rest: bool) -> list[Move]:
-        """Return the moves that poll a store which lost data, as no watch reports that. They repeat for as
-        long as it has no head."""
+        """Return the moves in which a leader polls a store that lost data, since no watch reports such a
+        loss. The polls repeat for as long as the store has no head."""
         found = list[Move]()
         for seat in range(self.seats):
             number = row[seat * self.width]

@@ -19,9 +19,9 @@ BATCH = 8  # cases in one task: less than a second
 def verdicts(
     seed: int, jobs: int, schedules: int | None, seconds: float | None, engine: str = LOCAL
 ) -> Iterator[Verdict]:
-    """Verdicts of cases 0, 1, 2 and so on: ``schedules`` of them, or as many as end within ``seconds``.
+    """Yield the verdicts of cases 0, 1, 2 and so on: ``schedules`` of them, or all that end in ``seconds``.
 
-    The same for a seed whatever ``jobs`` and ``engine`` are. Raises PoolError.
+    A seed gives the same verdicts with any ``jobs`` and ``engine``. Raises PoolError.
     """
     numbers = _batches(schedules, None if seconds is None else time.monotonic() + seconds)
     if engine == LOCAL and jobs == 1:
@@ -58,7 +58,7 @@ def judged(
 
 @cache
 def _for_life() -> Callable[[], None]:
-    """Enter ``many`` for the rest of this worker process's lifetime."""
+    """Apply the garbage collector settings of ``many`` for the rest of this worker process's lifetime."""
     collect: Callable[[], None] = _life.enter_context(many())
     return collect
 

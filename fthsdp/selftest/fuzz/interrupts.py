@@ -1,7 +1,8 @@
-"""Ctrl-C that cannot get lost.
+"""Makes sure that a Ctrl-C is not lost.
 
-Python raises KeyboardInterrupt wherever the program happens to be. In a callback of the garbage collector,
-and hypothesis has one, it is printed as ignored and forgotten."""
+Python raises KeyboardInterrupt wherever the program happens to be. Inside a callback of the garbage
+collector, such as the one that Hypothesis installs, the exception is only printed and then ignored.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +15,8 @@ _Thing = TypeVar("_Thing")
 
 
 def heeding(things: Iterable[_Thing]) -> Iterator[_Thing]:
-    """``things``, until Ctrl-C: then KeyboardInterrupt is raised at once, or before the next one at the
-    latest."""
+    """Yield ``things``. Ctrl-C raises KeyboardInterrupt at once and, in case that is swallowed, again before
+    the next item."""
     asked = False
 
     def ask(number: int, frame: FrameType | None) -> NoReturn:

@@ -42,12 +42,12 @@ class Tally:
 
     @property
     def not_reached(self) -> list[str]:
-        """Fault points that nothing has reached, where the campaign was long enough to reach them all."""
+        """Return the fault points that no case reached, or [] if the campaign was too short to reach all."""
         return [name for name in POINTS if not self.points[name]] if self.schedules >= WHOLE else []
 
     @property
     def not_drawn(self) -> list[str]:
-        """Kinds of faults that never took effect, where the campaign was long enough to draw them all."""
+        """Return the fault kinds that never took effect, or [] if the campaign was too short to draw all."""
         return [kind for kind in KINDS if not self.faults[kind]] if self.schedules >= WHOLE else []
 
     @property

@@ -111,8 +111,8 @@ class Watcher:
                 self.report("nothing reduced", f"round {before.round} was committed, rank {at} lacks buckets")
 
     def _quorums(self, world: World, after: Head) -> None:
-        """Check that a new plan of a step shares a replica with each earlier one whose replicas could still
-        train it. Nothing would keep two disjoint plans from taking turns."""
+        """Check that a step's new plan shares a replica with each earlier plan whose replicas could still
+        train that step. Otherwise two disjoint plans could replace each other for ever."""
         new, base = set(after.plan.contributors), after.plan.base
         if not new or after.status is not Status.RUNNING:
             return
@@ -160,14 +160,14 @@ def _gone(before: Head, after: Head) -> list[Commit]:
 
 
 def _living(world: World, head: Head) -> list[Replica]:
-    """Replicas whose registered life is leased now. (A schedule must not renew a lease between the read of
-    who plans a rollback and its compare-and-set: whoever was not leased at the read may be left out.)"""
+    """Return the replicas whose registered life has a lease now. A schedule must not renew a lease between a
+    rollback's read and its compare-and-set: the rollback may omit a replica that had none at the read."""
     members = {r: world.member(r) for r in range(world.config.replicas)}
     return [r for r, m in members.items() if m and head.current(m) and m in world.register.leases]
 
 
 def _took_part(world: World, replica: Replica, commit: Commit) -> bool:
-    """Whether ``replica`` contributed to ``commit`` and is not past it, so that it has its sums or state."""
+    """Whether ``replica`` contributed to ``commit`` and is not past it, and so has its sums or state."""
     steps = [device.state[0] for at, device in world.devices.items() if at[0] == replica]
     return world.member(replica) in commit.contributors and min(steps) <= commit.step
 

@@ -259,8 +259,8 @@ class Player:
         return True
 
     def _rank(self, action: Action) -> int:
-        """Return the priority of ``action``, lowest first. A backward pass is slower than anything but a
-        timeout, or a lone replica would outrun its taps."""
+        """Return the priority of ``action``, lowest first. A backward pass comes after all but timeouts, or a
+        lone replica would train faster than it forwards its sums to replicas that catch up."""
         if action.kind == "timer":
             return 1 if action.name in LOOKS or not self._computing() else 2
         return 1 if self._is_compute(action) else 0
@@ -269,7 +269,7 @@ class Player:
         return action.kind == "device" and isinstance(self._first(action), BucketReady)
 
     def _computing(self) -> bool:
-        """Whether anyone's backward pass is under way: while it is, nobody runs out of time."""
+        """Whether any rank's backward pass is under way. No timeout fires during one."""
         return any(isinstance(event, BucketReady) for d in self.world.devices.values() for event in d.pending)
 
     def _stands(self, action: Action) -> bool:

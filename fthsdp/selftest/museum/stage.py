@@ -1,7 +1,7 @@
 """Extends ``World`` with the other faults of an exploration: partitions, zombies and a store's data loss.
 
-A process that was succeeded and runs on, a *zombie*, stands under the number of its replica plus ``OLD``. To
-the store it is there; to other replicas it has no connection any more.
+A *zombie* is a process that keeps running after it was replaced. It is stored under its replica's number plus
+``OLD``. It can still reach the store, but has no connection to other replicas.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ OLD: Final = 100
 
 
 def named(at: Address) -> Address:
-    """The address by which other ranks know the one at ``at``."""
+    """Return the address by which other ranks know the rank at ``at``. It differs only for a zombie."""
     return at[0] % OLD, at[1]
 
 

@@ -171,7 +171,7 @@ def _hunt_each(chosen: list[Mutant], search: Search, witnesses_first: bool) -> I
 
 
 def _confront_each(pool: ProcessPoolExecutor, chosen: list[Mutant], search: Search) -> Iterator[Hunted]:
-    """Run the witnesses, and search only for the mutants whose verdict is still open."""
+    """Run each mutant's stored case (its witness), and search only for mutants that remain uncaught."""
     stored = witnesses()
     asked = [pool.submit(confront, stored[m.name], search.states) for m in chosen if m.name in stored]
     caught = set()
@@ -205,7 +205,7 @@ def _explore_unbent(states: int, job: int) -> None:
 def _worth(
     pool: ProcessPoolExecutor, chosen: list[Mutant], seed: int, schedules: int, jobs: int
 ) -> dict[str, list[int]]:
-    """The schedules that each mutant affects. Raises UserError if one fails without a mutant."""
+    """Return the schedules that each mutant affects. Raises UserError if a schedule fails unmutated."""
     parts = [range(schedules * k // jobs, schedules * (k + 1) // jobs) for k in range(jobs)]
     asked = [pool.submit(could_notice, chosen, seed, part) for part in parts]
     worth: dict[str, list[int]] = {mutant.name: [] for mutant in chosen}

@@ -48,8 +48,8 @@ def probed_sources(chosen: Iterable[Mutant]) -> tuple[dict[str, ast.Module], fro
 
 
 def place_of(tree: ast.Module, edit: Edit) -> Place | None:
-    """Where ``edit`` changes its module ``tree``. None if it only removes an assertion, which holds until
-    another edit has made a difference."""
+    """Return where ``edit`` changes the module ``tree``, or None if it only removes an assertion. That alone
+    has no effect, since the assertion holds until another edit has made a difference."""
     source = source_of(edit)
     first = source[: source.index(edit.take)].count("\n") + 1
     lines = range(first, first + edit.take.count("\n") + 1)
@@ -84,8 +84,8 @@ def _inside(body: list[ast.stmt], index: int, bent: ast.stmt, lines: range, runs
 
 
 def _differ_in_one(one: ast.stmt, other: ast.stmt) -> str:
-    """The only field in which two statements of a kind differ; "" if there are more, or they are of two
-    kinds."""
+    """Return the name of the only AST field in which two statements differ. Return "" if they differ in
+    several fields or in their type."""
     if type(one) is not type(other):
         return ""
     differ = [name for name in one._fields if not _same(getattr(one, name), getattr(other, name))]

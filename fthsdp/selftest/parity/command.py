@@ -73,7 +73,7 @@ def parity(
 
 
 def _read(path: Path, steps: int | None) -> tuple[Schedule, int]:
-    """The schedule, and how many steps are committed."""
+    """Load and check the schedule, and return it with the number of steps to run. Raises UserError."""
     try:
         schedule = faultinject.load(path)
     except ScheduleError as error:

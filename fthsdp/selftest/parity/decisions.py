@@ -22,7 +22,7 @@ LEFT_OUT = (
 
 
 def decisions(entries: Iterable[Entry], steps: int) -> list[str]:
-    """Up to the commit of step ``steps``; the first has number 0."""
+    """Return a line for each decision in the log, up to the commit of step ``steps``. Steps count from 0."""
     found: list[str] = []
     for line in _lines(entries, steps):
         if line not in found[-1:]:
@@ -61,7 +61,8 @@ def _lines(entries: Iterable[Entry], steps: int) -> Iterator[str]:
 
 
 def _returned(plan: Plan, fetching: dict[Member, int]) -> Iterator[str]:
-    """A plan may name a catcher that is about to die, so a fetch counts only once that member contributes."""
+    """Yield a line for each replica that has fetched a state and now contributes. An earlier line would
+    depend on timing, since a plan may list a catcher that is about to die."""
     for member in plan.contributors:
         if member in fetching:
             yield f"{member[0]}.{member[1]} is back with the state of step {fetching.pop(member)}"

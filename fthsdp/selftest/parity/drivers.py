@@ -32,14 +32,14 @@ class DriverFailed(Exception):
 
 
 class Driven(NamedTuple):
-    """``decisions``: one a line. ``failures``: what the checker of the invariants found."""
+    """Holds one driver's result: a line for each of its ``decisions``, and the checker's ``failures``."""
 
     decisions: list[str]
     failures: list[str]
 
 
 def emulator(schedule: Schedule, steps: int, folder: Path, workers: int = 1) -> Driven:
-    """All ranks in virtual time, in one process or in ``workers``, which exchange packets over gloo."""
+    """Run the schedule in virtual time, in one process or in ``workers`` that exchange packets over gloo."""
     settings = _settings(schedule, steps, workers)
     try:
         outcome = run(settings, schedule, RunDir.create(folder, settings), Progress())
@@ -53,12 +53,12 @@ def emulator(schedule: Schedule, steps: int, folder: Path, workers: int = 1) -> 
 
 
 def in_workers(schedule: Schedule, steps: int, folder: Path) -> Driven:
-    """The emulation in two processes."""
+    """Run the schedule on the emulator, split over two processes."""
     return emulator(schedule, steps, folder, workers=2)
 
 
 def processes(schedule: Schedule, steps: int, folder: Path) -> Driven:
-    """Each rank is a process of its own, its connections and its death are real, and so is time."""
+    """Run the schedule in real time, with a process for each rank, real connections and real deaths."""
     config = _real(_settings(schedule, steps).job_config())
     (folder / "journals").mkdir(parents=True)
     (folder / "journals" / CONFIG).write_bytes(msgspec.json.encode(config))
@@ -79,7 +79,7 @@ def _settings(schedule: Schedule, steps: int, workers: int = 1) -> RunSettings:
 
 
 def _real(config: JobConfig) -> JobConfig:
-    """The same job with a small model, and time-outs for processes that share a machine."""
+    """Return ``config`` with a small model, and with timeouts for processes that share a machine."""
     buckets = tuple(4 * ELEMENTS for _ in config.ftar.buckets)
     ftar = Ftar(buckets=buckets, chunk_bytes=64, slots=4)
     return msgspec.structs.replace(config, ftar=ftar, timeouts=TIMEOUTS)

@@ -47,7 +47,7 @@ class Numbers:
         return ["parameters"]
 
     def gradient(self, bucket: int, samples: Sequence[Any]) -> Any:
-        """The raw sum over ``samples``: each pulls towards a number of its own."""
+        """Return the gradient summed over ``samples``. Each pulls the parameters towards its own target."""
         pull = np.float32(sum(stream + 3 * index for stream, index in samples))
         return self.params[bucket] * np.float32(len(samples)) - pull
 
@@ -75,7 +75,7 @@ def _die(journal_path: Path, injector: Injector, fault: Written) -> None:
 
 
 def main(file: Path) -> None:
-    """Train to the end, or die."""
+    """Train as one rank until the last step, or until a scheduled fault kills this process."""
     orders = msgspec.json.decode(file.read_bytes(), type=Orders)
     model = Numbers(len(orders.config.ftar.buckets))
     me = environment()
