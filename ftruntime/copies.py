@@ -47,13 +47,13 @@ _handles: list[Any] = []
 
 
 def refuse_copies() -> None:
-    """Watch the optimizers of this rank until it makes a job, if that has several replicas."""
+    """In a launch of several replicas, watch this rank's optimizers until the script creates its job."""
     if os.environ.get("FTHSDP_REPLICAS", "1") != "1":
         when_imported("torch.optim.optimizer", _watch_steps)
 
 
 def stop_watching() -> None:
-    """Let optimizers step, since the script is making a job, which has guards of its own."""
+    """Remove the optimizer hooks, because the script is creating a job, which has guards of its own."""
     while _handles:
         _handles.pop().remove()
 
@@ -101,7 +101,7 @@ def _callers() -> Iterator[str]:
 
 
 def _joiners_in_script() -> set[str]:
-    """Return those of ``JOINERS`` that the main module uses, or that another one imports or uses."""
+    """Return the names in ``JOINERS`` that the main module uses, or that another module imports or uses."""
     found = set()
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] not in NOT_THE_SCRIPTS and isinstance(module, ModuleType):
@@ -124,7 +124,7 @@ def _source(module: ModuleType) -> str:
 
 
 def joiners_in(tree: ast.AST, imports_count: bool) -> set[str]:
-    """Return those of ``JOINERS`` that ``tree`` takes from fthsdp and uses, or imports if that counts."""
+    """Return the ``JOINERS`` that ``tree`` imports from fthsdp; only used ones unless ``imports_count``."""
     nodes = list(ast.walk(tree))
     imported: dict[str, str] = {}  # by its name in the tree, each thing's own name
     for node in nodes:

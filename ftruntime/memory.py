@@ -87,7 +87,7 @@ class Pool:
 
     def retire(self, view: Bytes) -> None:
         """Unmap the block of a ``retirable`` view when its last view is gone, and do not hand it out again.
-        Whoever has references to its pages then keeps their content."""
+        Anything that still refers to the block's pages, such as a socket, then sees them unchanged."""
         give_back = _give_back_of(view)
         if give_back is not None and (detached := give_back.detach()) is not None:
             with self._lock:

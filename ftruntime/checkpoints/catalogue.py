@@ -243,9 +243,9 @@ def is_published(final: Path) -> bool:
 
 
 def publish(draft: Path, final: Path) -> None:
-    """Make the complete ``draft`` the checkpoint ``final``, or delete it if another replica's was first.
+    """Publish the complete ``draft`` as checkpoint ``final``, or delete it if another replica was first.
 
-    Raises OSError, after which it is not known whether an upload is in use. It must then stay (!).
+    Raises OSError. An uploaded draft may then be in use all the same, so it must not be deleted (!).
     """
     if as_object(final) is not None:
         create_once(final / POINTER, msgspec.json.encode(Pointer(draft.name)))
@@ -333,8 +333,8 @@ def below(folder: Path, levels: int) -> Iterator[Path]:
 
 
 def holds(folder: Path, name: str) -> bool:
-    """Whether ``folder`` has a file ``name`` that this user may see. Some versions of ``glob`` would list the
-    folder for that. Raises OSError."""
+    """Whether ``folder`` has a file ``name`` that this user may see. It avoids ``glob``, some versions of
+    which would list the whole folder. Raises OSError."""
     try:
         return (folder / name).exists()
     except PermissionError:
@@ -385,8 +385,8 @@ def step_in(checkpoint: Path) -> int:
 
 
 def whole(path: Path) -> bool:
-    """Whether the checkpoint has all files that its ranks wrote, with matching checksums. Of a large
-    one, only the first ``HASHED_BYTES`` are read."""
+    """Whether the checkpoint has all files that its ranks wrote, with matching checksums. Only the first
+    ``HASHED_BYTES`` of a large checkpoint are read."""
     return not damage(path, HASHED_BYTES)
 
 

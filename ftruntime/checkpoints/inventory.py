@@ -38,8 +38,8 @@ JOB_ID: Final = "job-id"  # in a run's folder
 
 
 class JobHome(msgspec.Struct, frozen=True):
-    """Where a job was last launched, and with which checkpoints. It is noted as ``job-ID.json`` in a
-    place that jobs may share. ``command`` is a checksum of the script's words, which may hold secrets."""
+    """Where a job was last launched, and where its checkpoints are. It is stored as ``job-ID.json`` in a
+    place that jobs may share. ``command`` is only a checksum, because a command line may hold secrets."""
 
     host: str
     folder: str
@@ -110,9 +110,9 @@ def _note_home(home: JobHome, place: Path, jobs: set[str]) -> None:
 
 
 def other_jobs(folder: Path, place: Path) -> dict[str, JobHome]:
-    """Return by id the jobs whose checkpoints in ``place`` are not those of the job in ``folder``. A job
-    whose folder is lost is continued in a folder of the same path on its host. Raises OSError and
-    ConfigError."""
+    """Return, by id, the other jobs that keep checkpoints in ``place``. A job that last ran at the path of
+    ``folder`` on this host is not among them: the job in ``folder`` continues it, even if the original folder
+    was lost. Raises OSError and ConfigError."""
     here = _home(folder, place)
     homes = {file.name[4:-5]: read_note(file, JobHome) for file in place.glob("job-*.json")}
     if not is_url(place) and _uses(place.parent, place) and (owner := read_note(place.parent / JOB_ID, str)):

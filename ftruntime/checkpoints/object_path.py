@@ -71,8 +71,8 @@ class ObjectPath:
     def _with_client(self, act: Callable[[Any], T], retries: bool = True) -> T:
         """Run ``act`` on the file system, and turn any error into an OSError that names this address.
 
-        A client keeps the credentials that it read when it was made. So one that fails is dropped, and if it
-        was an old one, a new one tries again.
+        A client keeps the credentials that it read when it was created. So a client that fails is dropped,
+        and if it came from the cache, the call is retried with a new client.
         """
         import fsspec
 
@@ -97,8 +97,8 @@ class ObjectPath:
         return self._with_client(lambda client: request(lambda: act(client), size_bytes))
 
     def _get(self, act: Callable[[Any], T], size_bytes: int = 0) -> T:
-        """Like ``_call``, for an object that may be missing. S3 answers "access denied" for a missing one
-        unless the user may list the whole bucket, so a listing of its prefix decides then."""
+        """Like ``_call``, for an object that may be missing. Unless the user may list the whole bucket, S3
+        answers "access denied" for a missing object, so its prefix is then listed to see if it exists."""
 
         def get(client: Any) -> T:
             try:
@@ -200,7 +200,7 @@ class ObjectPath:
 
 
 def as_object(path: object) -> ObjectPath | None:
-    """Return a result of ``location`` under its real type if it is in an object store, and otherwise None."""
+    """Return ``path``, a result of ``location``, typed as an ObjectPath if it is one, and otherwise None."""
     return path if isinstance(path, ObjectPath) else None
 
 

@@ -107,8 +107,8 @@ def read_run(folder: Path, digest: str = "*") -> Run | None:
 
 
 def run_of(checkpoint: Path) -> Run | None:
-    """Return the description of the run that wrote ``checkpoint``: that in its seal, or else that in its
-    folder. Raises BadCheckpoint and ConfigError."""
+    """Return the description of the run that wrote ``checkpoint``. It is read from the checkpoint's seal, or
+    else from the run's folder. Raises BadCheckpoint and ConfigError."""
     with contextlib.suppress(BadCheckpoint):  # reported if the checkpoint is used
         if settings := read_seal(checkpoint).settings:
             return msgspec.json.decode(settings, type=Run)
@@ -152,13 +152,13 @@ def origin_of(checkpoint: Path) -> Origin:
 
 
 def last_saved(checkpoints: Path, others: Collection[str] = ()) -> Path | None:
-    """Return the checkpoint from which the job in ``checkpoints`` continues if its store is gone. The jobs
-    with the ids ``others`` only share that folder.
+    """Return the checkpoint from which the job in ``checkpoints`` continues if its store is gone. Checkpoints
+    of the jobs with the ids ``others``, which share the folder, are ignored.
 
-    That is the newest one of the latest run that has recorded any, whether or not it is intact. A run's
-    initial state counts if an operator has told that run to skip samples. Otherwise the run may never have
-    begun (!), so its initial state is used only without any other, and if it came from a checkpoint.
-    Raises BadCheckpoint.
+    The result is the newest checkpoint, intact or not, of the latest run that has recorded any. A run's
+    initial state counts too if an operator has told that run to skip samples. Otherwise the run may never
+    have begun (!), so its initial state is a last resort, and only if it came from a checkpoint. Raises
+    BadCheckpoint.
     """
 
     def own(paths: Iterable[Path]) -> list[Path]:

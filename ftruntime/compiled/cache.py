@@ -30,7 +30,7 @@ LOG = "build.log"
 
 @contextlib.contextmanager
 def cached_core() -> Iterator[None]:
-    """Use the cached core in the body and in its child processes; without one, build it after a long body."""
+    """Use the cached core in this block and its children. If there is none, build it after a long block."""
     if finder.VARIABLE in os.environ or any(name in sys.modules for name in finder.CORE):
         yield
         return

@@ -134,7 +134,7 @@ def _packed(body: bytes) -> bytes:
 
 
 def write_all(file: int, content: bytes) -> None:
-    """Write all of ``content``, also after a short write. A full disk only fails the next, with OSError."""
+    """Write all of ``content``. On a full disk a write is short, and only the next one raises OSError."""
     view = memoryview(content)
     while view:
         view = view[os.write(file, view) :]

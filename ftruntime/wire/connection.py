@@ -121,7 +121,7 @@ class Connection:
             self._flush()
 
     def withdraw(self, tag: object) -> bool:
-        """Take back the unsent frames of ``tag``. Returns False if one has begun, and so goes on."""
+        """Drop the unsent frames with ``tag``. Returns False if one is partly sent, and so stays queued."""
         kept = [f for f in self._queue if f.begun or f.tag != tag]
         if len(kept) != len(self._queue):
             self._queue = deque(kept)
@@ -134,8 +134,8 @@ class Connection:
         self._wait_to_write(bool(self._queue) and not paused)
 
     def lose_after(self, seconds: float) -> None:
-        """Lose a peer that has acknowledged nothing for ``seconds``. The kernel's default of a quarter of an
-        hour suits only peers that another timeout covers."""
+        """Treat the connection as lost once the peer has acknowledged nothing for ``seconds``. The kernel's
+        default of 15 minutes suits only peers that another timeout covers."""
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1000 * seconds))
 
     def _flush(self) -> None:
@@ -145,7 +145,7 @@ class Connection:
         self._flushing = False
 
     def _flushed(self) -> bool:
-        """Send until the queue is empty (True), or the socket is full or others have their turn."""
+        """Send until the queue is empty (True), or the socket is full or ``turn`` bytes are sent (False)."""
         left = self.turn
         while self._queue and left > 0:
             try:
@@ -258,7 +258,7 @@ class Connection:
         self._make_room(HEADER.size)
 
     def _make_room(self, needed: int) -> None:
-        """Move what is left to the front, into a larger buffer if a body asks for one."""
+        """Move the unparsed bytes to the front of the buffer, which grows to at least ``needed`` bytes."""
         if self._start == self._end and needed <= len(self._buffer):
             self._start = self._end = 0
             return

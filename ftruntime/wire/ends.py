@@ -89,7 +89,8 @@ class Listener:
             self._loop.watch(self._sock, READ, self._accept)
 
     def _admit(self, connection: Connection) -> None:
-        """Evict the oldest handshake if full: members finish in a round trip, while others linger (!)."""
+        """Begin a handshake. If too many are pending, evict the oldest: members of the job finish within a
+        round trip, while other clients linger (!)."""
         if len(self._unproved) >= UNPROVED:
             next(iter(self._unproved.values())).give_up()
         handshake = Handshake(

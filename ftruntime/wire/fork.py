@@ -1,11 +1,11 @@
-"""Descriptors that a forked child must not keep.
+"""Closes the descriptors that a forked child must not keep.
 
-A child inherits every socket of a rank: a worker of a DataLoader, or whatever else a script forks. When the
-rank dies, its connections would stay open for as long as the child lives, and its port would go on taking
-connections: the other replicas would wait for time-outs. So a child closes them first of all.
+A child, such as a DataLoader worker, inherits every socket of a rank. When the rank dies, its connections
+would stay open for as long as the child lives, and its port would go on accepting connections, so the other
+replicas would wait for time-outs. A child therefore closes these sockets first of all.
 
-Gloo and UCX do not expose which sockets are theirs. Those lack close-on-exec, which Python and
-most client libraries set, so a rank's children are disconnected from all internet sockets without it.
+Gloo and UCX do not expose which sockets are theirs. Their sockets lack close-on-exec, which Python and most
+client libraries set, so a rank's children are disconnected from all internet sockets that lack that flag.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def closed_in_children(held: Held) -> Held:
 
 
 def disconnect_libraries_in_children() -> None:
-    """Have the children that this rank forks drop the connections of its libraries, and that to torch's
+    """Have the children that this rank forks drop its libraries' connections, and its connection to torch's
     store."""
     _rank_pids.add(os.getpid())
     if (port := os.environ.get("MASTER_PORT", "")).isdecimal():

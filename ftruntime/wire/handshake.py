@@ -90,8 +90,8 @@ def checked_token(token: str) -> bytes:
 
 
 class Refused(str):
-    """The reason of a failure that no retry changes: a wrong token or job name. Callbacks pass it on like any
-    other reason, and its type tells the two kinds apart."""
+    """The reason for a failure that no retry can fix: a wrong token or job name. Callbacks pass it on like
+    any other reason string, and only its type marks it as a refusal."""
 
 
 def is_refusal(reason: str) -> bool:
@@ -100,7 +100,7 @@ def is_refusal(reason: str) -> bool:
 
 
 def reworded(text: str, *reasons: str) -> str:
-    """Return ``text``, which quotes ``reasons``, as a refusal if any of them is one."""
+    """Return ``text``, a message that quotes ``reasons``, as a ``Refused`` if any of them is a refusal."""
     return Refused(text) if any(map(is_refusal, reasons)) else text
 
 

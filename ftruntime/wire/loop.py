@@ -149,8 +149,8 @@ class Loop:
     def _notice_pause(self, slept: float) -> None:
         """Detect a pause: time since timers last fired that was neither CPU time nor intended sleep.
 
-        The pause may have begun with the sleep, so timers are postponed by that too. Never twice in a row: a
-        machine that is always late must not keep timers from firing for ever.
+        Timers are postponed by the pause and by the sleep, during which the pause may have begun. That never
+        happens twice in a row, or timers would never fire on a machine that is always late.
         """
         mark = (self.now(), time.thread_time())
         passed, worked = mark[0] - self._mark[0], mark[1] - self._mark[1]

@@ -32,8 +32,8 @@ def addresses(host: str, port: int) -> list[str]:
 
 
 def look_up(loop: Loop, host: str, port: int, done: Callable[[list[str], str], object]) -> None:
-    """Call ``done`` on the loop with the addresses of ``host``, or with none and the reason. A look-up may
-    take many seconds, so that of a name has a thread of its own."""
+    """Call ``done`` on the loop with the addresses of ``host``, or with an empty list and the reason.
+    Resolving a name may take many seconds, so it runs on a thread of its own."""
     if is_numeric(host):
         loop.soon(lambda: done([host], ""))
         return

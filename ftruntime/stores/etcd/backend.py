@@ -88,9 +88,9 @@ class EtcdBackend:
         return self._view(), (*(self._book.report(kv) for kv in found.kvs), *self._write_refusal())
 
     def _write_refusal(self) -> tuple[Report, ...]:
-        """Return a report if etcd refuses writes, which leaders cannot then report. etcd checks quota and
-        permissions for both branches of a transaction, so a write in the branch that is never taken finds
-        out."""
+        """Return a report if etcd refuses writes, since leaders then cannot publish one. etcd checks quota
+        and permissions for both branches of a transaction, so the test puts a write into the branch that is
+        never taken."""
         try:
             self._asking.transact([], [], [self._book.put(self._book.keys.key("probe"))])
         except StoreUnavailable as refused:

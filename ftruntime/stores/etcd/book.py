@@ -54,7 +54,7 @@ class Book:
     # -- reading -------------------------------------------------------------------------------
 
     def opened(self, kv: Any) -> bytes:
-        """Verify the seal of ``kv`` and return its body. Even a key whose value is unused needs one (!)."""
+        """Verify the seal of ``kv`` and return its body. Even a key with an unused value needs a seal (!)."""
         return self._seal.open(kv.key.decode(errors="replace"), kv.value)
 
     def written(self, kv: Any) -> Written:

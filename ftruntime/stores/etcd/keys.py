@@ -31,11 +31,11 @@ class Keys:
         return f"{inside}/".encode(), f"{inside}0".encode()
 
     def before(self, folder: str, *names: int | str) -> tuple[bytes, bytes]:
-        """Return the range of the keys of earlier lives than the one that the last of ``names`` numbers."""
+        """Return the key range of all earlier lives. The last of ``names`` is the number of this life."""
         return self.folder(folder, *names[:-1])[0], self.key(folder, *names).encode()
 
     def after(self, folder: str, *names: int | str) -> tuple[bytes, bytes]:
-        """Return the range of the keys of later lives than the one that the last of ``names`` numbers."""
+        """Return the key range of all later lives. The last of ``names`` is the number of this life."""
         return self.key(folder, *names[:-1], int(names[-1]) + 1).encode(), self.folder(folder, *names[:-1])[1]
 
     def named(self, key: bytes) -> tuple[str, tuple[int, ...]]:

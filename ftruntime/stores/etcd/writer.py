@@ -144,7 +144,8 @@ class Writer:
         return self._unless([self._keys.after("register", kind, *_pair(member)) for kind in kinds], then)
 
     def _unless(self, later: list[tuple[bytes, bytes]], then: list[Any]) -> Any:
-        """Run ``then`` if ``later`` has no keys. A foreign key there raises Unsealed instead of fencing."""
+        """Run ``then`` if the ranges ``later`` are empty. A key without the job's seal raises Unsealed
+        instead of fencing."""
         done = self._line.transact([_none(keys) for keys in later], then, [_range(keys) for keys in later])
         for found in [] if done.succeeded else done.responses:
             for kv in found.response_range.kvs:
