@@ -171,6 +171,12 @@ def test_a_library_that_a_fork_must_not_inherit_is_imported_by_the_rank(host, ca
     assert seen["imported_by"] == process.pid and said in capsys.readouterr().err
 
 
+def test_imports_may_take_longer_than_a_short_limit_for_hangs(host, monkeypatch):
+    monkeypatch.setenv("FTHSDP_HANG_SECONDS", "0.1")
+    host.library.write_text(LIBRARY.format("__import__('time').sleep(0.5)"))
+    assert isinstance(host.run()[0], Forked)
+
+
 def test_a_library_whose_import_fails_half_way_is_left_to_the_rank(host, capsys):
     host.library.unlink()
     failing = "from . import part\nassert 'FTHSDP_ROOM' not in __import__('os').environ\n" + LIBRARY.format(1)

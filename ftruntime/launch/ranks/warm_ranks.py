@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import IO, ClassVar, Final, Protocol
 
 from ftruntime.launch.hook import SITE
-from ftruntime.limits import hang_seconds
+from ftruntime.limits import HANG_S, hang_seconds
 from ftruntime.observe import say
 from ftruntime.wire import Loop, Timer
 from ftruntime.wire.loop import READ
@@ -129,7 +129,8 @@ class WarmRanks:
             self._release()
             return
         self._is_new = True
-        self._ask(Imports(self._command, statements), min(hang_seconds(), 1e6))
+        # A limit that is tuned to short steps must not cut off the imports: each rank would repeat them.
+        self._ask(Imports(self._command, statements), min(max(hang_seconds(), HANG_S), 1e6))
         if self._meets and _uses_torch(statements) and self._importer.ident is None:
             self._importer.start()
 
