@@ -1,5 +1,7 @@
 """Lets a life contribute only when it has computed what another replica computes (design 3.13).
 
+While the job trains, the *witness* is the contributor whose results new lives compare with their own.
+
     the job       the life          what its leader does
     ------------  ----------------  -----------------------------------------------------------------------
     trains        is not admitted   Its ranks compute the samples that the witness trains on the state that
@@ -71,8 +73,8 @@ class Trial(NamedTuple):
 
 
 class Admission:
-    """Gets a leader's replica admitted, and vouches for others. ``proof`` goes into its record, if not
-    None."""
+    """Runs the admission of a leader's replica, and as the witness supplies the results that admit others.
+    ``proof`` is published in the replica's record, unless it is None."""
 
     __slots__ = (
         "_config",
@@ -135,7 +137,7 @@ class Admission:
 
     def _admit_as_founder(self, head: Head, me: MemberId, members: Members, out: list[Effect]) -> None:
         """Admit this life, because a plan has made it a contributor. It adopts the other contributors'
-        ``Standard`` if they have one, and otherwise derives one from their results, as the planner did."""
+        ``Standard`` (how closely results repeat), or derives one from their results like the planner."""
         assert self.proof is not None
         plan = head.plan
         records = [record for record in members.live_records(head) if record.member in plan.contributors]
@@ -150,7 +152,7 @@ class Admission:
         self._admit(standard)
 
     def _listen(self, head: Head, own: Record, records: list[Record], out: list[Effect]) -> None:
-        """Compare with the witness's newest result. If none will come, compare the scripts' descriptions."""
+        """Compare this life's result with the witness's newest, or their descriptions if none will come."""
         contributors = [record for record in records if record.member in head.plan.contributors]
         witness = witness_of(self._config, head.plan, contributors)
         theirs = Proof() if witness is None or witness.proof is None else witness.proof
@@ -183,7 +185,8 @@ class Admission:
             del self._heard[next(iter(self._heard))]
 
     def _leave_if_job_waits(self, head: Head, own: Record, members: Members, out: list[Effect]) -> None:
-        """Exit if this life disagrees, and the job cannot train a step that would give it another chance."""
+        """Exit if this life's result differs from the reference's, and too few replicas agree to train a step
+        that would give it another chance."""
         founding = members.founding(self._config, head, head.plan.base)
         claim = founding.claims.get(own.member)
         more_may_come = head.round == 1 and len(founding.claims) < self._config.replicas
@@ -207,7 +210,7 @@ class Admission:
         self._heard = {}
 
     def order(self, head: Head, members: Members, held: Lineage) -> Prove | None:
-        """Return what the ranks, which hold ``held`` and are idle, should compute now."""
+        """Return the test computation that the idle ranks should run on their state ``held``, or None."""
         is_going = head.status is Status.RUNNING and not head.finished
         if self.proof is None or self._trial is not None or not is_going:
             return None
@@ -252,8 +255,8 @@ class Admission:
         return Prove(ranges, passes, with_state=doubts, early=claim is None and not doubts)
 
     def awaits_witness(self, head: Head, held: Lineage) -> bool:
-        """Whether to keep the state ``held`` until the next commit. The witness's result for the round that
-        was just committed on that state may still be on its way."""
+        """Whether to delay the next update of the state ``held`` until another round commits, because the
+        witness's result for that state, which this life needs for its test, may still be on its way."""
         if self.proof is None or self.proof.admitted or self._trial is not None or held == self._tried:
             return False
         trains = head.status is Status.RUNNING and head.plan.kind is Kind.TRAIN
@@ -279,7 +282,7 @@ class Admission:
             self.proof = replace(self.proof, result=result)
 
     def computed(self, result: Result, own: Record | None, out: list[Effect]) -> None:
-        """Take the result of one pass of the trial. After the last pass, publish or compare it."""
+        """Store the result of one pass of the ``Trial``. After the last pass, publish or compare it."""
         trial = self._trial
         assert trial is not None and self.proof is not None
         results = (*trial.results, result)
@@ -334,7 +337,8 @@ class Admission:
 
 
 def _settled_standard(records: list[Record]) -> Standard | None:
-    """Return the ``Standard`` of an admitted life in ``records`` that knows if replicas agree, or None."""
+    """Return the ``Standard`` of an admitted life that has learnt whether replicas compute equal results, or
+    None if ``records`` has no such life."""
     admitted = (record.proof for record in records if record.proof is not None and record.proof.admitted)
     return next((proof.standard for proof in admitted if proof.standard.is_settled), None)
 

@@ -31,7 +31,7 @@ class Next(msgspec.Struct, frozen=True):
 
 
 class Settled(msgspec.Struct, frozen=True):
-    """The round has already ended. The caller gets its outcome, never a refusal (!)."""
+    """Says that the round has already ended, as ``fate``. A late caller gets this, never a refusal (!)."""
 
     fate: Fate
 
@@ -122,7 +122,7 @@ def _ready_and_level(member: MemberId, plan: Plan, members: Members) -> bool:
 
 
 def _accusers_among(unhappy: Iterable[MemberId], members: Members) -> list[MemberId]:
-    """Return the ``unhappy`` that blame a peer for a round that others completed. They must wait to retry."""
+    """Return the no-voters in ``unhappy`` that blame a peer for a round that commits. They get a penalty."""
     found = []
     for member in unhappy:
         record = members.record(member)
@@ -199,9 +199,9 @@ def _spoilt_alone(head: Head, members: Members) -> list[MemberId]:
 
 
 def _fails_its_hosts(guest: MemberId, missed: frozenset[Replica], head: Head, members: Members) -> bool:
-    """Whether ``guest``, a catcher that sends zeros, voted no and accuses only working contributors. Those
-    that a contributor accuses (``missed``) do not count as working. Such a catcher must be penalised, or it
-    could make every round fail (!)."""
+    """Whether ``guest``, a catcher that sends zeros in the ring, voted no and accuses only contributors that
+    work: they are live, not stalled, and not in ``missed``, the replicas that contributors accuse. Such a
+    catcher must be penalised, or it could make every round fail (!)."""
     record = members.record(guest)
     if guest in head.plan.contributors or record is None or not members.said_no(guest, head.round):
         return False
@@ -220,14 +220,15 @@ def accused(head: Head, members: Members) -> tuple[dict[Replica, frozenset[Repli
 
 
 def _fruitless(head: Head, opened: Plan) -> int:
-    """Return the new count of catch-up rounds without progress. It grows when a plan repeats the last."""
+    """Return the new count of catch-up rounds without progress, which grows if ``opened`` repeats a plan."""
     if opened.gist() != head.plan.gist():
         return head.fruitless if opened.kind is Kind.CATCH_UP else 0
     return head.fruitless + 1 if head.plan.catchers else 0
 
 
 def _all_accused(config: JobConfig, head: Head, members: Members, holders: Collection[MemberId]) -> bool:
-    """Whether all holders have reached the store but no peer for ``fruitless`` rounds (design 3.2)."""
+    """Whether no peer can reach any of the live ``holders`` of the state, after ``catch_up.fruitless`` rounds
+    without progress (design 3.2)."""
     if head.fruitless < config.catch_up.fruitless or not holders:
         return False
     out = unreachable_holders(head, members, {m.replica for m in holders})
@@ -235,7 +236,7 @@ def _all_accused(config: JobConfig, head: Head, members: Members, holders: Colle
 
 
 def unreachable_holders(head: Head, members: Members, holders: Collection[Replica]) -> frozenset[Replica]:
-    """Return the holders that every live member without the state accuses in its latest record."""
+    """Return those ``holders`` of the state that all other live members accuse in their latest records."""
     others = [r for r in members.live_records(head) if r.member.replica not in holders]
     if not others:
         return frozenset()
@@ -272,7 +273,7 @@ def _open(
 
 
 def _trim(config: JobConfig, head: Head, members: Members, chain: tuple[Commit, ...]) -> tuple[Commit, ...]:
-    """Forget the commits that nobody can need, and keep no more than the last ``chain_limit``.
+    """Return ``chain`` without the commits that nobody can need, and those before the last ``chain_limit``.
 
     The genesis and recorded checkpoints stay, however old. A rollback may go back to what any current
     member holds or fetches, leased or not, and a catcher walks on from there, so all later commits stay too.
@@ -314,7 +315,8 @@ def _steps_in_use(head: Head, records: list[Record], chain: tuple[Commit, ...]) 
 
 
 def _maybe_being_saved(config: JobConfig, head: Head) -> list[Commit]:
-    """Return the commits whose checkpoint may be under way. Only a state on the chain can be listed (!)."""
+    """Return the commits whose checkpoint may still be being written. They must stay on the chain, or the
+    head could not list that checkpoint (!)."""
     every = config.checkpoint_every
     rotating = [c.step for c in head.checkpoints if c.rotates]
     after = rotating[0] if len(rotating) >= config.checkpoints_kept else 0

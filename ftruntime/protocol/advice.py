@@ -73,8 +73,8 @@ def _said_yes(member: MemberId, head: Head, members: Members) -> bool:
 
 
 def _all_ready(config: JobConfig, head: Head, members: Members) -> bool:
-    """Whether all replicas that are not gone are ready. Every leader calls this on every change during
-    startup, so the cheap count comes first."""
+    """Whether every replica that has not ended for good is ready to contribute. Every leader calls this on
+    every change during startup, so the cheap count comes first."""
     expected = config.replicas - members.gone(head)
     ready = [record.member for record in members.records if record.ready]
     return len(ready) >= expected and sum(members.live(head, m) for m in ready) >= expected
@@ -114,8 +114,8 @@ def should_wait(config: JobConfig, head: Head, members: Members) -> bool:
 
 
 def _lacks_sums(head: Head, members: Members, catcher: Catcher) -> bool:
-    """Whether ``catcher`` has asked to be waited for, and still receives the sums of the open round. One that
-    has stopped reporting delays at most two rounds."""
+    """Whether ``catcher`` has asked commits to wait for it, and is still receiving the open round's sums. A
+    catcher that has stopped updating its record delays at most two rounds."""
     record = members.record(catcher.member)
     if record is None or not (record.lagging and catcher.holds and members.live(head, catcher.member)):
         return False
@@ -123,7 +123,7 @@ def _lacks_sums(head: Head, members: Members, catcher: Catcher) -> bool:
 
 
 def time_to_spare(t: Timeouts) -> float:
-    """Return the longest delay of a commit, in seconds. Even a late round must not time out during it (!)."""
+    """Return the seconds by which a commit may be delayed without even a late round timing out (!)."""
     return (t.close - t.round) / 2
 
 
@@ -133,7 +133,8 @@ def longest_wait(t: Timeouts) -> float:
 
 
 def _hurries(config: JobConfig, head: Head, members: Members, catcher: MemberId) -> bool:
-    """Whether ``catcher`` has exceeded its catch-up window before and is about to do so again.
+    """Whether to delay a commit because ``catcher`` is about to fall more than ``catch_up.window`` steps
+    behind, as it has before.
 
     At first only the last step of its window is delayed; each further failure doubles the number of steps.
     Delays stop once that number exceeds the window, so a catcher delays at most two windows of steps.

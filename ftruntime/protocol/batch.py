@@ -40,7 +40,7 @@ def deal(
     kept:       what contributors were dealt in the last attempt at this step. A contributor that is new in
                 this attempt is missing from the result if no microbatch is left for it
     slowdowns:  how many times longer than usual a replica takes for a sample
-    layouts:    of the contributors that are shrunk
+    layouts:    the layouts of the contributors that lack GPUs
     """
     layouts = layouts or {}
     owners = range(config.replicas) if config.batch == "constant" else contributors
@@ -70,7 +70,7 @@ def microbatch_counts(
     slowdowns: Mapping[Replica, float],
 ) -> dict[Replica, int]:
     """Return how many microbatches of a constant batch each replica gets, so that the last finishes as early
-    as possible. Each keeps at least those that it has ``done``."""
+    as possible. No replica gets fewer than its count in ``done``, which is from the step's last attempt."""
     total = config.replicas * config.samples_per_step // config.microbatch
     cost = {r: slowdowns.get(r, 1.0) for r in present}
     if done:
@@ -103,21 +103,21 @@ def sample_costs(
 def stretch(
     config: JobConfig, dealt: Mapping[Replica, Ranges], layouts: Mapping[Replica, ShrunkLayout]
 ) -> float:
-    """Return the time of the longest share, as a multiple of a usual step. Timeouts grow by this factor."""
+    """Return how long the slowest replica needs for its samples, in usual steps. Timeouts grow as much."""
     costs = sample_costs({}, layouts)
     longest = max((sample_count(ranges) * costs.get(r, 1.0) for r, ranges in dealt.items()), default=0.0)
     return max(1.0, longest / config.samples_per_step)
 
 
 def passes(config: JobConfig, step: Step) -> float:
-    """Return how many times its usual work a replica does in ``step``, with the checks that are due there.
-    Timeouts grow by this factor too."""
+    """Return a replica's work in ``step`` as a multiple of the usual, counting the computations that are
+    repeated to detect faulty GPUs. Timeouts grow by this factor."""
     recomputes = config.recompute_every > 0 and step % config.recompute_every == 0
     return 1 + config.duplicates(step) + recomputes * config.microbatch / config.samples_per_step
 
 
 def _unfinished_first(config: JobConfig, ledger: Ledger, own: dict[Replica, Ranges]) -> dict[Replica, Ranges]:
-    """Give each replica whose stream has ended an unassigned stream with samples left, while there is one."""
+    """Return the assignment ``own``, with replicas moved from used-up streams to free ones with samples."""
     left = [end - cursor for cursor, end in zip(ledger, config.stream_ends, strict=True)]
     taken = {ranges[0].stream for ranges in own.values()}
     waiting = sorted((-left[s], s) for s in range(len(ledger)) if left[s] > 0 and s not in taken)

@@ -29,7 +29,7 @@ def accusations(records: Iterable[Record], round: Round) -> dict[Replica, frozen
 def quarrels(
     before: Iterable[Quarrel], accused_by: dict[Replica, frozenset[Replica]], live: Collection[Replica]
 ) -> tuple[Quarrel, ...]:
-    """Return the pairs of live replicas that have failed to communicate since the last commit."""
+    """Return the pairs of live replicas that have failed to communicate, ``before`` or in this round."""
     now = {(min(one, peer), max(one, peer)) for one, accused in accused_by.items() for peer in accused}
     return tuple(sorted(pair for pair in {*before, *now} if pair[0] in live and pair[1] in live))
 
@@ -77,7 +77,8 @@ def blamed(accused_by: dict[Replica, frozenset[Replica]]) -> frozenset[Replica]:
 
 
 def punish(penalties: tuple[Penalty, ...], guilty: Iterable[MemberId], round: Round) -> tuple[Penalty, ...]:
-    """Add a strike in ``round`` for each of ``guilty``; drop penalties expired for ``FORGET`` rounds."""
+    """Return ``penalties`` with one more strike (offence) in ``round`` for each of ``guilty``, and without
+    those that expired ``FORGET`` rounds ago."""
     strikes = {p.member: p for p in penalties if p.until + FORGET > round}
     for member in guilty:
         old = strikes.get(member)
@@ -102,8 +103,8 @@ def is_stalled(penalty: Penalty, record: Record | None) -> bool:
 def reconsider(
     penalties: tuple[Penalty, ...], out: Collection[Replica], known: Iterable[Quarrel], round: Round
 ) -> tuple[Penalty, ...]:
-    """Revise penalties using all failed pairs of this step: replicas in ``out`` also miss the next round,
-    and the other replicas of those pairs may rejoin in it."""
+    """Return ``penalties`` revised for a new verdict: the culprits ``out`` also miss the next round, and the
+    other replicas of the step's ``known`` failed pairs may rejoin in it."""
     quarrelled = {replica for pair in known for replica in pair}
     found = []
     for member, until, strikes in ((p.member, p.until, p.strikes) for p in penalties):

@@ -49,14 +49,14 @@ class Branch:
         other.up = list(self.up)
 
     def hear_only(self, children: tuple[Position, ...]) -> None:
-        """Exchange messages with these ``children`` only; each represents others that behave identically. For
-        drivers that fold such positions. Must not be called while answers are outstanding."""
+        """Exchange messages with these ``children`` only, for drivers that run just one of several identical
+        ranks. Must not be called while answers are outstanding."""
         assert not self._calls, "whose answers are outstanding is not changed"
         self._children = children
         self._voters = (self.position, *children)
 
     def _relay(self, message: m.Message, out: list[Effect]) -> None:
-        """Pass an order on first, so that no subtree waits for this rank's own work."""
+        """Send an order to the children. Call it first, so that no subtree waits for this rank's own work."""
         replica = self.me.replica
         for child in self._children:
             out.append(Send((replica, child), message))
@@ -92,7 +92,7 @@ class Branch:
     def _cast_seal(
         self, voter: Position, round: Round, complete: bool, scalars: m.Scalars, out: list[Effect]
     ) -> None:
-        """Count an answer to a seal. One rank that lacks a bucket decides the result."""
+        """Count an answer to ``Seal``. The subtree answers "incomplete" once any rank lacks a bucket."""
         if self._children:
             ballot = self._ballots.setdefault(("seal", round), Ballot(self._voters))
             news = ballot.cast(voter, complete, scalars, None)

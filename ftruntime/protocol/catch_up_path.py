@@ -1,8 +1,8 @@
 """A catcher's path to the end of the chain, as tracked by its leader (design 3.5).
 
 A path starts at the state that the replica holds or fetches, and continues through the reduced gradients of
-later rounds, which the ranks hold. It is used only if it has no gap: a held round is applied only to its own
-base, and must be complete at every rank and on the chain (!).
+later rounds, which the ranks buffer as *held* rounds. It is used only if it has no gap: a held round is
+applied only to its own base, and must be complete at every rank and on the chain (!).
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class CatchUpPath:
         self.target, self.staged = None, False
 
     def vote(self, round: Round, yes: bool, scalars: Scalars) -> None:
-        """Record the ranks' vote on a held round. Complete and broken are both final."""
+        """Mark a held round as complete if ``yes``, and else as broken. Later votes change nothing."""
         held = self.rounds.get(round)
         if held is None or held.holding is not Holding.RECEIVING:
             return
@@ -115,7 +115,7 @@ class CatchUpPath:
         return None
 
     def pending(self, head: Head, held: Lineage) -> Round | None:
-        """Return the committed round that follows the state ``held`` if its sums still arrive, or None."""
+        """Return the committed round on the state ``held`` whose sums are still arriving, or None."""
         for round, entry in self.rounds.items():
             receiving = entry.plan.base.lineage == held and entry.holding is Holding.RECEIVING
             if receiving and head.fate_of(entry.plan) is Fate.COMMITTED:
@@ -123,7 +123,7 @@ class CatchUpPath:
         return None
 
     def useless(self, head: Head, held_step: int) -> Round | None:
-        """Return a held round that will never be applied (closed, cut off, broken or past), or None."""
+        """Return a held round that is closed, broken or already in the state, and so can be dropped."""
         if self.target is not None:  # a state that a rollback has cut off contains none of the new rounds
             held_step = min(held_step, self.target.step)
         for round, entry in self.rounds.items():
@@ -134,6 +134,6 @@ class CatchUpPath:
         return None
 
     def oldest_settled(self, head: Head) -> Round | None:
-        """Return the oldest held round whose outcome is known and not yet carried out, or None."""
+        """Return the oldest held round that the head shows as committed or closed, or None."""
         settled = [r for r, e in self.rounds.items() if head.fate_of(e.plan) is not Fate.OPEN]
         return min(settled) if settled else None

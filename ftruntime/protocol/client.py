@@ -78,7 +78,7 @@ class StoreClient:
 
     @property
     def stands(self) -> tuple[int, int]:
-        """The (epoch, version) that the next Cas expects."""
+        """The (epoch, version) of the stored head, which the next compare-and-set expects."""
         return NOTHING if self.stored_head is None else self.stored_head.order
 
     @property
@@ -97,7 +97,7 @@ class StoreClient:
         return number in self._calls
 
     def renumber(self, unawaited: Collection[str]) -> tuple[int, ...]:
-        """Abandon the calls with these purposes, and continue numbering after the last remaining call.
+        """Abandon the calls whose purpose is in ``unawaited``, and number new calls from the last one left.
 
         Returns the numbers of the remaining calls. Call numbers are only compared for equality.
         """
@@ -114,7 +114,7 @@ class StoreClient:
         return tuple(self._calls)
 
     def ask(self, purpose: str, request: store.Request, out: list[Effect]) -> None:
-        """Send ``request``; it is answered by ``answered`` or given up by ``expired``."""
+        """Send ``request`` and set its timeout. It is pending until ``answered`` or ``expired`` is called."""
         self._next += 1
         seen = NOTHING if self.head is None else self.head.known
         self._calls[self._next] = Call(purpose, request, seen, self._news)
@@ -122,7 +122,7 @@ class StoreClient:
         out.append(SetTimer("store", self._next, self._patience))
 
     def answered(self, number: int, answer: object, out: list[Effect]) -> Call | None:
-        """Process an answer. Returns None for an abandoned call; its head still updates the view."""
+        """Update the view from the answer to call ``number``. Return the call, or None if it was given up."""
         call = self._calls.pop(number, None)
         if isinstance(answer, store.View):
             fits = self._see(answer.head, self._went_back(call, answer.head), out)
@@ -182,7 +182,7 @@ class StoreClient:
             del self._records[old]
 
     def _see(self, head: Head | None, went_back: bool, out: list[Effect]) -> bool:
-        """Advance to ``head``. Returns whether the records and leases of the same answer may be used."""
+        """Adopt ``head`` unless it is stale. Return whether the records and leases read with it are valid."""
         if self.head is None or (head is not None and head.known >= self.head.known):
             branch = self.head is not None and head is not None and not descends(head, self.head)
             self.stored_head, self.lost = head, branch

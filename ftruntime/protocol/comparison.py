@@ -57,8 +57,8 @@ class Verdict(enum.IntEnum):
 class Comparison:
     """Compares a rank's checksums with those of its peers in other replicas, once in ``every`` steps.
 
-    strict:   ``every`` is the job's ``compare_every``
-    verdict:  on the newest round that is compared
+    strict:   whether ``every`` is the job's ``compare_every``, under which a split stops the job
+    verdict:  the result for the newest round that is compared (see the module's table)
     accused:  members that differ from the majority, or whose checksums are overdue
     reason:   a description of the problem; "" if none is known
     """
@@ -127,7 +127,7 @@ class Comparison:
         return _due(plan, 1 if self._strict and plan.base.step in FIRST_STEPS else self._every)
 
     def blocks_yes(self, plan: Plan) -> bool:
-        """Whether this rank may not say yes to the round of ``plan`` (yet)."""
+        """Whether the comparison forbids a yes vote on ``plan``: it is unfinished, or has found a fault."""
         return self.round == plan.round and self.verdict not in (Verdict.ALIKE, Verdict.UNDECIDED)
 
     @property
@@ -139,13 +139,13 @@ class Comparison:
         return tuple(member for member in self._plan.contributors if member not in checksums)
 
     def wait(self, seconds: float, out: list[Effect]) -> None:
-        """Start the timeout for peers' checksums, if only those are missing. It starts once a round (!)."""
+        """Start the timeout for peers' checksums, once a round (!), if this rank already has its own."""
         if self._awaited < self.round and self.silent and self._me not in self.silent:
             self._awaited = self.round
             out.append(SetTimer("checksums", self.round, seconds))
 
     def waited(self, round: Round) -> bool:
-        """Handle the timeout. Returns whether checksums of ``round`` are still missing."""
+        """Accuse the peers whose checksums of ``round`` have timed out, and return whether there are any."""
         if self._plan is None or self.round != round or not self.silent:
             return False
         self.accused, ranks = self.silent, ", ".join(map(self._rank, self.silent))
@@ -160,8 +160,9 @@ class Comparison:
         return True
 
     def recompute(self, plan: Plan, out: list[Effect]) -> None:
-        """Order the test microbatch if it is due. Call it before ``begin``. The decision depends only on
-        plans, never on answers to this rank, because all ranks of a replica must compute together."""
+        """Order the microbatch that all contributors compute and compare, if it is due. Call it before
+        ``begin``. Only plans decide, never this rank's answers, as a replica's ranks must compute
+        together."""
         base = plan.base
         if _due(plan, self._recompute_every) and self._recomputing != base.lineage:
             self._recomputing, self._gradient_sums = base.lineage, b""
@@ -184,14 +185,14 @@ class Comparison:
         self._judge(plan)
 
     def summed(self, lineage: Lineage, sums: bytes, names: tuple[str, ...], out: list[Effect]) -> None:
-        """Take the checksums of this rank's state ``lineage``: ``WIDTH`` bytes for each of ``names``."""
+        """Store the checksums of this rank's state ``lineage``: ``WIDTH`` bytes for each of ``names``."""
         plan = self._plan
         if plan is not None and plan.base.lineage == lineage:
             self._state_sums, self._names = sums, names
             self._send_if_whole(plan, out)
 
     def recomputed(self, lineage: Lineage, sums: bytes, out: list[Effect]) -> None:
-        """Take the checksums of the test microbatch's gradients: ``WIDTH`` bytes for each bucket."""
+        """Store the checksums of the common microbatch's gradients: ``WIDTH`` bytes for each bucket."""
         plan = self._plan
         if plan is not None and plan.base.lineage == lineage:
             self._gradient_sums = sums
@@ -247,7 +248,7 @@ class Comparison:
             checksums.pop(self._me, None)
 
     def remark(self) -> str:
-        """Return the warning for a mismatch without a majority, or "". The same one is not repeated."""
+        """Return the warning for a mismatch without a majority, or "" if there is none or it is a repeat."""
         if self.verdict is Verdict.ALIKE:
             self._reported = ""
         if self.verdict is not Verdict.UNDECIDED or self._reported == self._gist():

@@ -103,7 +103,7 @@ class Ftar(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     wire_dtype: Literal["same", "bfloat16"] = "same"
 
     def shape(self, members: int) -> Geometry:
-        """Return how a round of ``members`` is cut into chunks. An external sum counts as one member."""
+        """Return the chunks of a round in a ring of ``members``, or of one if ``sums`` is not "ring"."""
         return geometry(self.buckets, members if self.sums == "ring" else 1, self.chunk_bytes, self.slots)
 
 

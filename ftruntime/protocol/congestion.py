@@ -15,7 +15,7 @@ import msgspec
 
 
 class Tier(enum.IntEnum):
-    """Says how far apart the ends of a link are, by the smallest part of the network that has both."""
+    """Says how far apart the ends of a link are: in the same rack, zone, building or region."""
 
     RACK = 0
     ZONE = 1
@@ -29,8 +29,8 @@ GAIN: Final = {Tier.RACK: 4, Tier.ZONE: 2, Tier.BUILDING: 1, Tier.REGION: 1}
 
 
 class Window(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A congestion window: ``size`` chunks, 1 to ``limit``, may be in flight. ``credit`` acks count towards
-    its next growth."""
+    """A congestion window: ``size`` chunks, 1 to ``limit``, may be in flight. ``credit`` counts the acks
+    since it last grew."""
 
     tier: Tier
     limit: int
@@ -38,7 +38,7 @@ class Window(msgspec.Struct, frozen=True, array_like=True, gc=False):
     credit: int = 0
 
     def acked(self, chunks: int) -> Window:
-        """Return the window after ``chunks`` more acks. Each full window widens it by the tier's gain."""
+        """Return the window after ``chunks`` more acks. Every ``size`` acks add the tier's ``GAIN``."""
         size, credit = self.size, self.credit + chunks
         while size < self.limit and credit >= size:
             credit -= size
@@ -51,6 +51,6 @@ class Window(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def fresh_window(tier: Tier, slots: int) -> Window:
-    """Return the congestion window of an unused link of this tier, which has at least one of ``slots``."""
+    """Return the initial congestion window of a link of ``tier``: between 1 and ``slots`` chunks."""
     assert slots >= 1, "a link without slots carries nothing"
     return Window(tier, slots, max(1, slots // START[tier]))

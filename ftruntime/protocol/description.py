@@ -33,7 +33,7 @@ class Program(msgspec.Struct, frozen=True):
     """Describes a script: its code, its arguments, and what it makes before it loads any state.
 
     arguments:  its command line, without secrets
-    versions:   of Python and of the imported libraries, and the kind of processor
+    versions:   the versions of Python and of the imported libraries, and the kind of processor
     seed:       the seed of torch's generator, which is random unless the script has set it
     draws:      a digest of that generator's state once the model is made
     data:       digests of some samples, by names that mean the same samples in every process
@@ -44,7 +44,7 @@ class Program(msgspec.Struct, frozen=True):
     variables:  digests of the environment variables that its source files name
     tensors:    the type, shape and placement of the state's tensors; names that differ only in numbers share
                 an entry
-    parts:      the names of the parts of a sketch (``proof.py``)
+    parts:      the names of the tensors in each part of a gradient's sketch (``proof.py``)
     order:      a digest of the size, order and seed of the data
     own_data:   whether its own code makes the samples, and so may augment them differently in each replica
     """
@@ -65,7 +65,7 @@ class Program(msgspec.Struct, frozen=True):
     own_data: bool = False
 
     def edits(self, of_job: Program) -> list[str]:
-        """Name the differences in code and arguments."""
+        """Return a phrase for each way in which the code and arguments differ from the job's, ``of_job``."""
         found = []
         if self.main and of_job.main and self.main != of_job.main:
             found.append(f"the script is {self.main} and was {of_job.main}")
@@ -78,17 +78,17 @@ class Program(msgspec.Struct, frozen=True):
         return found
 
     def upgrades(self, of_job: Program) -> list[str]:
-        """Name the libraries that have other versions."""
+        """Return a phrase for each of the first few libraries whose version differs from the job's."""
         names = differing(self.versions, of_job.versions)[:NAMED]
         return [f"{name} is {self.versions[name]} and was {of_job.versions[name]}" for name in names]
 
     def surroundings(self, of_job: Program) -> list[str]:
-        """Name the differences in libraries and environment variables."""
+        """Return phrases for the libraries and environment variables that differ from the job's."""
         names = differing(self.variables, of_job.variables)[:NAMED]
         return self.upgrades(of_job) + [f"the variable {name} has another value" for name in names]
 
     def other_tensor(self, of_job: Program) -> str:
-        """Name a tensor with another type, shape or placement, as the end of a sentence; "" if none has."""
+        """Return a clause ", since ..." on a tensor with another type, shape or placement, or ""."""
         for name in differing(self.tensors, of_job.tensors):
             return f", since {name} is {self.tensors[name]}, and was {of_job.tensors[name]}"
         return ""
@@ -102,11 +102,11 @@ class _Described(msgspec.Struct):
 class Differences(NamedTuple):
     """Names how the description of a life differs from that of another.
 
-    conflicts:     in layout or data, with which no life may join, whatever it computes
-    samples:       in data that the script's own code makes; a conflict unless results depend on the replica
-    edits:         in code or arguments, which may leave the computation as it is
-    surroundings:  in libraries or environment variables
-    is_known:      whether both describe their program
+    conflicts:     differences in layout or data, with which no life may join, whatever it computes
+    samples:       differences in data that the script makes; a conflict unless results depend on the replica
+    edits:         differences in code or arguments, which may leave the computation as it is
+    surroundings:  differences in libraries or environment variables
+    is_known:      whether both descriptions contain a ``Program``
     """
 
     conflicts: Sequence[str] = ()
@@ -145,7 +145,7 @@ def _without_own_options(program: Program) -> Program:
 
 
 def part_name(description: bytes, part: int) -> str:
-    """Return " in " and the name of a part of a sketch, or "" if ``description`` has none."""
+    """Return " in NAME" for the tensors in part number ``part`` of a gradient's sketch, or "" if unknown."""
     names = (_decoded(description).program or Program()).parts
     return f" in {names[part]}" if part < len(names) else ""
 
@@ -166,7 +166,7 @@ def some(names: list[str]) -> str:
 
 
 def _unshared(words: list[str], others: list[str]) -> str:
-    """Quote the rest of ``words`` from where they differ from ``others``, with the option just before."""
+    """Quote a command line's ``words`` from the first that differs from ``others``, or from its option."""
     pairs = enumerate(zip(words, others, strict=False))
     first = next((at for at, (one, other) in pairs if one != other), min(len(words), len(others)))
     if first and words[first - 1].startswith("-"):
@@ -184,7 +184,7 @@ def unpacked(description: bytes) -> bytes:
 
 
 def differences(own: bytes, of_job: bytes) -> str:
-    """Name the settings that both descriptions have with other values. Returns "" if there are none."""
+    """Return a text that names each setting whose value differs between the two descriptions, or ""."""
     theirs = dict(_settings(of_job))
     found = {
         name: f"{ARGUMENTS.get(name, name)} is {_shown(value)} here and {_shown(theirs[name])} in the job"

@@ -34,8 +34,8 @@ class Donor:
     """Keeps frozen copies of one rank's shard, and serves their ranges to replicas that catch up.
 
     ranges:       number of ranges in this rank's shard
-    max_frozen:   frozen copies at one time, as host memory allows; one more is not made
-    max_waiting:  early requests kept; one more is refused
+    max_frozen:   the most frozen copies that host memory allows at one time; further ones are not made
+    max_waiting:  the most requests that may wait for their plan; further ones are refused
     """
 
     __slots__ = (
@@ -76,7 +76,7 @@ class Donor:
         return twin
 
     def plan(self, wanted: Wanted, held: Target | None, out: list[Effect]) -> None:
-        """Handle a new plan: freeze ``held`` if it is wanted, and release copies that no longer are.
+        """Follow a new plan: copy the state ``held`` if it is ``wanted``, and free the copies that are not.
 
         Call it before any other effect of the plan, with the state that this rank holds then (None
         without one): Freeze must come before whatever changes the state (!) (design 3.5). A wanted

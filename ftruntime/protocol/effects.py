@@ -38,7 +38,7 @@ class Post(Effect, frozen=True, array_like=True, tag=True, gc=False):
            it is this rank's own first share.
     send:  transfer ``give`` to the right neighbour at once (else a later Post with take == -1
            and ``filled`` True transfers the slot that is already filled)
-    push:  the Chunk's ``push`` flag
+    push:  ask the neighbour to acknowledge the chunk at once
     The geometry of the round (``geometry.Geometry``) says what piece of which bucket a number is.
     """
 
@@ -130,7 +130,7 @@ class Apply(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Drop(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Throw the reduced (or held) buffer of ``round`` away. Local gradients stay retained."""
+    """Discard the summed gradients of ``round``. This rank's own gradients are kept for a retry."""
 
     round: Round
 
@@ -146,14 +146,14 @@ class FreeSums(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Freeze(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Copy the state (step, lineage) to host, before anything changes it."""
+    """Copy the state (step, lineage) to host memory for catchers, before anything changes it."""
 
     step: Step
     lineage: Lineage
 
 
 class Release(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Free the frozen copy of ``lineage``."""
+    """Free the copy of the state ``lineage`` that Freeze has made."""
 
     lineage: Lineage
 
@@ -167,7 +167,7 @@ class SendRange(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Stage(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Keep the range that has just arrived in the staging buffer of ``lineage``."""
+    """Keep range ``index``, which has just arrived, in the buffer that collects the state ``lineage``."""
 
     lineage: Lineage
     index: int
@@ -180,7 +180,7 @@ class Unstage(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Restore(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Stage this rank's shard from checkpoint ``name`` ("initial": from the initial state).
+    """Load this rank's shard from checkpoint ``name``, or from the "initial" state, into the staging buffer.
 
     Answered by Restored.
     """
@@ -226,8 +226,8 @@ class Recompute(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Try(Effect, frozen=True, array_like=True, tag=True):
-    """Compute the gradients of ``ranges`` on the state that is held, outside any round. They are sketched and
-    thrown away. Answered at position 0 by Sketched, for the whole replica."""
+    """Compute the gradients of ``ranges`` on the current state, outside any round, and keep only their sketch
+    (a short fingerprint, see ``proof.py``). Answered at position 0 by Sketched, for the whole replica."""
 
     ranges: tuple[SampleRange, ...]
     with_state: bool
@@ -257,7 +257,7 @@ class Exit(Effect, frozen=True, array_like=True, tag=True, gc=False):
     """End this process. Without ``restart`` it must not start again: it was fenced, or the job stops.
 
     overdue:  a rank took longer than ``timeouts.round`` for an order, as long work in the script does
-    suspect:  the replica computes otherwise than the job, and its host may be the cause
+    suspect:  the replica's results differ from those of the others, and its host may be the cause
     """
 
     reason: str

@@ -68,7 +68,8 @@ class Ending:
         return self.state is EndingState.LINGERING and tag == self._number
 
     def timer(self, tag: int, config: JobConfig, out: list[Effect], counts: bool = True) -> None:
-        """Count one period of waiting, unless a replica is paused, since it will need the last state."""
+        """Start the next ``linger`` period. The last one ``counts`` as waited unless a replica is paused,
+        since that replica will need the final state."""
         if self.awaits(tag):
             self._passed += int(counts)
             self._wait(config, out)
@@ -100,7 +101,7 @@ class Ending:
         return bool(is_safe) and self._over()
 
     def headless(self) -> bool:
-        """Whether this replica, which has the final state, has waited long enough for a lost head."""
+        """Whether this replica, which has the final state, may stop waiting for the store's lost head."""
         return self._passed > 0 and self._over()
 
     def stranded(self, head: Head, config: JobConfig, members: Members, me: MemberId) -> bool:
@@ -133,9 +134,9 @@ class Ending:
 def is_final(config: JobConfig, head: Head, members: Members) -> bool:
     """Whether the job has reached its last step, and must not roll back from it.
 
-    That is so once a checkpoint has the last state, or while a replica may have ended well with it: its
+    That is so once a checkpoint has the last state, or while a replica may have finished with it: its
     script may have exported that model, and training the step again would give the job a second result (!).
-    With ``save_last`` no replica ends well without the checkpoint.
+    With ``save_last`` no replica exits successfully without the checkpoint.
     """
     if not head.finished or config.revision == 1:
         return head.finished
@@ -177,6 +178,6 @@ def servers(head: Head, members: Members, me: MemberId) -> list[MemberId]:
 
 
 def readable(head: Head, members: Members) -> str:
-    """Return the name of the newest state's checkpoint, or "" if it has none or nobody can read it."""
+    """Return the name of the newest state's checkpoint, or "" if there is none that a replica can read."""
     name = head.stored(head.end.lineage)
     return "" if name in members.unreadable(head) else name

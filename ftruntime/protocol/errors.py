@@ -39,7 +39,7 @@ class ConfigError(ValueError):
 
 
 def passes_differ(step: int, bucket: int) -> str:
-    """Return the message with which a rank exits if the two passes of ``duplicate_every`` differ."""
+    """Return the exit message of a rank that has computed ``step`` twice, and got different gradients."""
     return (
         f"at step {step}: silent corruption: two passes over the same samples differ in bucket {bucket}; "
         "set duplicate_every to 0 if the step is not deterministic"

@@ -39,7 +39,7 @@ class TimerFired(Event, frozen=True, array_like=True, tag=True, gc=False):
 class BucketReady(Event, frozen=True, array_like=True, tag=True, gc=False):
     """The local gradient of ``bucket`` is ready (buckets come in order 0, 1, ...).
 
-    finite: False if some of it is infinite or not a number; only where ``not_finite`` asks for it
+    finite: False if some of it is infinite or NaN; it is checked only if ``not_finite`` needs that
     """
 
     round: Round
@@ -50,7 +50,7 @@ class BucketReady(Event, frozen=True, array_like=True, tag=True, gc=False):
 class Computed(Event, frozen=True, array_like=True, tag=True, gc=False):
     """Forward and backward of ``samples`` in ``step`` took ``seconds``, whatever the round's outcome.
 
-    Only for a Launch that kept nothing, and not if ``stragglers`` is ``ignore``.
+    It is sent only for a Launch that reused no gradients, and not if ``stragglers`` is ``ignore``.
     waited_s: the part of ``seconds`` spent waiting for other ranks of the replica, if known
     """
 
@@ -73,7 +73,8 @@ class Summed(Event, frozen=True, array_like=True, tag=True):
 
 
 class Sent(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """The wire no longer needs the send slots of chunks below ``count`` (only where asked for)."""
+    """The chunks below ``count`` have been transferred, so their send slots are free. A driver reports this
+    only if ``Geometry.needs_completions`` is set."""
 
     round: Round
     count: int
@@ -131,7 +132,7 @@ class Checksummed(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class UpdateKnown(Event, frozen=True, array_like=True, tag=True):
-    """Tells a leader the rates and options of the coming update, before its replica computes ``plan``."""
+    """Tells a leader the learning rates and optimizer options for ``plan``, before its replica computes."""
 
     plan: Plan
     settings: Settings
@@ -145,7 +146,7 @@ class Recomputed(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Sketched(Event, frozen=True, array_like=True, tag=True):
-    """Gives a leader its replica's sketch of a gradient: from a Try if ``tried``, and else from a Launch."""
+    """Gives a leader its replica's gradient fingerprint: from a Try if ``tried``, else from a Launch."""
 
     result: Result
     tried: bool
@@ -158,7 +159,7 @@ class Restored(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Warm(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """Warm-up is done and the connections asked for are up."""
+    """Answers WarmUp: the warm-up step is done, and the connections that Connect asked for are up."""
 
 
 class Saved(Event, frozen=True, array_like=True, tag=True, gc=False):

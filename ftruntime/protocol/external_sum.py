@@ -46,8 +46,8 @@ MOVES: Final[dict[ExternalSumState, frozenset[ExternalSumState]]] = {
 
 
 class ExternalSum:
-    """Tracks an all-reduce of ``round`` that the driver runs itself. Its sums are ``chunks`` chunks for
-    learners. ``copy.copy`` makes an independent copy.
+    """Tracks an all-reduce of ``round`` that the driver runs itself. A tap forwards its sums in ``chunks``
+    chunks. ``copy.copy`` makes an independent copy.
 
     failure:  why the sum did not succeed
     """
@@ -70,7 +70,7 @@ class ExternalSum:
         return self._chunks if self.complete else 0
 
     def leave(self, out: list[Effect]) -> None:
-        """Abort the all-reduce to get its result quickly, because the leader has sealed the round."""
+        """Abort the all-reduce to learn its result quickly, because the leader is giving the round up."""
         if self.state is ExternalSumState.SUMMING:
             self._move(ExternalSumState.LEAVING)
             out.append(Abort(self._round))

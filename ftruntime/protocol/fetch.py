@@ -69,12 +69,12 @@ class _Source:
 
 
 class Fetch:
-    """Fetches ``ranges`` ranges of ``target``; at most one per rank at a time (design 3.5).
+    """Fetches a rank's shard of the state ``target`` in ``ranges`` parts, one fetch at a time (design 3.5).
 
-    tag:            names this fetch's timers among all fetches of this process
+    tag:            tells this fetch's timers from those of the process's other fetches
     window:         requests that may be unanswered at one donor
     range_timeout:  seconds; a range is late between one and two of them after it was asked for
-    max_strikes:    see the table of donors above
+    max_strikes:    by how many a donor's late or corrupt ranges may outnumber its intact ones (see above)
     """
 
     __slots__ = (
@@ -137,7 +137,7 @@ class Fetch:
 
     @property
     def donors(self) -> tuple[MemberId, ...]:
-        """Donors whose answers count, in the order of the plan."""
+        """The donors that the plan names and whose connection is not lost, in the order of the plan."""
         return tuple(self._donors)
 
     @property
@@ -147,7 +147,7 @@ class Fetch:
 
     @property
     def unreachable(self) -> tuple[MemberId, ...]:
-        """Donors that should have served and did not answer: lost, or struck out."""
+        """The donors whose connection was lost, or that sent too many late or corrupt ranges."""
         return (*self._lost, *self.struck)
 
     def outstanding(self) -> dict[MemberId, int]:
@@ -303,7 +303,7 @@ class Fetch:
             source.asked.clear()
 
     def _fill(self, usable: list[_Source], now: float, out: list[Effect]) -> None:
-        """Spread requests evenly, in order of index, up to each donor's allowance."""
+        """Request missing ranges in order, evenly from the ``usable`` donors, until their windows fill."""
         room = list(usable)
         while room:
             source = min(room, key=lambda s: len(s.asked))  # on a tie the first of the plan
@@ -318,7 +318,8 @@ class Fetch:
             out.append(Send((source.member.replica, self._position), request))
 
     def _pick(self, source: _Source, alone: bool) -> int | None:
-        """Take the first missing range that is not requested and that ``source`` did not just fail on."""
+        """Choose the next range to request from ``source``, or None. A range that it has just failed to
+        deliver is chosen only if it is ``alone``, the only usable donor."""
         again = [i for i, failed in self._retry.items() if alone or failed != source.member]
         if again:
             index = min(again)

@@ -13,7 +13,7 @@ from .messages import Scalars
 
 
 def fold(parts: list[Scalars]) -> Scalars:
-    """Add scalars in the order of the list, which depends on the shape of the tree alone (design 3.3)."""
+    """Sum ``parts`` elementwise in list order, which only the shape of the tree determines (design 3.3)."""
     total = parts[0]
     for part in parts[1:]:
         total = tuple(a + b for a, b in zip(total, part, strict=True))
@@ -41,7 +41,7 @@ class Ballot:
         return other
 
     def cast(self, voter: Position, yes: bool, scalars: Scalars, report: ErrorReport | None) -> bool | None:
-        """Count a vote and return what to forward (see the class)."""
+        """Count a vote. Return True if all now say yes, False at the first no, and otherwise None."""
         if not yes:
             self._yes.pop(voter, None)
             if self._said_no:
@@ -57,7 +57,7 @@ class Ballot:
 
 
 class RollCall:
-    """Tracks which ranks of a subtree have acknowledged a request, and whether one of them is stalled."""
+    """Tracks which ranks of a subtree have answered an order, and if one still computes a dropped round."""
 
     __slots__ = ("_missing", "stalled")
 

@@ -47,8 +47,8 @@ class Piece(NamedTuple):
 
 
 class Place(NamedTuple):
-    """Says which chunk a number stands for: ``chunk`` of the partition of ``bucket`` that moves at
-    ``step``."""
+    """Locates a numbered chunk: it is number ``chunk`` in the partition of ``bucket`` that is sent in ring
+    step ``step``."""
 
     bucket: int
     piece: int
@@ -146,7 +146,8 @@ class Geometry:
         return Place(piece.bucket, at, step, piece.chunk + chunk)
 
     def locate_finished(self, index: int) -> Place:
-        """Return the place of summed chunk ``index``. At member i it is in ``received_partition(i, step)``.
+        """Return the place of the ``index``-th chunk whose sum is finished. At member i it lies in the
+        partition ``received_partition(i, step)``.
 
         A ring of one finishes its own chunks, at step -1. Raises IndexError outside 0 .. finished_total-1.
         """

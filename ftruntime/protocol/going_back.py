@@ -10,7 +10,7 @@ SOURCES = {"live": "the state that a replica still holds", "initial": "its initi
 
 
 class Announcer:
-    """Makes a leader say each rollback once, and each new reason why it cannot read a checkpoint.
+    """Makes a leader log each rollback once, and each new reason why it cannot read a checkpoint.
 
     ``problem`` is the latest such reason, or "" once a state was fetched.
     """
@@ -22,7 +22,7 @@ class Announcer:
         self.problem = ""
 
     def see(self, head: Head, out: list[Effect]) -> None:
-        """Announce a rollback that has happened in this process's life, or in the round in which it joins."""
+        """Log the head's latest rollback if it is new, or has opened the round in which this life joins."""
         latest = 0 if head.rollback is None else head.rollback.round
         if latest != self._rollback and latest and (self._rollback is not None or latest == head.round):
             out.append(Note("rollback", head.round, describe_rollback(head)))
@@ -68,8 +68,8 @@ def saved_step(head: Head) -> Step:
 
 
 def describe_skipping(head: Head) -> str:
-    """Say why a job that ends with ``head`` has failed because it skips its updates, or return "". One
-    skipped update is no failure: a scale that grows overflows from time to time."""
+    """Return the error message for a job whose last updates were skipped for non-finite gradients, or "". One
+    skipped update is no failure: a loss scale that grows overflows from time to time."""
     if head.skipped < 2:
         return ""
     good = [checkpoint.name for checkpoint in head.checkpoints if not checkpoint.name.endswith(SKIPPING)]

@@ -56,7 +56,7 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def rotates(self) -> bool:
-        """Whether it is one of the ``checkpoints_kept``, and so displaces the oldest of them."""
+        """Whether it is an ordinary checkpoint, of which only the newest ``checkpoints_kept`` are kept."""
         return not self.name.endswith((MILESTONE, SKIPPING))
 
 
@@ -64,7 +64,8 @@ Quarrel: TypeAlias = tuple[Replica, Replica]  # two replicas that could not talk
 
 
 class Penalty(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An accused member stays out of plans before round ``until``; each strike doubles the time."""
+    """Keeps a blamed ``member`` out of plans before round ``until``. ``strikes`` counts how often it was
+    blamed, and each strike doubles the time."""
 
     member: MemberId
     until: Round
@@ -87,7 +88,7 @@ class Rollback(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Footprint(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An ancestor of a head: its order and the digest of its content."""
+    """Identifies an earlier head by its (epoch, version), ``order``, and its content's digest, ``mark``."""
 
     order: tuple[int, int]
     mark: str
@@ -131,7 +132,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
                 state lineage(0) with round 0, which is always a rollback target
     incarnations: (latest incarnation, nonce of its registration) of each replica, 0 if none yet
     job:        digest of the configuration that every member must share
-    closes:     consecutive closes of a step; doubles the durations of the next plan
+    closes:     how often in a row the step's rounds were closed; each time doubles the next plan's timeout
     fruitless:  consecutive catch-up-only rounds that timed out without progress
     until:      the job's last step: the highest that any incarnation was asked for; 0: no limit
     trail:      footprints of the last heads before this one, so that a head of another branch (a store that
@@ -178,7 +179,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def sent_back(self) -> bool:
-        """Whether an operator's order to go back has opened this round, and has already cut the chain."""
+        """Whether this is the ``recovering`` head of an operator's rollback, whose chain is already cut."""
         return (
             self.status is Status.RECOVERING
             and self.rollback is not None
@@ -192,7 +193,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def known(self) -> tuple[int, int]:
-        """The ``order`` of the newest change to the job in this head. A suspension does not count (!)."""
+        """The ``order`` of this head, not counting a change that only marked it as ``Status.LOST`` (!)."""
         return self.epoch, self.version - (self.status is Status.LOST)
 
     def current(self, member: MemberId) -> bool:
@@ -254,7 +255,7 @@ def mark(head: Head) -> str:
 
 
 def successor(head: Head, **changes: object) -> Head:
-    """Return ``head`` with ``changes``, the next version, and a footprint of ``head`` in its trail."""
+    """Return ``head`` with ``changes``, the next version, and its old digest added to its ``trail``."""
     trail = head.trail
     if trail is not None:
         trail = (*trail, Footprint(head.order, mark(head)))[-TRAIL:]
@@ -274,8 +275,8 @@ def follows(head: Head, stands: Head) -> bool:
 
 
 def descends(head: Head, older: Head) -> bool:
-    """Whether ``head`` descends from ``older``, as far as its trail shows. A later epoch was rebuilt from all
-    members' heads, so it counts as a descendant of each."""
+    """Whether ``head`` descends from ``older``, as far as the digests in its ``trail`` show. A head of a
+    later epoch was rebuilt from all members' heads, so it counts as a descendant of each."""
     if head is older or head.trail is None or head.epoch > older.epoch:
         return True
     if head.order == older.order:

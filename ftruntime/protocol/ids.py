@@ -20,7 +20,7 @@ Address: TypeAlias = tuple[Replica, Position]
 
 
 class MemberId(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
-    """One incarnation of one replica. A later incarnation fences the earlier ones (design 3.2)."""
+    """One incarnation of one replica. Once a later one registers, the store refuses this one (design 3.2)."""
 
     replica: Replica
     incarnation: Incarnation

@@ -29,9 +29,9 @@ class Want(enum.IntEnum):
 
 
 class Intent(msgspec.Struct, frozen=True):
-    """Says how a leader wants to change the head. A ``fresh`` one, unlike a commit, needs a new read first.
+    """Says how a leader wants to change the head. A close or a recovery needs a ``fresh`` read first.
 
-    waited, rested: see ``advice.should_close``
+    waited, rested: for a close, whether the round's timeout and its retry backoff have elapsed
     finite: for a commit, whether its gradients are finite
     """
 

@@ -44,7 +44,7 @@ class LastSave:
         self.lineage = lineage
 
     def failed(self, lineage: Lineage, timeouts: Timeouts, out: list[Effect]) -> None:
-        """Count a failed checkpoint and pause, if ``lineage`` is the state that this leader tries to save."""
+        """Count a failed attempt and wait before the next, if ``lineage`` is the state being saved."""
         if lineage == self.lineage:
             pause_s = timeouts.store * (1 << min(self.failures, MAX_DOUBLINGS))
             self.failures += 1

@@ -1,4 +1,4 @@
-"""Which bytes of which bucket a chunk is, for one member of the ring (``geometry.py``)."""
+"""Maps the chunks of one ring member to byte ranges of the gradient buckets (``geometry.py``)."""
 
 from __future__ import annotations
 

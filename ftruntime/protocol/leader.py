@@ -12,6 +12,9 @@ Lost watch events, skipped heads and late answers therefore need no special case
 state-changing order at a time, and the next only when every rank has completed it. While the head is
 ``recovering``, no round begins. After settle and walk, the record is then a promise: the state cannot change,
 because no action applies until a head of a higher round is read (!).
+
+A catcher *holds* a round by buffering its sums. To *seal* a round is to begin giving it up: the ranks stop
+accepting chunks, and report whether they have all sums.
 """
 
 from __future__ import annotations
@@ -101,8 +104,8 @@ class Leader(Orders):
         return other
 
     def simplify(self, unawaited: Collection[str]) -> tuple[int, ...]:
-        """Reset the markers of past rounds (see ``Rank.simplify``). They are only compared with the head's
-        round, by ``==`` or ``>=``, and that round never decreases."""
+        """Zero the stored numbers of past rounds, so that equivalent leaders are equal (``Rank.simplify``).
+        They are only compared with the head's round, by ``==`` or ``>=``, and that round never decreases."""
         head = self.session.client.head
         opened = 0 if head is None else head.round
         for notice in ("_due", "_grace_over", "_rested", "_refused", "_broken"):
@@ -131,14 +134,14 @@ class Leader(Orders):
         self._reconcile(out)
 
     def leave(self, out: list[Effect]) -> None:
-        """Handle the operator's request to leave. A replica that has not registered exits at once."""
+        """Mark this replica as leaving at the operator's request. It exits at once if it is unregistered."""
         self._leaving = True
         if self.session.phase is Phase.REGISTERING:
             out.append(Exit(TAKEN_OUT, restart=True))
         self._reconcile(out)
 
     def grow(self, out: list[Effect]) -> None:
-        """Ask to restart with a GPU that is back. A whole replica ignores it as meant for an earlier life."""
+        """Ask to restart with a GPU that is back. If no GPU is missing, the event was for an earlier life."""
         if self.layout is not None and self._grow_after is None:
             self._grow_after = self._timed
             needs = f"min_replicas ({self._config.min_replicas}) train without it"
@@ -146,7 +149,7 @@ class Leader(Orders):
             self._reconcile(out)
 
     def notice(self, out: list[Effect]) -> None:
-        """Handle a notice that this replica's processes will soon be terminated."""
+        """Begin to leave the job, because this replica's processes will soon be terminated."""
         self._noticed = True
         self.leave(out)
 
@@ -175,7 +178,7 @@ class Leader(Orders):
             self.updates.review(self.run.plan, out)
 
     def timer(self, name: str, tag: int, out: list[Effect]) -> None:
-        """Handle a timer that fired. Obsolete timers are ignored."""
+        """Act on the timer ``name`` unless it is obsolete, then move the ranks towards the head."""
         if not self.awaits(name, tag):
             return
         if name == "store":
@@ -245,7 +248,7 @@ class Leader(Orders):
     # -- events from the ranks -------------------------------------------------------------------
 
     def vote(self, vote: m.Vote, out: list[Effect]) -> None:
-        """Handle the combined vote of all ranks on a round that they run or hold."""
+        """Record the ranks' combined vote. A yes completes a contributor's round, and a no seals it."""
         run = self.run
         if run is None or run.round != vote.round:
             self._held_vote(vote, out)
@@ -264,7 +267,7 @@ class Leader(Orders):
         self._reconcile(out)
 
     def sealed(self, answer: m.Sealed, out: list[Effect]) -> None:
-        """Handle the ranks' answer to a seal: keep the sums if all have every bucket, and else drop them."""
+        """Keep the sums of a sealed round if ``answer`` says that all ranks have them, and else drop them."""
         run = self.run
         if run is not None and run.round == answer.round and run.state is RunState.SEALING:
             self._after_seal(run, answer, out)
@@ -272,7 +275,7 @@ class Leader(Orders):
         self._reconcile(out)
 
     def done(self, number: int, failure: str, out: list[Effect], stalled: bool = False) -> None:
-        """Handle the news that all ranks have done order ``number``, or that one could not save its shard."""
+        """Note that all ranks have done order ``number``, or the ``failure`` of one to save its shard."""
         if failure:
             self._unsaved(number, failure, out)
         elif self._saving is not None and self._saving[0] == number:
@@ -293,7 +296,7 @@ class Leader(Orders):
             self._saving = None
 
     def fetched(self, answer: m.Fetched, out: list[Effect]) -> None:
-        """Handle the news that all ranks have staged their shards, or that one of them cannot."""
+        """Note that all ranks have fetched their shards, or stop the fetch because one of them cannot."""
         target = self.way.target
         if target is not None and answer.number == self._fetch_number:
             if answer.ok:
@@ -317,7 +320,7 @@ class Leader(Orders):
         self._reconcile(out)
 
     def sketched(self, result: Result, tried: bool, out: list[Effect]) -> None:
-        """Pass a sketch of a gradient on to the admission. It is from a trial if ``tried``."""
+        """Give ``Admission`` a gradient's fingerprint, from a test if ``tried`` and else from training."""
         if tried:
             self.admission.computed(result, self.session.said, out)
         else:
@@ -376,7 +379,7 @@ class Leader(Orders):
                 out.append(Exit(self.announcer.describe_stranded(head), restart=False))
 
     def _stop(self, head: Head, out: list[Effect]) -> None:
-        """Exit after ``max_skipped`` skipped updates in a row; so do later incarnations (design 3.11)."""
+        """Exit for good after ``max_skipped`` non-finite steps in a row. Later lives do too (design 3.11)."""
         if 0 < self._config.max_skipped <= head.skipped and not head.finished:
             last = head.end.step
             reason = (
@@ -401,7 +404,7 @@ class Leader(Orders):
         out.append(Note("over", last.round, f"step {last.step}"))
 
     def _go(self, head: Head, out: list[Effect]) -> None:
-        """Exit to leave or grow, unless this replica is needed: others may train from its state (!)."""
+        """Exit if asked to leave or to restart with more GPUs, unless others may need this state (!)."""
         holder = head.plan.kind is not Kind.TRAIN and self.held.lineage == head.end.lineage
         needed = holder or self.run is not None or self.session.me in head.plan.contributors
         if self._leaving and not needed and head.status is Status.RUNNING:
@@ -427,7 +430,7 @@ class Leader(Orders):
                 self.down.append(evict)
 
     def _nobody_stays(self, head: Head) -> bool:
-        """Whether this replica has a termination notice and all holders are leaving."""
+        """Whether this replica is about to be terminated, and all holders of the newest state are leaving."""
         if not self._noticed or head.finished:
             return False
         members = self.session.client.members
@@ -457,7 +460,7 @@ class Leader(Orders):
         return not self._nobody_stays(head) and self._begin(head, out)
 
     def _prove(self, head: Head) -> bool:
-        """Order an admission trial if one is due. Later orders need not wait: a device works in order."""
+        """Order the test for admission if it is due. Later orders need not wait: a device works in order."""
         if self.run is not None or self._paused or not self._prepared:
             return False
         order = self.admission.order(head, self.session.client.members, self.held.lineage)
@@ -497,7 +500,7 @@ class Leader(Orders):
                 out.append(SetTimer("rest", head.round, pause))
 
     def _watch_peers(self, head: Head, out: list[Effect]) -> None:
-        """Seal early if a peer voted no. That peer will not complete the round, but this replica may have."""
+        """Seal the round early if a peer voted no. The peer will not finish it, but this replica may have."""
         run = self.run
         if run is None or run.state is not RunState.RUNNING or run.round != head.round:
             return

@@ -59,7 +59,7 @@ def shorten(
     shares: Mapping[Replica, int],
     max_lag: int,
 ) -> dict[Replica, tuple[SampleRange, ...]]:
-    """Return ``assigned``, the result of ``assign``, with fewer samples for the replicas in ``shares``.
+    """Return ``assigned``, the result of ``assign``, with the smaller sample counts in ``shares``.
 
     A lagging stream would fall further behind with a small share (!). It is exchanged for the leading stream
     among the larger shares, so the bound on the lag still holds.
@@ -82,7 +82,7 @@ def _lagging(ledger: Ledger, max_lag: int) -> list[int]:
 
 
 def exhausted(ledger: Ledger, ends: Sequence[int]) -> bool:
-    """Whether the streams have ``ends`` and all have reached them. A last range may pass its stream's end."""
+    """Whether the data is used up: streams have ``ends``, and each cursor is at or past its stream's end."""
     return bool(ends) and all(cursor >= end for cursor, end in zip(ledger, ends, strict=True))
 
 

@@ -1,8 +1,8 @@
 """A rank in its rounds: it computes, reduces or holds, votes, and applies or drops (design 3.3, 3.4).
 
-Each round that this rank runs, holds or still serves is a ``Share`` (``share.py`` has its table);
-what happens to the rank's state and shard is in ``shard.py``. A rank gets a round's outcome before the
-next plan and never infers one from the other.
+A catcher's rank *holds* a round by buffering its sums, and a rank *serves* an applied round while a neighbour
+lacks its chunks. Each round that it runs, holds or serves is a ``Share`` (``share.py``); ``shard.py`` changes
+the rank's state. A rank gets a round's outcome before the next plan and never infers one from the other.
 """
 
 from __future__ import annotations
@@ -106,8 +106,8 @@ class Member(Voter):
         self._replay_early(now, out)
 
     def _retire(self, out: list[Effect]) -> None:
-        """Keep at most ``MAX_SERVED`` applied rounds. A round is normally served until the neighbours have
-        all of it or are gone (``_progress``), but a hung neighbour must not cause unbounded memory use."""
+        """Free all but the last ``MAX_SERVED`` applied rounds. They are normally kept until the neighbours
+        have every chunk or are gone, but a hung neighbour must not cause unbounded memory use."""
         served = [round for round, share in self.shares.items() if share.state is ShareState.APPLIED]
         for round in served[:-MAX_SERVED]:
             self._forget(round, out)
@@ -132,8 +132,8 @@ class Member(Voter):
             self._compared(out)
 
     def _kept_ranges(self, base: Lineage, ranges: tuple[SampleRange, ...]) -> int:
-        """Return the number of ranges in the last launch if they are a prefix of ``ranges`` and were computed
-        on ``base``, and otherwise 0."""
+        """Return how many leading ``ranges`` need not be computed again: all those of the last Launch, if
+        they are a prefix of ``ranges`` and were computed on ``base``, and otherwise 0."""
         if self._launched is None or self._config.gradient_retention == "none":
             return 0
         count = len(self._launched[1])
@@ -202,8 +202,8 @@ class Member(Voter):
     def bucket_ready(
         self, round: Round, bucket: int, now: float, out: list[Effect], finite: bool = True
     ) -> None:
-        """Give the ready gradient of ``bucket`` to the ring, or vote no if a strict round finds it not
-        finite."""
+        """Give the gradient of ``bucket`` to the ring. If it is not ``finite`` and the task is ``strict``,
+        vote no instead."""
         share = self.shares.get(round)
         if bucket == len(self._config.ftar.buckets) - 1:
             if share is not None:
@@ -219,8 +219,8 @@ class Member(Voter):
             self._progress(share, out)
 
     def _report_not_finite(self, share: Share, out: list[Effect]) -> None:
-        """Vote no and blame this replica. The round needs its bucket, so it is retried without the
-        replica."""
+        """Vote no and blame this replica for a non-finite gradient. The sum cannot finish without its bucket,
+        so the step is retried without the replica."""
         share.spoilt = share.said_no = True
         replica, step = self.me.replica, share.plan.base.step
         reason = f"the gradient of rank {replica}/{self.position} is not finite at step {step}"
@@ -389,7 +389,7 @@ class Member(Voter):
             out.append(Send(source, m.TapEnd(message.round, self.me.incarnation)))
 
     def _retire_taps(self, out: list[Effect]) -> None:
-        """Free applied sums that every learner has been sent, or that were kept for ``served_rounds``."""
+        """Free the sums of applied rounds once all learners were sent them, or after ``served_rounds``."""
         for round, tap in list(self._taps.items()):
             if tap.drained or self._begun > round + self._config.served_rounds:
                 tap.end(out)
@@ -399,7 +399,7 @@ class Member(Voter):
     # -- links, time and faults --------------------------------------------------------------------
 
     def timer(self, name: str, tag: int, now: float, out: list[Effect]) -> None:
-        """Handle a timer of a ring, a fetch or a comparison."""
+        """Pass a timer to the ring, the fetch or the comparison of checksums that has set it."""
         if name == "range":
             if self._fetch is not None:
                 self._fetch.timer(tag, now, out)

@@ -30,7 +30,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Begin(Message, frozen=True, array_like=True, tag=True):
-    """Round ``plan.round`` begins; the outcome of the round before it has been sent already.
+    """Tells the ranks to begin round ``plan.round``. The previous round's outcome was already sent.
 
     ``task`` is what the plan asks of this replica, worked out once by its leader.
     """
@@ -40,7 +40,7 @@ class Begin(Message, frozen=True, array_like=True, tag=True):
 
 
 class Enlist(Message, frozen=True, array_like=True, tag=True, gc=False):
-    """The replica is registered as ``member``: warm up, and say when that is done (Prepared)."""
+    """Tells the ranks that the replica is registered as ``member``. They warm up and answer Prepared."""
 
     member: MemberId
 
@@ -63,7 +63,7 @@ class Outcome(Message, frozen=True, array_like=True, tag=True):
 
 
 class Seal(Message, frozen=True, array_like=True, tag=True):
-    """Accept and acknowledge no further chunk of ``round``; answer whether every bucket is here."""
+    """Begins to give ``round`` up: the ranks accept and acknowledge no more chunks, and answer Sealed."""
 
     round: Round
 
@@ -83,11 +83,11 @@ class StartFetch(Message, frozen=True, array_like=True, tag=True):
 
 
 class StopFetch(Message, frozen=True, array_like=True, tag=True):
-    """Throw away what has been staged."""
+    """Tells the ranks to stop fetching, and to discard what they have fetched."""
 
 
 class Install(Message, frozen=True, array_like=True, tag=True):
-    """Every rank of the replica has its shard staged: make it the state."""
+    """Tells the ranks, which have all fetched their shards, to make those their state."""
 
     order: int
     step: Step
@@ -144,7 +144,7 @@ class Vote(Message, frozen=True, array_like=True, tag=True):
 
 
 class Late(Message, frozen=True, array_like=True, tag=True):
-    """A rank has finished computing after its round was given up, so no vote carries this timing."""
+    """Carries the timing of a rank that finished computing after its round was given up, too late to vote."""
 
     timing: Timing
 
@@ -231,7 +231,7 @@ class Probe(Message, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Waiting(Message, frozen=True, array_like=True, tag=True, gc=False):
-    """Answer to ``Probe``: alive, and late because of ``culprit`` (itself when it is the slow one)."""
+    """Answers ``Probe``: the sender is alive, and is held up by replica ``culprit``, which may be itself."""
 
     round: Round
     incarnation: Incarnation
@@ -248,11 +248,11 @@ class Checksums(Message, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class UpdateSettings(Message, frozen=True, array_like=True, tag=True):
-    """Between leaders: the settings with which ``member``, which has trained since round ``since``, will
-    update the state ``lineage``.
+    """Between leaders: the optimizer settings with which ``member``, which has trained since round ``since``,
+    will update the state ``lineage``.
 
-    result, equal:  on the way round the ring of the plan that leads to ``result``, the number of leaders in a
-                    row that had these settings; 0 in a message to all leaders
+    result:  the lineage that the plan leads to, if the message travels round that plan's ring
+    equal:   how many consecutive leaders in that ring had these settings; 0 in a message to all leaders
     """
 
     lineage: Lineage

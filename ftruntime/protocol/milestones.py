@@ -21,7 +21,7 @@ MILESTONES_LISTED: Final = 16
 
 
 def checkpoint_of(config: JobConfig, head: Head | None, held: Held) -> Checkpoint:
-    """Return the entry for a checkpoint of the state ``held`` that is written now."""
+    """Return the head's entry for a new checkpoint of the state ``held``. Its name shows its kind."""
     suffix = ""
     if head is not None:
         is_skipping = head.skipped > head.end.step - held.step >= 0 and config.revision > 1
@@ -33,7 +33,8 @@ def checkpoint_of(config: JobConfig, head: Head | None, held: Held) -> Checkpoin
 
 
 def listed(config: JobConfig, checkpoints: Iterable[Checkpoint]) -> tuple[Checkpoint, ...]:
-    """Return those of ``checkpoints`` that the head keeps, by step. Milestones are counted separately."""
+    """Return the ``checkpoints`` that the head goes on listing, sorted by step: the last ``checkpoints_kept``
+    ordinary ones, the last ``MILESTONES_LISTED`` milestones, and the newest of all."""
     ordered = sorted(checkpoints, key=lambda c: c.step)
     rotating = [c for c in ordered if c.rotates][-config.checkpoints_kept :]
     milestones = [c for c in ordered if c.milestone][-MILESTONES_LISTED:]

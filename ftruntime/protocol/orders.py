@@ -2,6 +2,9 @@
 
 The ranks get one state-changing order at a time, and the next only when every rank has carried the last
 one out. Each method takes one step towards what a head shows; ``leader.py`` decides when.
+
+To *settle* a round is to apply or drop it. A catcher *holds* a round by buffering its sums. To *seal* a round
+is to begin giving it up: the ranks stop accepting chunks, and report whether they have all sums.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ class Orders:
     down:  messages for the ranks; the rank at position 0 relays them
     held:  the state that every rank of the replica has
     run:   the round to which this replica contributes, until it is settled
-    way:   catch-up (``catch_up_path.py``)
+    way:   the progress of its catch-up (``catch_up_path.py``)
     """
 
     __slots__ = (
@@ -128,8 +131,8 @@ class Orders:
 
     @property
     def heeds_a_yes(self) -> bool:
-        """Whether a yes vote may trigger an order at once, because the outcome of a round that the ranks
-        reduce or hold is already known. Used by drivers that run some ranks ahead of others."""
+        """Whether a yes vote may trigger an order at once, because the head already shows the outcome of a
+        round that the ranks run or hold. Used by drivers that run some ranks ahead of others."""
         head = self.session.client.head
         if head is None or self._order is not None:
             return False
@@ -242,7 +245,7 @@ class Orders:
             out.append(Exit(f"a rank did not answer the seal of round {round}", restart=True))
 
     def _as_of(self, head: Head) -> Round:
-        """Return the newest round before which every round's outcome has been carried out here (!)."""
+        """Return the highest round such that all ranks have applied or dropped every earlier one (!)."""
         rounds = [head.round]
         if self.run is not None:
             # Under ``recovering`` no round is open, so an unsettled round counts as an earlier one.
@@ -281,7 +284,8 @@ class Orders:
         return False
 
     def _of_no_use(self, head: Head, out: list[Effect]) -> Round | None:
-        """Return a held round to drop. A catch-up with a gap is abandoned: it needs a newer snapshot (!)."""
+        """Return a held round to drop, or None. If the sums of a committed round are missing, the whole
+        catch-up is abandoned, since it needs a newer snapshot (!)."""
         way = self.way
         gap = way.gap(head, self.held.lineage) if way.target is not None or way.rounds else ""
         if head.status is Status.RECOVERING:
@@ -360,7 +364,7 @@ class Orders:
         self.tap_lag = self.tap_lag.answered(self._config, self._begun, out)
 
     def _note_stall(self, number: int, stalled: bool) -> None:
-        """Remember from the answer to order ``number`` which dropped round a rank is still computing."""
+        """Record which dropped round a rank still computes, if order ``number`` was answered ``stalled``."""
         order = self._order
         run = self.run
         if not stalled:
@@ -501,8 +505,8 @@ class Orders:
         return max(seconds, found.lateness_s(plan.ranges_by_replica()))
 
     def _strict(self, head: Head, plan: Plan) -> bool:
-        """Whether this attempt excludes non-finite gradients (design 3.11). Samples that already caused this
-        replica's exclusion are summed as they are; otherwise it would never get past them."""
+        """Whether a rank with a non-finite gradient votes no in this round (design 3.11). It does not for
+        samples that have already got this replica excluded, or it would never get past them."""
         me = self.session.me
         if self._config.not_finite != "exclude" or me not in plan.contributors:
             return False
@@ -545,14 +549,14 @@ class Orders:
             self._accused = vote.report.accused
 
     def _watch_tap(self, head: Head, steps: int, out: list[Effect], broken: bool = False) -> None:
-        """If this catcher's sums lag by too many ``steps``, report the catcher and have the others wait."""
+        """If this catcher's sums are too many ``steps`` late, log that and ask the contributors to wait."""
         if self._config.catch_up.mode == "tap":
             self.tap_lag = self.tap_lag.late(self._config, head.round, steps, broken, out)
         if self.tap_lag.state is Lag.CALLING:
             self._call_roll(out)
 
     def _catch_up(self, head: Head, plan: Plan, catcher: Catcher, out: list[Effect]) -> None:
-        """Hold this round's sums, and fetch the plan's target unless the held rounds are enough."""
+        """Hold this round's sums, and fetch the state that the plan names unless the held rounds suffice."""
         way, fetch = self.way, catcher.fetch
         # A staged state is being installed; another fetch would leave it partly installed (!).
         going = (way.target is None or way.staged) and not way.gap(head, self.held.lineage)

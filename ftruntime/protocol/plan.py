@@ -32,7 +32,7 @@ class Base(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Target(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The state to fetch. All ranges of one fetch carry this identifier (design 3.5)."""
+    """Identifies a state that a catcher fetches. All ranges of one fetch belong to it (design 3.5)."""
 
     step: Step
     lineage: Lineage
@@ -121,7 +121,8 @@ def lineage_root(job: str, initial_digest: str) -> Lineage:
 
 
 def beginning(config: JobConfig) -> Base:
-    """Return the state before any commit. Its lineage covers progress taken from another job (design 3.9)."""
+    """Return the state before any commit. If the job continues another job's checkpoint, the lineage also
+    hashes that step and ledger (design 3.9)."""
     origin, digest = config.origin, config.initial_digest
     if origin.step or origin.ledger:
         digest = f"{digest}\0{origin.step}\0{origin.ledger}"

@@ -46,7 +46,7 @@ class Members(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def has_unproven(self) -> bool:
-        """Whether any record is of a life that is not admitted, which is rare and quick to tell."""
+        """Whether a life has yet to pass the admission test, which is rare and cheap to check."""
         return any(record.proof is not None and not record.proof.admitted for record in self.records)
 
     def live_records(self, head: Head) -> list[Record]:
@@ -91,7 +91,7 @@ class Members(msgspec.Struct, frozen=True, dict=True):
         return frozenset(found)
 
     def founding(self, config: JobConfig, head: Head, base: Base) -> Founding:
-        """Return the comparison by which the live members that hold ``base`` are admitted."""
+        """Return the comparison of test results that decides which live holders of ``base`` may train."""
         unwell = {p.member for p in head.penalties if not _well(p, head, self)} | self.stalled(head)
         return Founding(config, head, base, self.live_records(head), unwell)
 
@@ -197,8 +197,8 @@ def _penalised(head: Head, members: Members) -> set[MemberId]:
 
 
 def _well(penalty: Penalty, head: Head, members: Members) -> bool:
-    """Whether the member has trained since the round that it failed, or all its ranks have left that
-    round and have finished computing it."""
+    """Whether the member with ``penalty`` has recovered: it has trained since the round that it failed, or
+    all its ranks have left that round and have finished computing it."""
     member, record = penalty.member, members.record(penalty.member)
     trained = member in head.plan.contributors and head.end.round == head.plan.round
     return trained or (
@@ -233,7 +233,8 @@ def _without_penalised(
 
 
 def _without_stragglers(head: Head, able: tuple[MemberId, ...], found: Stragglers) -> tuple[MemberId, ...]:
-    """Exclude stragglers, except for a trial. A trial is one step, and its result is reported later."""
+    """Exclude the stragglers that slow the job, unless one is due for a trial step that times it again. A
+    trial is a single step, whose timing is reported later."""
     out = found.sitting_out([m.replica for m in able])
     return tuple(
         m
@@ -243,7 +244,8 @@ def _without_stragglers(head: Head, able: tuple[MemberId, ...], found: Straggler
 
 
 def _without_growing(config: JobConfig, able: tuple[MemberId, ...], members: Members) -> tuple[MemberId, ...]:
-    """Leave out as many growing replicas as ``min_replicas`` allows (!). If all want to, they take turns."""
+    """Exclude replicas that want to restart with more GPUs, as far as ``min_replicas`` allows (!). If all
+    want to, they take turns."""
     going = [m for m in able if members.growing(m)][: len(able) - config.min_replicas]
     return tuple(m for m in able if m not in going)
 
@@ -261,7 +263,7 @@ def _catch_up_plan(
     members: Members,
     restore: str,
 ) -> Plan:
-    """Return a plan in which holders only serve the base: too few can train (!), or the job has ended."""
+    """Return a plan that only hands the base to catchers: too few can train (!), or the job has ended."""
     if not restore and not holders:
         restore = head.stored(base.lineage)
     why = "is the last" if head.finished else f"needs {config.min_replicas} replicas"
@@ -327,7 +329,7 @@ def _catcher(
 
 
 def _tap(head: Head, record: Record, taps: tuple[MemberId, ...]) -> MemberId | None:
-    """Choose who forwards sums to a catcher: its last source, or the next if it missed the last round."""
+    """Choose which of ``taps`` forwards sums to a catcher: the same as before, or the next if that failed."""
     if not taps:
         return None
     last = head.plan.catcher(record.member)
@@ -340,7 +342,8 @@ def _tap(head: Head, record: Record, taps: tuple[MemberId, ...]) -> MemberId | N
 def _going_on(
     config: JobConfig, head: Head, base: Base, record: Record, sources: tuple[MemberId, ...]
 ) -> Catcher | None:
-    """Return an entry that continues a catcher's fetch, or None if its target is unusable or not served."""
+    """Return a plan entry that continues a catcher's fetch, or None if the state that it fetches is off the
+    chain, is too old, or has no source left."""
     fetching, last = record.fetching, head.plan.catcher(record.member)
     if fetching is None or not head.on_chain(fetching.lineage):
         return None

@@ -3,6 +3,7 @@
 Equal programs give equal gradients for equal samples on an equal state, apart from rounding. A *sketch* is a
 short linear image of a gradient, so the distance of two sketches estimates that of the gradients. It has a
 *part* for each tensor, or in a large model for a few neighbouring ones, and each part is judged by itself.
+A part's *noise* is the distance between two computations of it by the same process.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ NOISE_GROWTH: Final = 2.5  # how much the noise may grow as gradients shrink; mo
 
 
 class Floors(NamedTuple):
-    """The distances that rounding may cause in one part of a sketch (benchmarks/training/differences.md).
+    """The distances that rounding may cause between two replicas' gradients, in one part of a sketch
+    (benchmarks/training/differences.md).
 
     same_order:   applies if both replicas add up in the same order
     other_order:  applies if they do not. A script whose own noise is above this is not reproducible
@@ -49,7 +51,7 @@ class Result(msgspec.Struct, frozen=True, array_like=True):
     whole:   whether ``ranges`` were all samples of its attempt, and not only the first microbatch
     loss:    the mean loss, for messages, if the loop reports a finite one
     sketch:  the ``packed_sketch``, or empty if the gradient is not finite
-    coarse:  whether it has computed with fewer bits than float32 has. A witness does not look
+    coarse:  whether it has computed with fewer bits than float32 has; a witness does not check this
     state:   a checksum of sampled elements of the state, if that was asked for
     tuned:   whether the process may have chosen its kernels by timing them
     """
@@ -80,7 +82,7 @@ class Standard(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_settled(self) -> bool:
-        """Whether it is known if replicas agree."""
+        """Whether it is known yet if different replicas compute equal gradients for equal samples."""
         return self.confirmed or self.is_erratic
 
     @property
@@ -90,7 +92,7 @@ class Standard(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_erratic(self) -> bool:
-        """Whether the script disagrees with itself by more than rounding explains."""
+        """Whether the script's results differ between runs or replicas by more than rounding explains."""
         return self.varies or usual(self.noise) > floors(self.coarse).other_order
 
 
@@ -99,8 +101,8 @@ class Proof(msgspec.Struct, frozen=True, array_like=True):
 
     admitted:  whether this life may contribute
     result:    its newest result that others may compare with theirs
-    standard:  the job's if it is admitted, and before that what it has measured itself
-    doubts:    whether it was edited or has disagreed once, and so asks for the results of whole steps
+    standard:  the job's ``Standard`` once it is admitted, and before that the one that it has measured
+    doubts:    whether its script was edited or it has disagreed once, so that it must compare whole steps
     """
 
     admitted: bool = False
@@ -163,7 +165,7 @@ def joint_noise(of_job: Noise, own: Noise) -> Noise:
 
 
 def farthest_excess(distances: Sequence[float], floor: float, noise: Noise) -> int | None:
-    """Return the part that is farthest apart among those that ``floor`` and ``noise`` do not explain."""
+    """Return the index of the largest distance that ``floor`` and ``noise`` do not explain, or None."""
     pairs = enumerate(zip_longest(distances, _evened(noise), fillvalue=0.0))
     unexplained = [part for part, (distance, own) in pairs if distance > floor + NOISE_MARGIN * own]
     return max(unexplained, key=lambda part: distances[part], default=None)

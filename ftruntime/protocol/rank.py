@@ -1,4 +1,4 @@
-"""One process of the job: a member, and at position 0 the leader of the replica beside it.
+"""The protocol of one process: a ``Member``, which every rank runs, and at position 0 also a ``Leader``.
 
 ``step`` is the whole interface of the protocol: one event in, effects out. A driver may copy a
 rank with ``clone`` to explore what would happen.
@@ -45,9 +45,9 @@ LEADER_TIMERS = frozenset(
 class Rank:
     """Runs the protocol at one rank: ``step`` takes an event and returns the effects to carry out.
 
-    nonce, attempt:  see ``session.Session``; they matter at position 0 alone
-    layout:          of a replica that lacks GPUs; likewise
-    description:     of the process's settings, for its records (``description.py``); likewise
+    nonce, attempt:  a unique name for this start, and the number of earlier starts (``session.Session``)
+    layout:          which GPUs the replica lacks, if any. Like the two above, only the leader uses it
+    description:     the process's settings, which the leader puts into its records (``description.py``)
     stateless:       the replica does not hold the job's initial state, and must fetch or restore even that
     """
 
@@ -79,9 +79,9 @@ class Rank:
         return other
 
     def simplify(self, unawaited: Collection[str]) -> tuple[int, ...]:
-        """Discard state that cannot affect future behaviour, for drivers that compare ranks: markers of past
-        rounds, the counters of calls and orders, and store calls for ``unawaited`` purposes, which the driver
-        will not answer. Returns the numbers of the calls that are still pending."""
+        """Discard state that cannot affect future behaviour, for drivers that compare ranks: the numbers of
+        past rounds, the counters of calls and orders, and store calls for ``unawaited`` purposes, which the
+        driver will not answer. Returns the numbers of the calls that are still pending."""
         return () if self.leader is None else self.leader.simplify(unawaited)
 
     def step(self, event: e.Event, now: float) -> list[Effect]:

@@ -54,14 +54,14 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     outrun:    how often its catch-up fell too far behind since it last trained
     pace:      how fast it computes and sends, once that is measured
     paused:    its script does other work: it neither trains nor catches up, but still serves its state
-    layout:    of a replica that lacks GPUs
+    layout:    which GPUs its replica lacks; None if it has all
     growing:   it restarts with more GPUs as soon as a round is planned without it
     unsaved:   how often it has failed to save ``held`` before it exits (``last_save.py``)
     stalled:   a dropped round whose gradients one of its ranks is still computing; 0 if there is none
     description: the settings of its process (``description.py``); empty in an emulation
     lagging:   its tap is slower than the steps, so commits wait until its ``stance`` is yes (``tap_lag.py``)
     done:      its script has left its loop, so it stays ``paused`` until it exits
-    proof:     its part in the admission of lives (``admission.py``); None if it takes none
+    proof:     whether it is admitted, and its test result (``admission.py``); None if lives are not tested
     """
 
     member: MemberId

@@ -1,7 +1,8 @@
 """The second step of a rollback (``recover``), recording checkpoints, and rebuilding a lost store.
 
 A rollback is two compare-and-sets (design 3.2): ``advance`` has set the head to ``recovering``
-with a new round; ``recover`` then plans from promises alone, which are records as of that round.
+with a new round; ``recover`` then plans from *promises* alone. A promise is a record written as of that
+round, after which the member's state cannot change until the rollback ends.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def recover(
     grace_over: bool,
     until: Step = 0,
 ) -> Advance:
-    """Leave ``recovering`` with a plan made of promises, one from every leased member.
+    """Return the head that ends a rollback, with a plan made from the promises of all live members.
 
     Targets are live states on the chain and recorded checkpoints; the highest step wins, a live
     one before a stored one. Cutting the chain deletes later checkpoints and is put on record.
@@ -76,7 +77,8 @@ def _waiting_for(config: JobConfig, head: Head, members: Members, grace_over: bo
 
 
 def _reachable(config: JobConfig, head: Head, members: Members, promises: list[Record]) -> list[Record]:
-    """Drop the promises of holders that no peer can reach, after enough catch-up rounds without progress.
+    """Return ``promises`` without those of holders that no peer can reach, once ``catch_up.fruitless`` rounds
+    have made no progress.
 
     The remaining members must reach each other, so the most accused is dropped until none is accused.
     """
@@ -147,7 +149,8 @@ def record_checkpoint(config: JobConfig, head: Head, checkpoint: Checkpoint, by:
 
 
 def suspend(stands: Head) -> Head:
-    """Suspend a head that is older than one a member has seen (!). Only a rebuild can change it."""
+    """Return the stored head ``stands`` marked as lost, because a member has seen a newer one (!). Only a
+    rebuild can change it afterwards."""
     return successor(stands, status=Status.LOST, by=None)
 
 

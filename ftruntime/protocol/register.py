@@ -1,4 +1,4 @@
-"""The register: the head, the records and the leases, with no time-outs, no faults and no network.
+"""The logic of every store: it holds the head, the records and the leases, with no faults, timers or network.
 
 The head is replaced whole by compare-and-set; records and leases are keyed by member. A member's writes are
 refused once a later incarnation has registered in the head or has written (design 3.2). Incarnation 0 is a
@@ -126,7 +126,7 @@ class Register:
     # -- after a restart --------------------------------------------------------------------------
 
     def prolong(self, now: float) -> None:
-        """Restart every lease: the store cannot know which members tried to renew while it was down."""
+        """Give every lease its full time again, since renewals were missed while the store was down."""
         for member, lease in self.leases.items():
             self.leases[member] = Lease(now + lease.ttl, lease.ttl)
 

@@ -56,7 +56,8 @@ def genesis(config: JobConfig, until: Step = 0) -> Head:
 
 
 def identity(head: Head) -> str:
-    """Name the job of ``head`` and how far it has come, for ``JobConfig.replaces``."""
+    """Return a string that identifies the job's configuration and newest state, for
+    ``JobConfig.replaces``."""
     return f"{head.job}/{head.end.lineage}"
 
 

@@ -163,7 +163,7 @@ class Ring(RingTimeouts):
         self._pump(out)
 
     def sent(self, count: int, now: float, out: list[Effect]) -> None:
-        """Free the send slots of the chunks below ``count``, which the wire no longer needs."""
+        """Free the send slots of the chunks below ``count``, whose transfers have ended."""
         if not self.geometry.needs_completions or count <= self.freed:
             return
         if count > max(self.posted, self._highest):
@@ -175,7 +175,7 @@ class Ring(RingTimeouts):
         self._pump(out)
 
     def seal(self) -> bool:
-        """Stop taking and acknowledging chunks, and return whether all sums are here. That is final."""
+        """Stop accepting and acknowledging chunks for good, and return whether all sums are here."""
         self.sealed = True
         if not self.complete and self.state is not RingState.SEALED:
             self._enter_state(Cause.SEAL)
@@ -184,7 +184,7 @@ class Ring(RingTimeouts):
     # -- neighbours --------------------------------------------------------------------------
 
     def handle(self, source: Replica, message: RingMessage, now: float, out: list[Effect]) -> bool:
-        """Handle any ring message. Returns False for a duplicate, or one of another round or incarnation."""
+        """Pass a message to the method for its type. Returns False for a duplicate, or a stale message."""
         if isinstance(message, Chunk):
             known = self.is_left(source, message.round, message.incarnation)
             return known and self.chunk(message.seq, message.push, now, out)
@@ -199,7 +199,7 @@ class Ring(RingTimeouts):
         return self.waiting(source, message, now, out)
 
     def join(self, message: Join, now: float, out: list[Effect]) -> bool:
-        """Take the right neighbour's grant of its slots. A repeated one asks for unacknowledged chunks.
+        """Start to send, as the right neighbour grants its slots. On a repeat, resend unacked chunks.
 
         With a single slot nothing can be resent: the slot is freed as soon as its transfer ends.
         """
@@ -218,9 +218,9 @@ class Ring(RingTimeouts):
         return True
 
     def chunk(self, seq: int, push: bool, now: float, out: list[Effect]) -> bool:
-        """Handle chunk ``seq`` from the left neighbour. The caller has checked round and incarnation.
+        """Receive chunk ``seq`` from the left neighbour. The caller has checked round and incarnation.
 
-        False: a duplicate, a gap, or sealed. Raises ProtocolError beyond the end of the round.
+        Returns False if it is out of order or the ring is sealed. Raises ProtocolError past the last chunk.
         This is the hot path: 22 calls a rank and round in a ring of 12, for 98,304 ranks.
         """
         if seq != self.received or self.sealed:
@@ -299,7 +299,7 @@ class Ring(RingTimeouts):
     def transient(self, peer: Replica, reason: str, now: float, out: list[Effect]) -> bool:
         """Reconnect to ``peer`` after a failed transfer, or give it up once the retries are used up.
 
-        False: not a neighbour, or already reconnecting.
+        Returns False if ``peer`` is no neighbour, or a new connection to it is already being made.
         """
         left = peer == self.left.replica and self.left_up
         right = peer == self.right.replica and self.right_up
@@ -340,7 +340,7 @@ class Ring(RingTimeouts):
     def peer_lost(
         self, replica: Replica, incarnation: Incarnation, reason: str, now: float, out: list[Effect]
     ) -> bool:
-        """Handle the loss of a neighbour for good. Returns False if this incarnation is no neighbour."""
+        """Fail the round if a lost neighbour is still needed. Returns False if the life is no neighbour."""
         left = self.is_left(replica, self.round, incarnation)
         right = self.is_right(replica, self.round, incarnation)
         self.left_up &= not left

@@ -185,7 +185,7 @@ class Flow:
                 return
 
     def _give(self, take: int, give: int, out: list[Effect]) -> None:
-        """Fill the slot of ``give``, and transfer it at once unless credits or earlier slots forbid."""
+        """Fill the send slot of chunk ``give``, and send it if it is next in line and credits allow."""
         self.filled = after = give + 1
         if give == self.posted and give < self._credit_end:
             self.posted = after
@@ -201,7 +201,7 @@ class Flow:
             self._enter_take_piece()
 
     def _enter_take_piece(self) -> None:
-        """Begin to receive a piece. Its chunk n is forwarded as n + ``_per_step`` if n < ``_forward_end``."""
+        """Begin to receive a piece: note which of its chunks are forwarded, and under which numbers."""
         if self._take_piece == len(self.geometry.pieces):
             self._per_step, self._forward_end = 0, self.total
             return
@@ -210,7 +210,7 @@ class Flow:
         self._forward_end = piece.first + (self.geometry.steps - 1) * piece.per_step
 
     def _enter_fill_piece(self) -> None:
-        """Let this rank fill its own chunks ``_own_first`` to ``_own_end`` - 1 once their bucket is ready."""
+        """Note which chunks of the next piece start at this rank, to be filled once their bucket is ready."""
         if self._fill_piece == len(self.geometry.pieces) or self.geometry.members == 1:
             self._own_first = self._own_end = self.total
             return
@@ -229,12 +229,12 @@ class Flow:
     # -- credits -----------------------------------------------------------------------------
 
     def _recredit(self) -> None:
-        """Recompute how far posting and filling may go, after anything that they depend on changed."""
+        """Recompute the limits on filling and sending chunks, after acks, window or connection changed."""
         self._slot_end = self.freed + self.geometry.slots
         self._credit_end = self.acked + self.window.size if self.joined and self.right_up else 0
 
     def _rewind(self) -> None:
-        """Transfer again what may have been lost; the receiver ignores what it already has."""
+        """Mark chunks that may have been lost as unsent. The receiver ignores those that it already has."""
         self._highest = max(self._highest, self.posted)
         self.posted = self.freed
         self._recredit()

@@ -30,7 +30,7 @@ class RingLag(NamedTuple):
     last:        the newest step without a catcher in the ring
     widest:      the newest such step of the largest ring, because a ring of one sends nothing
     catchers:    those in the ring of the newest step
-    slow_steps:  the slow steps in a row with them; once they are named, every step counts
+    slow_steps:  the consecutive slow steps with them; once the warning was given, every step counts
     """
 
     began_at: float | None = None
@@ -40,7 +40,7 @@ class RingLag(NamedTuple):
     slow_steps: int = 0
 
     def committed(self, config: JobConfig, plan: Plan, now: float) -> tuple[RingLag, str]:
-        """Time the committed ``plan``. Return the new value, and a line about slow catchers if one is due."""
+        """Time the committed ``plan``. Return the new value, and a warning about slow catchers or ""."""
         if self.began_at is None:
             return self, ""
         step = StepTime(now - self.began_at, max(map(sample_count, plan.ranges)), len(plan.contributors))

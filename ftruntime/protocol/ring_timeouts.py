@@ -53,7 +53,7 @@ WAIT_MOVES: Final = {
 
 
 class Side(enum.Enum):
-    """The side that a rank is waiting for."""
+    """Whom a rank is waiting for: itself, or its left or right neighbour."""
 
     SELF = enum.auto()
     LEFT = enum.auto()
@@ -146,7 +146,7 @@ class RingTimeouts(Flow):
         out.append(SetTimer("chunk", self.round, after))
 
     def _has_ended(self) -> bool:
-        """Whether this rank waits for nothing more: it has finished, or was sealed with chunks missing."""
+        """Whether this rank waits for nothing more: it has finished, or gave up with chunks missing."""
         return self.acked_all if self.complete else self.sealed
 
     def _enter(self, sign: WaitEvent) -> None:
@@ -154,7 +154,7 @@ class RingTimeouts(Flow):
         self._wait_state = WAIT_MOVES[self._wait_state, sign]
 
     def _settle(self) -> None:
-        """End the suspicion if a counter has moved. It is checked here, so that the hot path only counts."""
+        """Forget probes and return to ON_TIME if there was progress, so that the hot path need only count."""
         moved = self.received + self.acked + self.freed + self.ready + self.joined
         if moved != self._mark:
             self._mark = moved
@@ -242,7 +242,7 @@ class RingTimeouts(Flow):
         return True
 
     def waiting(self, source: Replica, message: Waiting, now: float, out: list[Effect]) -> bool:
-        """Handle a neighbour's first or updated answer to a probe. Returns False if it is stale."""
+        """Note whom a probed neighbour names as the culprit, and relay that. Returns False if it is stale."""
         left = self.is_left(source, message.round, message.incarnation)
         right = self.is_right(source, message.round, message.incarnation)
         if not (left or right):
@@ -270,7 +270,7 @@ class RingTimeouts(Flow):
         out.append(Send(to, Waiting(self.round, self.me.incarnation, self._blamed(side))))
 
     def _repeat(self, left: bool, right: bool, out: list[Effect]) -> None:
-        """This rank and a neighbour wait for each other, so a broken link lost a message. Resend.
+        """Resend to a neighbour that waits for this rank while this rank waits for it: a message was lost.
 
         If that does not help, this rank can only conclude that the neighbour or the link is at fault.
         """

@@ -56,7 +56,7 @@ class Run:
 
     report:  the first reason why it may not finish
     yes:     all ranks have voted yes, which a seal that is under way does not undo
-    late:    the ``late`` timer has fired
+    late:    the limited wait for missing chunks, or for a catcher, is over
     waits:   the commit is left to another leader until the ``turn`` timer fires
     """
 

@@ -1,4 +1,4 @@
-"""A leader's session with the consensus store: registration, lease, record, and intents.
+"""A leader's session with the consensus store: registration, lease, record, and changes of the head.
 
     phase        event                              next      what it does
     -----------  ---------------------------------  --------  -----------------------------------
@@ -144,7 +144,7 @@ class Session:
             self._put(out)
 
     def _decide_on(self, intent: Intent, view: object, out: list[Effect]) -> None:
-        """Evaluate ``intent`` on exactly this view (head read first, then records), unless it is stale."""
+        """Evaluate ``intent`` on ``view``, the result of a new read, unless a newer head is known."""
         self._intent = None
         head = self.client.head
         if isinstance(view, store.View) and view.head is not None and view.head == head:
@@ -156,7 +156,7 @@ class Session:
         self._look(out)
 
     def unanswered(self, number: int, out: list[Effect]) -> None:
-        """Handle a request's timeout: repeat a put, and after a CAS or a re-read, read again."""
+        """Act on a request's timeout: write the record again, or after a CAS or a re-read, read again."""
         call = self.client.expired(number)
         if call is None or self.phase is Phase.GONE:
             return
@@ -191,15 +191,15 @@ class Session:
         return self.phase in (Phase.REGISTERING, Phase.HEADLESS) and self._headless()
 
     def confirm(self, out: list[Effect]) -> None:
-        """The operator confirms a rebuild although not all replicas have reported to an empty store. Ignored
-        unless the store is lost now, so it never applies to a future loss."""
+        """Allow a lost head to be rebuilt although some replicas have not reported, on the operator's order.
+        It is ignored unless the store is lost now, so it never applies to a future loss."""
         if self.store_lost:
             self._confirmed = True
             self._look(out)
 
     def simplify(self, unawaited: Collection[str]) -> tuple[int, ...]:
-        """Discard state without effect (see ``Rank.simplify``). A deferred intent of a past round is never
-        retried, and all poll counts from the rebuild threshold upwards are equivalent."""
+        """Discard state without effect (see ``Rank.simplify``): a deferred intent of a past round, which is
+        never retried, and a count of ``lone_polls`` beyond the one that allows a rebuild."""
         head, put_off, t = self.client.head, self._put_off, self._config.timeouts
         self._lone_polls = min(self._lone_polls, math.ceil(t.rollback_grace / t.poll))
         if put_off is not None and head is not None and put_off.round < head.round:
@@ -221,7 +221,7 @@ class Session:
             self._put(out)
 
     def pursue(self, intent: Intent | None, out: list[Effect]) -> None:
-        """Work towards ``intent``. Called repeatedly until the intent succeeds or becomes obsolete."""
+        """Try to write the head that ``intent`` asks for. Call it until that succeeds or is obsolete."""
         if intent is None or self.phase is not Phase.ACTIVE or self._waiting():
             return
         if intent == self._put_off:
@@ -331,7 +331,8 @@ class Session:
         self.renew(out)
 
     def _with_own_end(self, head: Head, out: list[Effect]) -> Head:
-        """Lower ``head.until`` to this process's last step, if the process may reconfigure a stopped job."""
+        """Return ``head`` with ``until`` lowered to this process's last step, if the job is stopped and this
+        process may reconfigure it."""
         is_alone = not any(m.replica != self._replica and head.current(m) for m in self.client.members.leased)
         may_change = is_alone and self._config.replaces == identity(head) and head.steering.goal is None
         if not (may_change and head.end.step < self._until < head.until):
@@ -376,9 +377,8 @@ class Session:
         return [record.seen for record in self.client.members.records if record.seen is not None]
 
     def _handle_lost_head(self, out: list[Effect]) -> None:
-        """Suspend the store, publish the newest known head, and rebuild once all replicas have published
-        theirs (!). Registered members rebuild without delay; other processes first wait
-        ``rollback_grace``."""
+        """Mark the stored head as lost, publish the newest known head, and rebuild once all replicas have
+        published theirs (!). Registered members rebuild at once; other processes wait ``rollback_grace``."""
         self.publish(self._record_for_rebuild(), out)
         if self._waiting():
             return

@@ -125,7 +125,7 @@ class Shard(Branch):
         return self._donor
 
     def _freeze(self, task: Task, out: list[Effect]) -> None:
-        """Freeze the states that catchers need, before the round can change anything (!)."""
+        """Copy the states that catchers will fetch to host memory, before the round can change them (!)."""
         if self._donor is not None or task.wanted:
             wanted = {lineage: frozenset(catchers) for lineage, catchers in task.wanted}
             self._donor_machine().plan(wanted, Target(self.step, self.lineage), out)
@@ -135,7 +135,7 @@ class Shard(Branch):
 
     @property
     def staging(self) -> Target | None:
-        """The state that is being staged, or is staged, here."""
+        """The state that this rank is fetching or restoring, or has ready to install; or None."""
         return self._fetch.target if self._fetch is not None else self._restoring
 
     # -- catcher -------------------------------------------------------------------------------
@@ -175,7 +175,7 @@ class Shard(Branch):
         self._stop(out)
 
     def _stop(self, out: list[Effect]) -> None:
-        """Discard the staged shard and the subtree's replies about it."""
+        """Cancel the fetch or restore, and discard what it has loaded and the subtree's replies about it."""
         if self._fetch is not None and self._fetch.state is not FetchState.CANCELLED:
             self._slow += self._fetch.starved and bool(self._fetch.struck)
             self._fetch.cancel(out)
@@ -195,7 +195,7 @@ class Shard(Branch):
             self._fetch_progress(out)
 
     def _fetch_progress(self, out: list[Effect]) -> None:
-        """Report to the leader, once, that the shard is staged, or that no donor is available."""
+        """Tell the leader, once, that the whole shard is fetched, or that no donor is available."""
         fetch = self._fetch
         if fetch is None or self._staged:
             return
@@ -211,7 +211,7 @@ class Shard(Branch):
         self._answer("fetched", number, self.position, m.Fetched(number, True), out)
 
     def restored(self, lineage: Lineage, ok: bool, reason: str, out: list[Effect]) -> None:
-        """Report to the leader that the shard was staged from a checkpoint, or why it could not be."""
+        """Tell the leader that the shard was loaded from a checkpoint, or why it could not be."""
         if self._restoring is None or self._restoring.lineage != lineage or self._staged:
             return
         if ok:
@@ -246,7 +246,7 @@ class Shard(Branch):
         out.append(SaveShard(message.name, self.step, self.lineage))
 
     def saved(self, name: str, ok: bool, reason: str, out: list[Effect]) -> None:
-        """Report whether the shard of checkpoint ``name`` is durable. If not, it is never recorded."""
+        """Tell the leader whether the shard of checkpoint ``name`` is durable. If not, it is never listed."""
         if self._saving is not None and self._saving[1] == name:
             order, self._saving = self._saving[0], None
             if ok:

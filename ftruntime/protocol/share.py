@@ -49,10 +49,10 @@ class Share:
     """Holds one rank's part in one round. It gets the sums from its ``ring``, from an ``external``
     all-reduce, or as a learner from a ``sink``. ``source`` forwards them to learners.
 
-    scalars:   what Measure brought; None until then
+    scalars:   the numbers that its vote carries, from ``Measured``; None until then
     said_no:   a no was sent up; a later yes overwrites it
     sealing:   the leader has sealed the round and waits for the answer
-    spoilt:    the own gradient is not finite, and is not summed
+    spoilt:    this rank's gradient is not finite, and is not summed
     whole_at:  when the ring had every chunk; 0 unless links are timed
     """
 
@@ -114,7 +114,7 @@ class Share:
         )
 
     def become(self, image: tuple[Any, ...]) -> None:
-        """Copy the progress of an equivalent share at another position, but not its scalars."""
+        """Take on the progress, but not the scalars, of the equivalent share that returned ``image``."""
         self.state, self.said_no, self.sealing, self.spoilt, _, source, self.whole_at = image
         if self.source is not None:
             self.source.become(source)
@@ -148,7 +148,8 @@ class Share:
         return self.external is not None or self.acknowledged
 
     def lacks(self, out: list[Effect]) -> bool:
-        """Seal, and return whether a bucket is permanently missing. An external sum may still succeed."""
+        """Stop accepting chunks, and return whether a bucket is missing for good. An external all-reduce that
+        is still running may yet succeed."""
         if self.external is not None:
             self.external.leave(out)
             return self.external.state is Sum.FAILED

@@ -39,7 +39,8 @@ class ShrunkLayout(msgspec.Struct, frozen=True, array_like=True):
             raise ValueError(f"{self}: speed must be above 0 and at most 1, and microbatch not negative")
 
     def samples(self, config: JobConfig) -> int:
-        """Return this replica's samples in an elastic step: the microbatches that fit in time, or one."""
+        """Return this replica's samples in an elastic step: as many microbatches as it computes in a whole
+        replica's time, but at least one."""
         unit = self.microbatch or config.microbatch
         fitting = int(config.samples_per_step * self.speed / unit + 1e-9)  # 49 * (1 / 49) is below 1
         return min(config.samples_per_step, max(1, fitting) * unit)

@@ -43,8 +43,8 @@ def save(head: Head, keep: bool = False) -> Head:
 
 
 def save_asked_of(config: JobConfig, head: Head, me: MemberId, members: Members) -> SaveRequest | None:
-    """Return the open request for a checkpoint if ``me`` must write it and the state is not saved anyway. The
-    writer is the first contributor, or while nobody trains, the first holder of the newest state."""
+    """Return the operator's unmet request for a checkpoint if ``me`` must write it and no periodic one is
+    due. The writer is the first contributor, or while nobody trains, the first holder of the newest state."""
     request = head.steering.save
     if request is None or any(map(request.met_by, head.checkpoints)):
         return None
@@ -72,7 +72,7 @@ def stop(head: Head, step: Step | None = None) -> Head:
 
 
 def proceed(head: Head) -> Head:
-    """Take back a stop, whether or not the job has reached it."""
+    """Cancel an order to stop, whether or not the job has stopped yet."""
     if head.steering.goal is None:
         raise ConfigError("the job was not told to stop")
     return msgspec.structs.replace(_steered(head, goal=None), until=head.goal)
@@ -137,7 +137,7 @@ def skip(head: Head, samples: Iterable[SampleRange]) -> Head:
 
 
 def revive(head: Head, replicas: Iterable[Replica]) -> Head:
-    """Ask the launcher to start ``replicas`` again, which it has given up."""
+    """Ask the launcher to start ``replicas`` again, after it has stopped restarting them."""
     return _steered(head, revive=(head.version, tuple(replicas)))
 
 

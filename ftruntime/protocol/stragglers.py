@@ -30,9 +30,9 @@ MARGIN: Final = 1.5  # on the time that a slow replica is expected to be late
 class Stragglers:
     """Finds the slow replicas in ``step``, from the timings in the ``records`` of the live members.
 
-    slowdowns:  of the slow replicas: their seconds for a sample over those of the median replica. That
-                a shrunk replica is as much slower as its layout says does not count
-    eased:      the same, if plans are to act on it
+    slowdowns:  for each slow replica, its time for a sample divided by the median replica's. The
+                slowdown that a shrunk replica's missing GPUs explain is not counted
+    eased:      ``slowdowns`` if the setting is ``ease`` or ``replace``, and otherwise empty
     """
 
     def __init__(self, config: JobConfig, step: Step, records: Collection[Record]) -> None:
@@ -69,7 +69,8 @@ class Stragglers:
         return self._step >= self._paces[replica].step + TRIAL_STEPS * max(1.0, self.eased[replica] - 1)
 
     def lateness_s(self, dealt: Mapping[Replica, Ranges]) -> float:
-        """Return how long the first contributor may wait for the last, or 0 if the timeouts allow that."""
+        """Return the seconds that the fastest contributor should expect to wait for the slowest, with a
+        margin, or 0 if the chunk timeout covers that."""
         expected = []
         for replica, ranges in dealt.items():
             pace = self._paces.get(replica)

@@ -118,7 +118,7 @@ class TapSource:
             self._post(learner, out)
 
     def ack(self, message: TapAck, out: list[Effect]) -> None:
-        """Handle a learner's ack, which opens the tap or frees its window, and post more chunks."""
+        """Send a learner more chunks after its ack, which opens the tap or makes room in its window."""
         member = MemberId(message.replica, message.incarnation)
         learner = self._learners.get(member)
         if member in self._lost and message.round == self.round and message.count == 0:
@@ -164,7 +164,7 @@ class TapSource:
 
 
 class TapSink:
-    """Receives the ``total`` finished chunks of one held round; one object per held round.
+    """Receives the ``total`` summed chunks of one round at a learner.
 
     window: the source's window; the sink acknowledges twice in a window
     """

@@ -1,7 +1,7 @@
 """Notices that a catcher's tap delivers sums more slowly than the others make them (design 3.5).
 
 Such a catcher would never return, because each new state that it fetches falls behind in the same way. Its
-leader names it when the sums are two steps late, and then asks the contributors to commit a round only once
+leader logs that when the sums are two steps late, and then asks the contributors to commit a round only once
 the catcher has its sums. Waiting helps neither a frozen rank nor a dead link, so it needs signs of life (!):
 
     state     leaves to   when
@@ -54,7 +54,7 @@ MOVES: dict[Lag, frozenset[Lag]] = {
 class TapLag(NamedTuple):
     """Tracks whether a catcher gets the sums in time, since it last trained. Methods return a new value.
 
-    named:  whether it was named
+    named:  whether its lag was logged
     until:  the last round whose commit may wait for it; 0 if it has not asked for that
     timed:  the round whose timer ``tap`` runs; 0 if a tap has delivered since it was set
     trailing: the rounds in a row in which only late sums have kept it from training
@@ -70,7 +70,8 @@ class TapLag(NamedTuple):
         return self.state in (Lag.AWAITED, Lag.OVERDUE) and round <= self.until
 
     def late(self, config: JobConfig, round: Round, steps: int, broken: bool, out: list[Effect]) -> TapLag:
-        """Note that the sums are ``steps`` late in ``round``. If ``broken``, some will not come."""
+        """Log that the sums are ``steps`` late in ``round``, and move to CALLING if they are too late or
+        ``broken``, which means that some will not come."""
         if steps < LATE_STEPS or not config.served_rounds or self.state is not Lag.KEEPS_UP:
             return self
         rounds = WINDOWS * config.catch_up.window
@@ -92,7 +93,7 @@ class TapLag(NamedTuple):
         return self._moved(Lag.AWAITED).begun(config, round, out) if self.state is Lag.CALLING else self
 
     def begun(self, config: JobConfig, round: Round, out: list[Effect]) -> TapLag:
-        """Note that the ranks begin to hold ``round``."""
+        """Note that the ranks begin to receive the sums of ``round``, and time it if the others wait."""
         if self.state is Lag.OVERDUE:
             return self._moved(Lag.SILENT)
         if not self.is_awaited(round):
@@ -109,7 +110,7 @@ class TapLag(NamedTuple):
         return self._moved(Lag.SILENT) if self.state in (Lag.AWAITED, Lag.OVERDUE) else self
 
     def delivered(self) -> TapLag:
-        """Note that the end of a held round has arrived."""
+        """Note that a tap has delivered a round's last chunk, or has said that no more will come."""
         if self.state is Lag.OVERDUE:
             return self._moved(Lag.AWAITED)
         return self._moved(Lag.CALLING) if self.state is Lag.SILENT else self._replace(timed=0)

@@ -21,7 +21,7 @@ class Part(enum.IntEnum):
 
 
 class Attest(enum.IntEnum):
-    """What a contributor reports of its work, for a catcher that must prove itself (``admission.py``)."""
+    """How much of its work a contributor publishes, for catchers to compare with (``admission.py``)."""
 
     NOTHING = 0
     MICROBATCH = 1  # the first one, if the loop computes it apart from the others; else the step
@@ -39,7 +39,7 @@ class Task(msgspec.Struct, frozen=True, array_like=True):
     wanted:          states to keep frozen, and which catchers may fetch each
     strict:          a rank with a non-finite gradient votes no instead of summing it (design 3.11)
     patience_s:      seconds by which a member of the ring may be late, on top of the usual timeouts
-    attest:          what it reports of its work
+    attest:          how much of its work it publishes for the admission of catchers
     """
 
     part: Part

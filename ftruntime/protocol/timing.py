@@ -1,4 +1,4 @@
-"""How long ranks compute and send: what votes carry up the tree, and what a leader puts on record of it.
+"""Times how long ranks compute and send. Votes carry the timings to the leader, which publishes their median.
 
 A leader writes its record only when the median changes, so a steady job adds no traffic to the store.
 """
@@ -63,22 +63,22 @@ def merged(one: Timing | None, other: Timing) -> Timing:
 
 
 class Pace(msgspec.Struct, frozen=True, array_like=True):
-    """A replica's ``median`` timing as of ``step``, and the one that it had on record ``before``."""
+    """A replica's ``median`` timing as of ``step``, and the median that it had published ``before``."""
 
     step: Step
     median: Timing
     before: Timing | None = None
 
     def at(self, step: Step) -> Timing | None:
-        """Return the timing that counts in ``step``. A new median counts two steps later: when the whole job
-        slows down, the replica that reports it first is no straggler."""
+        """Return the median by which to judge ``step``. A new one applies only two steps later, so that when
+        the whole job slows down, the replica that reports it first is no straggler."""
         return self.before if self.step <= step < self.step + 2 else self.median
 
 
 class PaceMeter:
     """The last timings of one replica. ``copy.copy`` makes an independent copy.
 
-    noise_s: changes of fewer seconds are not put on record
+    noise_s: the median is not published again for a change of fewer seconds
     """
 
     __slots__ = ("_missed", "_noise_s", "_timings", "pace")

@@ -1,4 +1,4 @@
-"""Copies a rank to another position of its replica, for drivers that fold equivalent positions.
+"""Copies a rank to another position of its replica, for drivers that run only one of several identical ranks.
 
 Positions of a replica differ in their place in the tree and in the events they receive. If both are
 equivalent, two ranks differ only in position, so one can be built from the other. The rank must be *resting*

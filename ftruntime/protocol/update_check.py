@@ -57,7 +57,8 @@ class UpdateCheck:
             del self._heard[next(iter(self._heard))]
 
     def review(self, plan: Plan, out: list[Effect]) -> None:
-        """Pass the settings on, or tell the contributors that were not told yet and exit if they differ."""
+        """Send this leader's settings to the next, or after a mismatch or a timeout to all contributors that
+        lack them. Exit if they differ from the job's."""
         own = self._own
         if own is None or own.lineage != plan.base.lineage:
             return
@@ -89,7 +90,7 @@ class UpdateCheck:
             out.append(Send((right.replica, 0), replace(own, result=plan.lineage_after, equal=equal)))
 
     def _equal_in(self, plan: Plan) -> int:
-        """Count the contributors in a row, up to this one, that are known to have equal settings."""
+        """Count the consecutive leaders in the ring, up to this one, known to have equal settings."""
         result, equal = self._equal
         return equal if result == plan.lineage_after else 0
 

@@ -1,4 +1,4 @@
-"""Decides from the records whose results count, and who may train before anybody has (design 3.13).
+"""Decides from the records whose test results are the standard, and which new lives may train (design 3.13).
 
 While a job trains, one contributor is the *witness*: it publishes what it computes anyway. While nobody
 trains, all holders of the base compute the same samples twice, and one of them is the *reference*. It is an
@@ -33,7 +33,7 @@ from .skips import Gaps
 
 
 class Claim(NamedTuple):
-    """The ``result`` that the life with ``record`` has computed, and the ``standard`` that it knows."""
+    """One life's test ``result``, its ``record``, and what it knows of the script's noise (``standard``)."""
 
     record: Record
     result: Result
@@ -61,14 +61,14 @@ def objection(own: Claim, theirs: Claim) -> str:
 
 
 def objection_to_description(found: Differences) -> str:
-    """Return the objection to a life that only its description can admit, or "" if there is none."""
+    """Return why the differences ``found`` bar a life whose results cannot be compared, or ""."""
     if found.conflicts or not found.edits:
         return "; ".join(found.conflicts)
     return f"its results cannot be compared with the job's, and {'; '.join(found.edits)}"
 
 
 def _disagreeing_part(own: Claim, theirs: Claim, found: Differences) -> int | None:
-    """Return a part in which the two gradients differ by more than those of correct replicas do, or None."""
+    """Return the index of a part of the sketches that differs more than between correct replicas, or None."""
     of_job = theirs.standard
     coarse = own.result.coarse
     if found.edits and of_job.noise:
@@ -113,7 +113,7 @@ def _disagreement(own: Claim, theirs: Claim, part: int) -> str:
 
 
 def are_twins(one: Record, other: Record) -> bool:
-    """Return whether two lives are known to run the same script in the same surroundings."""
+    """Whether two lives are known to have the same script, libraries and environment variables."""
     found = compared(one.description, other.description)
     return found.is_known and not (found.conflicts or found.edits or found.surroundings)
 
@@ -144,7 +144,8 @@ def reference_among(claims: Sequence[Claim]) -> Claim:
 
 
 def _most_agreed(claims: Sequence[Claim]) -> Claim:
-    """Return a claim of the majority if there is one, or the first of two that tie, with the median noise.
+    """Return a claim that the majority agrees with, or the first of two that tie. Its ``standard`` is
+    replaced by the one with the median noise.
 
     This is Boyer and Moore's majority vote, which compares each claim once.
     """
@@ -169,7 +170,8 @@ def _median_standard(claims: Sequence[Claim]) -> Standard:
 
 
 def witness_of(config: JobConfig, plan: Plan, records: Sequence[Record]) -> Record | None:
-    """Return the contributor whose samples any replica can compute again, if possible a whole one."""
+    """Return the record of the witness, or None: a contributor with whole microbatches, which any replica can
+    compute again, and if possible one that lacks no GPU."""
     able = (
         record
         for record in records
@@ -236,7 +238,7 @@ class Founding:
 
     @property
     def is_pending(self) -> bool:
-        """Whether a result is wanted that some holder is still computing."""
+        """Whether a holder waits to be admitted, and some holder has yet to publish its result."""
         return self.is_wanted and any(
             r.proof is not None and r.member not in self.claims for r in self._holders
         )
@@ -265,7 +267,7 @@ class Founding:
         return [m for m, claim in self.claims.items() if reference and not objection(claim, reference)]
 
     def vetted(self, able: list[MemberId], min_replicas: int) -> list[MemberId]:
-        """Return those of ``able`` that are admitted, or whom a plan on the base admits."""
+        """Return those of ``able`` that may train: they are admitted, or agree with the reference."""
         unproven = {record.member for record in self._records if is_unproven(self._head, record)}
         if unproven.isdisjoint(able):
             return able

@@ -21,7 +21,7 @@ from .timing import LinkTime, Timing, merged
 
 
 class Voter(Shard):
-    """Casts a rank's votes. ``shares`` has the rounds that it runs, holds or still serves, oldest first."""
+    """Casts a rank's votes. ``shares`` has the rounds that it sums, receives or still sends, oldest first."""
 
     __slots__ = ("_comparison", "_window", "shares")
 
@@ -42,7 +42,7 @@ class Voter(Shard):
             self._cast_seal(source[1], message.round, message.complete, message.scalars, out)
 
     def _retire_before(self, share: Share, right: MemberId, out: list[Effect]) -> None:
-        """Stop serving older rounds to ``right`` if it contributes to this round, and so holds its base."""
+        """Free the older rounds kept for neighbour ``right``, if it contributes now and so has them."""
         if right in share.plan.contributors:
             for round, older in list(self.shares.items()):
                 past = round < share.plan.round and older.state is ShareState.APPLIED
@@ -58,8 +58,8 @@ class Voter(Shard):
             out.append(Drop(round))
 
     def _progress(self, share: Share, out: list[Effect]) -> None:
-        """Move ``share`` on after its ring or tap has changed: forward, measure, vote or free it, as is
-        due."""
+        """Do what has become possible for ``share`` after its ring or tap has changed: forward sums to
+        learners, ask for the vote's scalars, vote, or free its buffers."""
         round = share.plan.round
         if share.source is not None and share.state < ShareState.APPLIED:
             share.source.finished(share.finished_count, out)
@@ -87,7 +87,7 @@ class Voter(Shard):
             out.append(Measure(share.plan.round))
 
     def _say_yes(self, share: Share, out: list[Effect]) -> None:
-        """Vote yes once every bucket is here and measured, and the right neighbour has every chunk (!)."""
+        """Vote yes once all sums and scalars are here, and the right neighbour has every chunk (!)."""
         if share.state is ShareState.WHOLE and share.scalars is not None and share.acknowledged:
             if self._comparison is not None and self._comparison.blocks_yes(share.plan):
                 self._comparison.wait(2 * self._config.timeouts.chunk, out)
@@ -111,7 +111,7 @@ class Voter(Shard):
         return None
 
     def summed(self, round: Round, whole: bool, report: ErrorReport | None, out: list[Effect]) -> None:
-        """Handle the end of an external all-reduce: vote, or answer the seal that waits for it."""
+        """Vote, or answer a pending seal, now that the driver's own all-reduce of ``round`` has ended."""
         share = self.shares.get(round)
         if share is None or share.external is None:
             return
@@ -168,7 +168,7 @@ class Voter(Shard):
             self._tell(m.Late(timing), out)
 
     def _time_link(self, share: Share, ring: Ring) -> None:
-        """Time the link from the last chunk received to the last ack, during which one window is sent."""
+        """Time the link to the right, from the last chunk received to the last ack: one window of chunks."""
         timing = self._timing
         if timing is not None and ring.right in share.plan.contributors:
             link = LinkTime(ring.progress_at - share.whole_at, self.position, ring.right.replica)
@@ -217,7 +217,7 @@ class Voter(Shard):
             self._comparison.tell_again(peer, out)
 
     def _compared(self, out: list[Effect]) -> None:
-        """Act on the verdict of the comparison."""
+        """Act on the comparison of checksums: warn, vote no, exit, or let the yes vote go ahead."""
         found = self._compare()
         share = self.shares.get(found.round)
         if share is None:
@@ -234,8 +234,8 @@ class Voter(Shard):
         self._progress(share, out)
 
     def _leave_if_outvoted(self, out: list[Effect]) -> None:
-        """Exit only once the round is given up, when all peers know of the mismatch too. An outvoted replica
-        restarts and fetches the majority's state."""
+        """Exit if this rank's checksums were outvoted or split the job, but only once the round is given up,
+        when all peers know that too. An outvoted replica restarts and fetches the majority's state."""
         found = self._comparison
         if (
             found is not None
