@@ -1,4 +1,5 @@
-"""The core compiled by mypyc: finding it and caching it. ``ftruntime/build.py`` builds it."""
+"""Finds and caches the *core*: the busiest modules of the protocol and the emulator, compiled by mypyc.
+``ftruntime/build.py`` builds it."""
 
 from .finder import CORE, ROOT, STAMP, VARIABLE, NoCore, core_in_use
 

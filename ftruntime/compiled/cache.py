@@ -30,7 +30,8 @@ LOG = "build.log"
 
 @contextlib.contextmanager
 def cached_core() -> Iterator[None]:
-    """Use the cached core in this block and its children. If there is none, build it after a long block."""
+    """Use the cached core in this block and in child processes. If there is none and the block has taken
+    long, start a build for later runs."""
     if finder.VARIABLE in os.environ or any(name in sys.modules for name in finder.CORE):
         yield
         return

@@ -1,4 +1,4 @@
-"""The compiled core: the same modules, built by mypyc, in a folder beside the sources.
+"""Imports the *core*, the busiest modules of the protocol and the emulator, from a folder of mypyc builds.
 
 ``FTHSDP_COMPILED=FOLDER`` in the environment takes the modules of ``CORE`` from FOLDER, where
 ``python -m ftruntime.build FOLDER`` has put them; ``off`` or an empty value means plain Python.

@@ -48,7 +48,7 @@ class StatefulLoader:
         return frozenset(self._ahead)
 
     def read(self, ranges: Sequence[SampleRange]) -> list[bytes]:
-        """Return the tokens of every sample of ``ranges``, in order. The call can be repeated.
+        """Return the tokens of all samples of ``ranges``, in order. A repeated call returns the same.
 
         Raises ProtocolError if the ranges are not those of a plan on the held state.
         """
@@ -71,7 +71,7 @@ class StatefulLoader:
                 self._ahead[sample] = self._start(sample)
 
     def follow(self, ledger: Ledger) -> None:
-        """Move to the ledger of the new held state. Prefetched samples stay until the next prediction."""
+        """Set the position to ``ledger`` after the state has changed. Prefetched samples are kept for now."""
         self._sampler.follow(ledger)
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""From the ledger's (stream, index) to a place in a dataset, without state and in constant memory.
+"""Maps the ledger's (stream, index) to an index in a dataset, without state and in constant memory.
 
 Stored ledgers are read through these functions: if their results change, resumed jobs repeat samples.
 """

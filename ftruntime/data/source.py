@@ -31,7 +31,7 @@ def sample_ids(ranges: Iterable[SampleRange]) -> Iterator[SampleId]:
 
 
 def corpus_digest(source: SampleSource, ranges: Iterable[SampleRange]) -> int:
-    """Return a 64-bit digest of the tokens of ``ranges`` in order. Devices report it for what they read."""
+    """Return a 64-bit digest of the tokens of ``ranges`` in order. It shows what a device has read."""
     digest = hashlib.blake2b(digest_size=8)
     for stream, index in sample_ids(ranges):
         digest.update(source.tokens(stream, index))

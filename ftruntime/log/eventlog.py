@@ -146,13 +146,14 @@ class EventLog:
             raise self._failed(error) from error
 
     def sums(self) -> Sums:
-        """Map each replica, and JOB, to the number of its entries and the sum of their 64-bit hashes."""
+        """Map each replica to the number of its entries and the sum of their 64-bit hashes. Entries that
+        belong to no replica are under ``JOB``."""
         self._fold_hashes()
         return dict(sorted(self._sums.items()))
 
     @property
     def trace_hash(self) -> str:
-        """A hash of all entries in 32 hex digits. It does not depend on their order, or on the workers."""
+        """A hash of all entries in 32 hex digits, whatever their order or the process that logged them."""
         return combine([self.sums()])
 
 

@@ -14,8 +14,8 @@ Fields = list[object]
 
 
 class HeadLog:
-    """Turns accepted heads into entries. After a store came back empty or older, the next epoch's head is
-    compared with the newest one that was logged: what happened since then was logged already."""
+    """Turns the heads that a store accepts into log entries. If the store has lost data, the rebuilt head is
+    compared with the newest head that was logged, so that nothing is logged twice."""
 
     def __init__(self, lists_checkpoints: bool = False) -> None:
         self._lists_checkpoints = lists_checkpoints  # whether each change of that list gets an entry
@@ -41,7 +41,7 @@ class HeadLog:
         return found + (head + ended if after.finished else ended + head)
 
     def _ended(self, after: Head, now: float) -> list[Fields]:
-        """Return an entry if this head finishes the job, or extends a finished job."""
+        """Return a "final" entry if the head ``after`` ends the job, or "goes_on" if it resumes it."""
         was, self._final = self._final, after.finished
         if after.finished and not was:
             return [["final", now, after.end.step, after.end.lineage]]
@@ -107,7 +107,7 @@ def _plan(plan: Plan) -> dict[str, object]:
 
 
 def _skips(head: Head) -> dict[str, object]:
-    """Return the log field with the samples still ahead that an operator has told the job to skip, or {}."""
+    """Return ``{"skips": ranges}`` with the future samples that an operator wants skipped, or {} if none."""
     skips = ahead(head.plan.base.ledger, head.steering.skips)
     return {"skips": [[r.stream, r.start, r.count] for r in skips]} if skips else {}
 

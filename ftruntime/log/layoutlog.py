@@ -7,7 +7,8 @@ from ..protocol.shrink import ShrunkLayout
 
 
 def shrunk_fields(config: JobConfig, layout: ShrunkLayout) -> list[object]:
-    """Return the fields of a "shrunk" log entry that follow the replica and its incarnation."""
+    """Return the last fields of a "shrunk" log entry: the positions without a GPU, the relative speed, the
+    microbatch size, and whether stragglers get fewer microbatches."""
     constant = config.batch == "constant"
     microbatch = config.microbatch if constant else layout.microbatch or config.microbatch
     eased = constant and config.stragglers in ("ease", "replace")

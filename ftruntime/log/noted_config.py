@@ -1,4 +1,4 @@
-"""Names and reads the file in which a job's leaders note its ``JobConfig``, beside the journals."""
+"""Reads ``job.json``, to which leaders write their ``JobConfig``, beside the ranks' logs (*journals*)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CONFIG: Final = "job.json"
 
 
 def has_config(journals: Path) -> bool:
-    """Whether a rank has made a Trainer for the job that writes to ``journals``."""
+    """Whether the folder ``journals`` has ``job.json``, which shows that a rank has made its Trainer."""
     return (journals / CONFIG).exists()
 
 

@@ -16,7 +16,7 @@ PREFIX: Final = "ranks-"
 
 
 def rank_name(replica: Replica, position: Position) -> str:
-    """Return the prefix of the paths of a rank's files, relative to the top folder of all ranks."""
+    """Return how the paths of a rank's files begin, such as "2-0" or "ranks-2-64/2-100"."""
     first = position - position % POSITIONS
     return f"{PREFIX}{replica}-{first}/{replica}-{position}" if first else f"{replica}-{position}"
 
@@ -28,5 +28,5 @@ def top_folder(file: Path) -> Path:
 
 
 def rank_files(folder: Path, pattern: str) -> list[Path]:
-    """Return the files in ``folder`` and its subfolders of ranks that match ``pattern``."""
+    """Return the sorted files that match ``pattern``, in ``folder`` and in its subfolders for ranks."""
     return sorted([*folder.glob(pattern), *folder.glob(f"{PREFIX}*/{pattern}")])

@@ -48,7 +48,7 @@ def place_of(frame: FrameType) -> str:
 
 
 def communicates(frame: FrameType) -> bool:
-    """Return whether the innermost ``frame`` of a thread waits for other ranks.
+    """Whether a thread whose innermost frame is ``frame`` waits for other ranks.
 
     gloo does not record point-to-point messages, so only the source line shows a wait for one. A ``wait``
     written in Python has its own frame, so ``.wait(`` in the innermost line calls a library such as torch.
@@ -95,7 +95,7 @@ class _Dump(msgspec.Struct):
 
 
 def recorded_entries() -> list[Entry]:
-    """Return the last operations of this process. There are none without torch, or if the recorder is off."""
+    """Return this process's last collectives from the flight recorder; none without torch or if it is off."""
     library = sys.modules.get("torch._C._distributed_c10d")
     entries = []
     for name, arguments in DUMPS:

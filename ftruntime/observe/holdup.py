@@ -40,10 +40,10 @@ Collective: TypeAlias = tuple[Group, int, str]  # with its number in the group, 
 class Activity(msgspec.Struct, frozen=True, array_like=True):
     """What one rank is doing.
 
-    doing:       for people; "" if its threads are idle
+    doing:       a description for people; "" if its threads are idle
     place:       the line of Python at which it is busy
     waits:       it waits for other ranks, in ``collective`` or for a message
-    collective:  the oldest that it has not finished
+    collective:  the oldest collective that it has not finished
     since_ns:    when it began that one. Clocks differ, so this only chooses whom to examine
     reached:     for each of its groups, the number of the last collective that it has begun
     finished:    for each of its groups, the number up to which it has finished all
@@ -64,11 +64,11 @@ class Survey(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """What the ranks of a subtree are doing.
 
     late:      one of them has been busy or silent for too long
-    unseen:    those that have not been examined, because nothing was late
-    busy:      those whose threads are not idle, and which wait for nobody
+    unseen:    how many have not been examined, because nothing was late
+    busy:      how many have a thread that is not idle, and wait for nobody
     silent, free, oldest:  the first ranks that do not report, wait for nobody, or have waited longest
     waits:     how many ranks wait in each collective
-    finished:  for each group, the furthest that any member has got
+    finished:  for each process group, the number of the last collective that any member has finished
     """
 
     late: bool = False
@@ -82,15 +82,15 @@ class Survey(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Holdup(msgspec.Struct, frozen=True, array_like=True):
-    """Why a replica makes no progress. ``culprits`` is empty if the evidence names nobody, and ``line``
-    continues "replica 3 ..."."""
+    """Says why a replica makes no progress. ``culprits`` are the positions to blame, if any are known.
+    ``line`` is a sentence without its subject, such as "waits for rank 5: ..."."""
 
     culprits: tuple[Position, ...]
     line: str
 
 
 def survey_of(rank: Activity, late: bool) -> Survey:
-    """Return the survey of one rank that has been examined."""
+    """Return a ``Survey`` of the single ``rank``, which is ``late`` if it has been busy for too long."""
     if not rank.waits:
         return Survey(late, busy=int(bool(rank.doing)), free=(rank,), finished=rank.finished)
     if rank.collective is None:
@@ -99,7 +99,8 @@ def survey_of(rank: Activity, late: bool) -> Survey:
 
 
 def merge(surveys: Collection[Survey], asked: Collection[Group] = ()) -> Survey:
-    """Return one survey for the ranks of all ``surveys``. The counts of the ``asked`` groups are kept."""
+    """Return one survey for the ranks of all ``surveys``. If there are too many process groups to keep the
+    counts of all, the ``asked`` ones come first."""
     waits: Counter[Collective] = Counter()
     finished: dict[Group, int] = {}
     for survey in surveys:
@@ -123,14 +124,14 @@ def merge(surveys: Collection[Survey], asked: Collection[Group] = ()) -> Survey:
 
 
 def groups_of_suspects(survey: Survey) -> tuple[Group, ...]:
-    """Return the groups whose counts ``holdup`` needs."""
+    """Return the suspects' process groups, for which ``holdup`` needs the counts of collectives."""
     groups = {group for rank in survey.free for group in rank.reached}
     groups |= {rank.collective[0] for rank in survey.oldest if rank.collective is not None}
     return tuple(sorted(groups)[:GROUPS])
 
 
 def holdup(survey: Survey, ranks: int) -> Holdup | None:
-    """Judge the survey of a whole replica of ``ranks``. Returns None while some are yet to be examined."""
+    """Return which of a replica's ``ranks`` ranks hold it up, or None while some are yet to be examined."""
     if survey.silent:
         return _naming([(rank, "") for rank in survey.silent])
     if survey.unseen:

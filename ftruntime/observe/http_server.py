@@ -38,7 +38,7 @@ class BoundedServer(ThreadingTCPServer):
         self.server_close()
 
     def admit(self, connection: socket.socket) -> None:
-        """Stop counting ``connection`` as pending. The handler limits how many it admits."""
+        """Exempt ``connection`` from being closed for newer ones. The handler limits how many it admits."""
         with self._changed:
             if connection in self._pending:
                 self._pending.remove(connection)

@@ -171,7 +171,7 @@ class Observer:
             self._emit("phase", phase=phase)
 
     def _failed(self, event: str, culprit: Replica, cause: str, round: Round = -1) -> None:
-        """Emit and record a failure. An immediate repetition, for example from a second lane, is dropped."""
+        """Emit and record a failure, unless it repeats the last, as when two links to a peer break."""
         self.stalls.fault(self._now())
         self._remember(event, culprit, short(cause), round)
 
@@ -241,7 +241,8 @@ class Observer:
             self._recorded(change.record)
 
     def _recorded(self, record: Record) -> None:
-        """Handle a record that blames others for a failed round. The cause comes from the "sealing" Note."""
+        """Note a member that is leaving, or whose record blames others for a failed round. If that is this
+        replica, record a failure with the reason for which it gave the round up."""
         if (record.leaving or record.growing) and record.stance is not Stance.GONE:
             self._leaving[record.member.replica] = record.member
         if record.stance is not Stance.NO or not record.accuses:
@@ -275,8 +276,8 @@ class Observer:
         self._planned(head.plan)
 
     def _received(self, event: e.Received) -> None:
-        """Follow the rounds by the leader's orders. A DROP is no outcome: the other replicas may still commit
-        the round, which the next plan shows."""
+        """Track rounds from the leader's orders. An order to drop does not show that the round is closed: the
+        other replicas may still commit it, which the next plan shows."""
         message, plan = event.message, self._open
         if isinstance(message, m.Begin):
             self._begun(message.plan)

@@ -48,7 +48,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     time:     Unix seconds at which it was made
     phase:    the replica's protocol phase; from a launcher, the state of the processes
     staged, ranges:  of the state that is being fetched: ranges received, and their total
-    step_seconds:    an undisturbed step, as far as it is known
+    step_seconds:    the duration of an undisturbed step; 0 while it is unknown
     lost:     seconds by phase of a stall (``stalls.PHASES``)
     slow:     what makes the replica a straggler, while it is one
     waiting:  why the source makes no progress; "" while it does

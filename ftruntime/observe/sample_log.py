@@ -42,7 +42,7 @@ class TrainedStep(msgspec.Struct, frozen=True):
 
 
 class SampleLog:
-    """The part of the record that one leader writes into ``folder``. An error ends it, but not the job."""
+    """Writes one leader's file of trained samples in ``folder``. An error ends the log, but not the job."""
 
     def __init__(self, folder: Path, replica: int) -> None:
         self._log: Log | None = None
@@ -52,7 +52,7 @@ class SampleLog:
             say(f"replica {replica} cannot record which samples it trains: {error}")
 
     def committed(self, plan: Plan, me: MemberId) -> None:
-        """Record the samples of ``plan``, if ``me`` is one of its writers."""
+        """Log the samples of the committed ``plan``, if ``me`` is one of its first two contributors."""
         if self._log is not None and me in plan.contributors[:WRITERS]:
             ranges = sorted(r for owned in plan.ranges for r in owned)
             more = {

@@ -106,7 +106,8 @@ class LivePage:
         self._server.close()
 
     def after(self, number: int) -> tuple[int, Frame | None]:
-        """Wait for a frame newer than ``number``. Returns its number and the frame, or None after ``BEAT_S``.
+        """Wait for a status update (a *frame*) newer than ``number``, and return its number and the frame.
+        The frame is None if none comes within ``BEAT_S`` seconds.
 
         A new reader (number 0) also gets all kept state changes. The last frame has "ended".
         """
@@ -154,7 +155,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_error(HTTPStatus.NOT_FOUND)
 
     def _may(self, token: str) -> bool:
-        """Check the token. On loopback, check the Host header instead, against DNS rebinding."""
+        """Whether the request has the token or, on loopback, a local Host header (against DNS rebinding)."""
         page = self.server.page
         if page.token:
             return hmac.compare_digest(token.encode(), page.token.encode())

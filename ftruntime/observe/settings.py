@@ -14,10 +14,10 @@ class Observe(msgspec.Struct, frozen=True):
     """How one process is observed.
 
     log:           file for the structured log, "-" for standard error, "" for none
-    form:          of the log: JSON lines, or human-readable
-    metrics_port:  of Prometheus' page; 0: none
-    metrics_host:  where it is served
-    spans:         OpenTelemetry spans, by whatever provider the process has set up
+    form:          the log's format: JSON lines, or human-readable
+    metrics_port:  the port of the Prometheus metrics; 0 means none
+    metrics_host:  the address at which the metrics are served
+    spans:         whether to send OpenTelemetry spans to whatever provider the process has set up
     publish_s:     minimum seconds between a leader's reports to the store; 0: never
     """
 

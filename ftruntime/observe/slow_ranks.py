@@ -22,7 +22,7 @@ GAP: Final = 0.4  # between two shares: over four standard deviations of their d
 
 
 class Workload(msgspec.Struct, frozen=True, array_like=True):
-    """The ``share`` of each step of ``step_s`` in which a rank works, and the line where it works most."""
+    """A rank works for ``share`` of each step of ``step_s`` seconds, most often at the line ``place``."""
 
     position: Position
     host: str
@@ -32,7 +32,7 @@ class Workload(msgspec.Struct, frozen=True, array_like=True):
 
 
 class WorkloadMeter:
-    """Counts the samples of one rank. ``workload`` describes the last complete window."""
+    """Counts the stack samples of one rank. ``workload`` sums up the last complete period of sampling."""
 
     def __init__(self, position: Position, host: str) -> None:
         self._position = position
@@ -42,7 +42,7 @@ class WorkloadMeter:
         self.workload: Workload | None = None
 
     def add(self, place: str, step: Step, now: float) -> None:
-        """Count a sample in which the rank works at ``place``, or waits if that is ""."""
+        """Count a stack sample in which the rank works at the line ``place``, or waits if that is ""."""
         if not self._places:
             self._began = step, now
         self._places[place] += 1
@@ -64,7 +64,7 @@ def busiest(workloads: Iterable[Workload]) -> tuple[Workload, ...]:
 
 
 def slow_ranks(ranked: tuple[Workload, ...], least_s: float) -> tuple[Workload, ...]:
-    """Return the top workloads of ``ranked`` if all other ranks wait over ``least_s`` a step for them."""
+    """Return the busiest ranks of ``ranked`` if all others wait for them over ``least_s`` seconds a step."""
     for count in range(1, len(ranked)):
         gap = ranked[count - 1].share - ranked[count].share
         if gap >= GAP and gap * ranked[0].step_s > least_s:

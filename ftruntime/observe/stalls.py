@@ -44,7 +44,7 @@ def lost_time(
 
 
 def still_unnoticed(marks: Sequence[Mark]) -> bool:
-    """Whether the ``marks`` between two commits include a fault, but no closing of a round."""
+    """Whether a fault may still close a round: the ``marks`` (events) of a gap have a fault, but no close."""
     found = {what for _, what, _ in marks}
     return "fault" in found and "close" not in found
 

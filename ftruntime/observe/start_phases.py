@@ -26,7 +26,7 @@ class StartPhases:
         self.seconds["script"] = round(age_s, 3)
 
     def ended(self, phase: str) -> bool:
-        """Note that ``phase`` is over. Returns False, and notes nothing, unless it is the present one."""
+        """Record how long ``phase`` took and return True, or return False if it is not the current phase."""
         if phase in self.seconds or PHASES[PHASES.index(phase) - 1] not in self.seconds:
             return False
         now = self._wall()
@@ -36,7 +36,7 @@ class StartPhases:
 
 
 def failed_at() -> float:
-    """Return the time that a launcher has given this process as ``StartPhases.failed_at``."""
+    """Return the Unix time at which this replica's previous life failed, as the launcher says, or 0."""
     try:
         return float(os.environ.get("FTHSDP_FAILED_AT", ""))
     except ValueError:

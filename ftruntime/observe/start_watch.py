@@ -1,8 +1,8 @@
 """Notes what a rank is doing while its replica has not joined the job, so that a hang there has a culprit.
 
-Until then ranks have no connections of ours, and the launcher kills a late life without a last word. So a
-thread writes the rank's ``Activity`` ahead, beside its failure record, and ``launch/rules/blame.py`` judges
-the notes of all ranks. A start of usual length writes nothing.
+Until then ranks have no connections to each other in fthsdp, and the launcher kills a late life without
+warning. So a thread writes the rank's ``Activity`` to a file in advance, beside its failure record, and
+``launch/rules/blame.py`` judges these notes of all ranks. A start of usual length writes nothing.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ start_watch: Final = StartWatch()
 
 
 def take_start_note(failure_file: Path) -> Activity | None:
-    """Read and delete the note of the rank with this failure file. Returns None if it has left none."""
+    """Read and delete the ``Activity`` that a rank has noted beside its ``failure_file``, or return None."""
     path = failure_file.with_suffix(SUFFIX)
     with contextlib.suppress(OSError, msgspec.DecodeError):
         content = path.read_bytes()

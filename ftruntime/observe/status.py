@@ -113,7 +113,7 @@ def _orders(head: Head) -> dict[str, Any]:
 
 
 def _placement(launcher: Report | None, leader: Report | None) -> dict[str, Any]:
-    """Describe where a replica runs. Only a launcher of nodes knows more hosts than the leader's."""
+    """Describe a replica's hosts: those in the launcher's report if it has any, or else the leader's host."""
     source = launcher if launcher is not None and launcher.hosts else leader
     if source is None and launcher is None:
         return {}

@@ -1,4 +1,5 @@
-"""Puts a job's status into words and table rows, which the terminal and the live page both show."""
+"""Puts a job's status into words and table rows, which the terminal and the live page both show. The argument
+``found`` is the result of ``status.status``."""
 
 from __future__ import annotations
 
@@ -75,8 +76,8 @@ def alerts(found: Found) -> list[str]:
 
 
 def remarks(found: Found) -> list[str]:
-    """Return a line for the slowest returns of replicas, for the latest rollback, and for each order of an
-    operator that is in force."""
+    """Return a line for each of the slowest restarts of replicas, for the latest rollback, and for each order
+    of an operator that is in force."""
     starts = {row["replica"]: row.get("start_seconds", {}) for row in found.get("replicas", [])}
     back_again = [replica for replica, seconds in starts.items() if seconds.keys() == set(PHASES)]
     back_again.sort(key=lambda replica: -sum(starts[replica].values()))

@@ -1,4 +1,5 @@
-"""Consensus stores that members reach over the network. Each serves ``ftruntime.protocol.register``."""
+"""Consensus stores that members reach over the network. Each serves a job's *register*: its head, records and
+leases (``ftruntime.protocol.register``)."""
 
 from __future__ import annotations
 

@@ -52,7 +52,8 @@ class Remains(NamedTuple):
 
 
 def write_pulse(folder: Path, reports: Iterable[Report]) -> None:
-    """Replace the file ``pulse``. A failure is ignored, because the job does not need the file."""
+    """Write this host's name and the status ``reports`` to the file ``pulse``, to show that the server is
+    alive. A failure is ignored, because the job does not need the file."""
     fresh = folder / f"{PULSE}.new"
     with contextlib.suppress(OSError):
         fresh.write_bytes(msgspec.msgpack.encode(Pulse(socket.gethostname(), tuple(reports))))
@@ -107,5 +108,6 @@ def _written(folder: Path) -> float:
 
 @lru_cache(maxsize=1)
 def _view(folder: Path, size: int, modified_ns: int) -> View:
-    """Replay the log. ``size`` and ``modified_ns`` are the key of the cache, which serves ``--watch``."""
+    """Return the content that the store's log describes. ``size`` and ``modified_ns`` of the log only key the
+    cache, so that ``--watch`` replays it only after a change."""
     return register_in(folder).view()

@@ -44,7 +44,7 @@ class StoreContent:
 
     @property
     def next_expiry(self) -> float:
-        """When ``expire`` must be called; infinity if there is no lease."""
+        """The time at which the next lease ends and ``expire`` is due; infinity if there is no lease."""
         return min((lease.expires for lease in self._register.leases.values()), default=math.inf)
 
     def state(self) -> CurrentState:
@@ -52,7 +52,7 @@ class StoreContent:
         return CurrentState(self._register.view(), tuple(self._seats.values()))
 
     def execute(self, request: store.Request, now: float) -> store.Answer:
-        """Carry out ``request``."""
+        """Carry out ``request`` at time ``now``, and add the changes that it makes to ``news``."""
         answer = self._register.execute(request, now)
         self._renewed |= isinstance(request, store.Renew)
         self._collect_news()

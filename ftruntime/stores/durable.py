@@ -1,4 +1,4 @@
-"""The register on disk: every change is in the write-ahead log before any client sees it."""
+"""Keeps a job's head, records and leases on disk. A change is in the write-ahead log before it is seen."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class LoggedEndpoint(msgspec.Struct, frozen=True, array_like=True, tag="Sat"):
 
 
 class LoggedBatch(msgspec.Struct, frozen=True, array_like=True, tag="Together"):
-    """Changes of one commit. They form one record, so that a power loss keeps all or none."""
+    """The changes of one ``DurableRegister.commit``, in one log record: a power loss keeps all or none."""
 
     changes: tuple[LoggedRequest | LoggedEndpoint, ...]
 
@@ -91,7 +91,7 @@ class DurableRegister:
             self.execute(store.Expire(member), now)
 
     def sit(self, seat: RankEndpoint) -> bool:
-        """Record a rank's endpoint. False if it is unchanged, or a later life has announced one."""
+        """Record a rank's endpoint. Returns False if it is unchanged, or a later life has announced one."""
         if not sit(self.seats, seat):
             return False
         self._pending.append(LoggedEndpoint(seat))
@@ -103,7 +103,7 @@ class DurableRegister:
         return changes
 
     def commit(self) -> None:
-        """Make everything so far durable."""
+        """Write the buffered changes to disk, and compact the log if it is too long."""
         if self._pending:
             one = len(self._pending) == 1
             self._log.append(_encode(self._pending[0] if one else LoggedBatch(tuple(self._pending))))

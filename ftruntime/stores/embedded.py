@@ -1,4 +1,4 @@
-"""The embedded store: the register served over TCP by one process, durable on its disk.
+"""The embedded store: one process serves a job's head, records and leases over TCP, and logs them to disk.
 
 Requests that arrive in one loop iteration share one fsync; replies and watch events are sent after it. If the
 write fails the store stops, and no client has seen those changes. After a restart or a pause every lease gets
@@ -38,7 +38,7 @@ decode_requests = decoder(StoreRequest, Subscribe, Announce, Publish, StatusRequ
 
 
 class _Guest:
-    """One connection. ``of`` is the only rank whose endpoint it watches."""
+    """One client's connection. ``of`` is the only rank whose endpoint it watches, or None for all ranks."""
 
     __slots__ = ("connection", "kind", "of")
 
@@ -166,7 +166,7 @@ class EmbeddedStore:
             out[guest].append(Frame(self._subscribed(guest, message)))
 
     def _subscribed(self, guest: _Guest, asked: Subscribe) -> CurrentState:
-        """Make ``guest`` a watcher, and return what it must get before any change."""
+        """Subscribe ``guest`` to the changes ``asked`` for, and return the state that they start from."""
         self._unwatch(guest)
         guest.of = asked.of
         if asked.changes:
@@ -182,7 +182,7 @@ class EmbeddedStore:
             _broadcast(Changed(change), self._register_watchers, out)
 
     def _arm(self) -> None:
-        """Wake up when the next lease ends."""
+        """Set a timer for the moment at which the next lease ends."""
         if self._timer is not None:
             self._timer.cancel()
         leases = self._durable.register.leases.values()

@@ -23,10 +23,10 @@ class StoreReply(msgspec.Struct, frozen=True, array_like=True, tag="Answered"):
 
 
 class Subscribe(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Request the ``CurrentState``, and every later change.
+    """Asks the store for its ``CurrentState``, and for every later change.
 
-    changes:  of the head, records and leases, too, not only endpoints
-    of:       send only this rank's endpoint; None: of all
+    changes:  whether to send the head, records and leases too, and not only ranks' endpoints
+    of:       the only rank whose endpoint is wanted; None for all ranks
     """
 
     changes: bool

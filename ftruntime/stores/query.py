@@ -30,14 +30,14 @@ class Unreachable(Exception):
 
 
 class Connect(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What is needed to talk to the store of a job."""
+    """A store's address, and the name and token of its job, as kept in a run's ``connect.json``."""
 
     store: str
     job: str
     token: str
 
     def write(self, folder: Path) -> None:
-        """Write atomically to a newly created file that only its owner can read. Raises OSError."""
+        """Write ``connect.json`` in ``folder`` atomically, readable only by its owner. Raises OSError."""
         file, fresh = tempfile.mkstemp(prefix=f"{CONNECT}.", dir=folder)
         try:
             with os.fdopen(file, "wb") as out:
@@ -64,7 +64,8 @@ def kept_token(folder: Path, job: str) -> str:
 
 
 def connect(where: str, job: str, variables: Mapping[str, str] = os.environ) -> Connect:
-    """Resolve a run's folder, or an FTHSDP_STORE address with FTHSDP_TOKEN. Raises ConfigError."""
+    """Return how to reach a job's store. ``where`` is the run's folder, or the store's address, for which the
+    token comes from FTHSDP_TOKEN. Raises ConfigError."""
     folder = Path(where)
     if folder.is_dir():
         path = folder / CONNECT
@@ -109,7 +110,7 @@ def read_store(at: Connect, seconds: float = 5.0) -> tuple[View, tuple[Report, .
 def _looked(
     endpoint: Endpoint, token: bytes, who: PeerIdentity, seconds: float
 ) -> tuple[View, tuple[Report, ...]]:
-    """Ask an embedded store. Raises StoreUnavailable."""
+    """Return the content and the status reports of an embedded store. Raises StoreUnavailable."""
     loop = Loop()
     found: list[StatusReply] = []
     why: list[str] = []

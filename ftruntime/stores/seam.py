@@ -17,16 +17,16 @@ class StoreUnavailable(Exception):
 
     @property
     def reason(self) -> str:
-        """The message, for a client's ``reason``."""
+        """The error's message, in the form that a client shows as ``Client.reason``."""
         return str(self)
 
 
 class StoreCallbacks(NamedTuple):
     """How a client reports to the job. All are called on the loop's thread.
 
-    answer(call, answer):  at most once for each call; never for one that was lost
-    change(change):        every change of the register, in the store's order; None: it does not watch
-    seats(seats):          new or changed endpoints of ranks
+    answer(call, answer):  gives the store's answer, at most once for each call; a lost call gets none
+    change(change):        gives each change of head, records and leases, in order; None if none are wanted
+    seats(seats):          gives the new or changed endpoints of ranks
     """
 
     answer: Callable[[int, store.Answer], object]
@@ -49,8 +49,8 @@ class Client(Protocol):
         """Submit ``request``. If the store is unavailable, it stays unanswered."""
 
     def announce(self, seat: RankEndpoint) -> None:
-        """Publish where a rank listens, and again whenever the store has restarted. The first rank of a
-        replica repeats this for all others, so what the store is known to have need not be sent."""
+        """Publish where a rank listens, and again whenever the store has restarted. A replica's leader also
+        announces all its other ranks, so an endpoint that the store is known to have need not be sent."""
 
     def publish(self, report: Report) -> None:
         """Keep ``report`` for ``fthsdp status``; it may be lost."""

@@ -1,4 +1,4 @@
-"""The whole content of a store as one value: the register, and where ranks listen."""
+"""The whole content of a store as one value: the head, the records, the leases, and where ranks listen."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def snapshot(register: Register, seats: Seats) -> Snapshot:
 
 
 def sit(seats: Seats, seat: RankEndpoint) -> bool:
-    """Record a rank's endpoint. False if it is unchanged, or a later life has announced one."""
+    """Put a rank's endpoint into ``seats``. Returns False if it is unchanged, or a later life has one."""
     address = (seat.replica, seat.position)
     known = seats.get(address)
     if known is not None and (known == seat or known.life > seat.life):

@@ -135,7 +135,8 @@ class ThreadedClient:
                     self._loop.call(partial(self._done, kind))
 
     def _request_failed(self, kind: type, reason: str) -> None:
-        """Announce endpoints again later, since they may have been dropped. A reconnection does so anyway."""
+        """Note why a request failed, and soon announce the endpoints again, as they may have been dropped. If
+        the store is down, the reconnection does that."""
         if self.up:
             self._refused, self.reason = kind, reason
             if self._retry is not None:
@@ -147,7 +148,7 @@ class ThreadedClient:
             self._done(RankEndpoint)
 
     def _done(self, kind: type) -> None:
-        """Forget a refusal once a request of that kind succeeds. A full store still answers reads."""
+        """Clear ``reason`` once the failed ``kind`` of request succeeds. A full store still answers reads."""
         if self.up and kind is self._refused:
             self._refused, self.reason = None, ""
 

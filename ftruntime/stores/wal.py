@@ -89,8 +89,8 @@ def is_known(content: bytes, path: Path) -> bool:
 
 
 def read_records(content: bytes, path: Path) -> tuple[list[bytes], int]:
-    """Return the valid records in ``content``, and their end. Raises DamagedLog, but not for a torn last
-    one."""
+    """Return the valid records in ``content``, and the offset at which they end. Raises DamagedLog, but not
+    for a torn last record."""
     records, at = [], len(MAGIC)
     while (body := _record(content, at)) is not None:
         records.append(body)

@@ -15,7 +15,7 @@ class WatchDelivery:
     """Forwards changes, and converts a ``CurrentState`` into changes, including leases that have ended.
 
     It also keeps the endpoints that the member has announced, and calls ``send`` for those that the store
-    lacks. A leader announces all of its replica, so sending them again would take a request for each rank.
+    lacks. A leader announces all its replica's ranks, so resending all would take a request for each.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class WatchDelivery:
             self._callbacks.change(change)
 
     def _stands(self, message: CurrentState) -> None:
-        """Deliver the whole current state as changes, which covers anything that was missed."""
+        """Deliver a snapshot of the store as single changes, which covers any that the watch has missed."""
         before, self._stored = self._stored, {(seat.replica, seat.position): seat for seat in message.seats}
         view = message.view
         if view is not None:

@@ -58,8 +58,8 @@ def tune(sock: socket.socket) -> None:
 
 @functools.cache
 def allowed(limit: str, folder: Path = Path("/proc/sys/net/core")) -> int:
-    """Return the largest buffer that a socket may request. If that is small (208 KiB by default), a request
-    fixes the buffer at the limit, whereas without one the kernel tunes it up to megabytes (!)."""
+    """Return the kernel's ``limit`` on socket buffers, such as "wmem_max", in bytes. If it is small (208 KiB
+    by default), asking for a size pins the buffer there, while the kernel would tune it to megabytes (!)."""
     try:
         return int((folder / limit).read_text())
     except (OSError, ValueError):
@@ -69,12 +69,12 @@ def allowed(limit: str, folder: Path = Path("/proc/sys/net/core")) -> int:
 class Connection:
     """Sends and receives frames over ``sock`` without blocking, on the thread of ``loop``.
 
-    on_message:  called with (message, payload); payload is what ``landing`` gave, filled, or None
-    landing:     called with (message, size): memory of that size to read a payload into, or None to have it
-                 thrown away, message and all
+    on_message:  called with (message, payload); the payload is the filled buffer from ``landing``, or None
+    landing:     called with (message, size); returns a buffer of that size for the payload, or None to
+                 discard both the payload and its message
     on_lost:     called with the reason, once, at the end of the loop's turn: never from within ``send``
     limit:       the longest body accepted; short until the peer is authenticated
-    payloads:    the longest payload; none until then
+    payloads:    the longest payload accepted; 0 until the peer is authenticated
     turn:        bytes that it receives, or sends, before other connections get their turn
     room:        bytes that may be queued; beyond that the peer counts as stalled and the connection as lost
     """
@@ -129,7 +129,7 @@ class Connection:
         return not any(f.tag == tag for f in kept)
 
     def pause(self, paused: bool) -> None:
-        """While it is paused frames are only queued. Sending resumes in the loop's next turn."""
+        """Stop sending and only queue frames if ``paused``, or else resume in the loop's next turn."""
         self._paused = paused
         self._wait_to_write(bool(self._queue) and not paused)
 
@@ -160,7 +160,8 @@ class Connection:
         return not self._queue
 
     def _send_some(self, most: int) -> int:
-        """Send at most ``most`` bytes: a lent payload, or up to ``GATHERED`` views that come before one."""
+        """Send at most ``most`` bytes in one call, and return how many: either a zero-copy (``lent``)
+        payload, or up to ``GATHERED`` ordinary buffers that come before one."""
         views: list[memoryview] = []
         for frame in self._queue:
             for view in frame.views:
@@ -239,7 +240,7 @@ class Connection:
             self._deliver_payload()
 
     def _parse(self) -> None:
-        """Take frames out of the buffer for as long as there are whole bodies in it."""
+        """Decode and deliver the frames in the receive buffer, as long as a whole message body is there."""
         while self.open and not self._left and self._end - self._start >= HEADER.size:
             body, payload = HEADER.unpack_from(self._buffer, self._start)
             if body > self.limit:

@@ -59,8 +59,8 @@ def _ends(connection: Any) -> tuple[SocketAddress, int] | None:
 
 
 def _is_descendant(pid: int) -> bool:
-    """Whether ``pid`` descends from this process. It follows parents, as ``hidepid`` hides children's
-    lists."""
+    """Whether ``pid`` descends from this process. It walks up the parents, because a /proc that is mounted
+    with ``hidepid`` hides the lists of children."""
     try:
         while pid not in (0, os.getpid()):
             pid = psutil.Process(pid).ppid()
@@ -82,5 +82,5 @@ def _address(query: Callable[..., int], descriptor: int) -> SocketAddress | None
 
 
 def _unmapped(host: str) -> str:
-    """Return an IPv4-mapped address as plain IPv4. Torch reaches those through IPv6 sockets."""
+    """Return an IPv4-mapped IPv6 address as plain IPv4. Torch reaches IPv4 hosts through IPv6 sockets."""
     return host.removeprefix("::ffff:")

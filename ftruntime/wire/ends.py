@@ -42,7 +42,7 @@ def family(host: str) -> socket.AddressFamily:
 class Listener:
     """Accepts connections at ``host`` and passes authenticated ones to ``met``.
 
-    port 0: any free one; see ``endpoint``. ``who`` is called for each connection, as it may change.
+    Port 0 takes a free one, which ``endpoint`` shows. ``who`` returns this end's identity, which may change.
     Raises OSError if the address cannot be bound.
     """
 
@@ -80,7 +80,7 @@ class Listener:
         self._admit(Connection(self._loop, sock, decode_handshake))
 
     def _rest(self) -> None:
-        """Stop accepting for a while: pending connections would make the loop spin."""
+        """Stop accepting for a while when out of descriptors, or pending connections would spin the loop."""
         self._loop.forget(self._sock)
         self._loop.after(REST_S, self._go_on)
 

@@ -31,8 +31,8 @@ _rank_pids: set[int] = set()
 
 
 def closed_in_children(held: Held) -> Held:
-    """Have every forked child close ``held``, and return it. Its ``close`` must do nothing the second time,
-    and nothing but close descriptors: an epoll instance, say, is shared with the parent."""
+    """Have every forked child close ``held``, and return it. Its ``close`` must be idempotent and must only
+    close descriptors, because an object such as an epoll instance is shared with the parent."""
     _held.add(held)
     return held
 
@@ -46,7 +46,8 @@ def disconnect_libraries_in_children() -> None:
 
 
 def disconnect_port_in_children(port: int, served_here: bool = False) -> None:
-    """Have forked children drop connections to ``port`` too, as gRPC and TCPStore do set close-on-exec."""
+    """Have forked children also drop connections to ``port``, and with ``served_here`` the server's sockets.
+    gRPC and TCPStore set close-on-exec, so the module's rule misses them."""
     _remote_ports.add(port)
     if served_here:
         _served_ports.add(port)

@@ -36,7 +36,7 @@ class Frame:
     views:  what is left to send
     tag:    identifies it for ``Connection.withdraw``
     done:   called when the socket has taken all of it
-    lent:   the payload is one writable view that stays unchanged until the peer has read it (``pages``)
+    lent:   send the payload, one writable view, without a copy; it must not change until the peer reads it
     begun:  some of it is out already: it cannot be withdrawn any more
     """
 
@@ -61,7 +61,7 @@ class Frame:
         self.lent = lent and len(parts) == 1
 
     def again(self) -> Frame:
-        """Return a copy for another connection, without encoding again. Call it before any is sent."""
+        """Return a copy for another connection, without encoding again. Call it before this frame is sent."""
         other = copy.copy(self)
         other.views = list(self.views)
         return other

@@ -50,7 +50,7 @@ class OwnerReply(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 @dataclass
 class _Candidate:
-    """A connection that is not admitted yet. ``asked``: sponsors whose reply is missing."""
+    """A connection that is not admitted yet. The sponsors in ``asked`` have yet to say if it is theirs."""
 
     sock: socket.socket
     source: SocketAddress
@@ -89,8 +89,8 @@ class Gate(Listener):
         self._thread.start()
 
     def connect_directly(self) -> None:
-        """Take the gate out of this process's own connections, which must be idle. Otherwise a call that
-        keeps the interpreter's lock, as torch's ``list_keys`` does, would wait for the gate for ever."""
+        """Reconnect this process's own clients, which must be idle, directly to the server. Otherwise a call
+        that keeps the GIL, as torch's ``list_keys`` does, would wait for the gate's thread for ever."""
         done = threading.Event()
         self._loop.call(self._hand_over)
         self._loop.call(done.set)
@@ -121,7 +121,7 @@ class Gate(Listener):
         self._loop.stop()
 
     def _accepted(self, sock: socket.socket, source: SocketAddress) -> None:
-        """Take a new connection, and drop a silent one if there are too many. Torch's client tries again."""
+        """Take a new connection. If too many are pending, drop a silent one; torch's client tries again."""
         if len(self._candidates) >= UNPROVED:
             self._drop(min(self._candidates, key=lambda number: bool(self._candidates[number].asked)))
         number = next(self._numbers)

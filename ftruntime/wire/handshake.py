@@ -36,7 +36,8 @@ SHORTEST_TOKEN: Final = 16
 class PeerIdentity(msgspec.Struct, frozen=True, array_like=True):
     """One end of a connection.
 
-    kind:         "rank"; "child": one to its parent in the tree; "store", "launcher", "observer", "operator"
+    kind:         "rank", "store", "launcher", "observer", "operator", or "child" for a rank that connects to
+                  its parent in the replica's tree
     life:         how often its launcher has started it before
     incarnation:  0 while it is not registered
     lane:         what this connection is for: "ring" or "bulk" between ranks
@@ -100,7 +101,7 @@ def is_refusal(reason: str) -> bool:
 
 
 def reworded(text: str, *reasons: str) -> str:
-    """Return ``text``, a message that quotes ``reasons``, as a ``Refused`` if any of them is a refusal."""
+    """Return the message ``text``, as a ``Refused`` if any of the ``reasons`` that it quotes is one."""
     return Refused(text) if any(map(is_refusal, reasons)) else text
 
 
@@ -207,4 +208,4 @@ class Handshake:
 
 
 def _early(*_: object) -> None:
-    """Do nothing. ``met`` replaces this callback before any message, and ``failed`` reports a refusal."""
+    """Do nothing. This is a connection's callback until ``met`` sets its own, or after a refusal."""

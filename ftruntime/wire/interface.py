@@ -17,7 +17,7 @@ from .nccl_settings import chosen_ports, nccl_settings, ucx_equivalents
 
 
 class UnknownHost(ConfigError):
-    """A name without an address, which may get one later."""
+    """Raised for a host name that does not resolve now, but may later."""
 
 
 def resolve(host: str, port: int) -> Endpoint:
@@ -98,7 +98,7 @@ def _towards(endpoint: Endpoint | None) -> str:
 
 
 def _addresses() -> dict[str, list[str]]:
-    """Return the addresses of each interface, without those that need a scope to be reached."""
+    """Return the addresses of each interface, except link-local ones that need a ``%scope`` suffix."""
     found: dict[str, list[str]] = {}
     for name, entries in psutil.net_if_addrs().items():
         for entry in entries:

@@ -27,7 +27,7 @@ Act = Callable[[], object]
 
 
 class Timer:
-    """Something that happens at ``due`` (seconds of ``Loop.now``), unless it is cancelled before."""
+    """A callback that runs at ``due`` (seconds of ``Loop.now``), unless it is cancelled before."""
 
     __slots__ = ("act", "due")
 
@@ -40,7 +40,7 @@ class Timer:
 
 
 class Loop:
-    """An event loop for sockets and timers. Any thread may use ``call``; the rest is for the loop's own."""
+    """An event loop for sockets and timers. Any thread may use ``call``; only its own may use the rest."""
 
     def __init__(self) -> None:
         self._selector = closed_in_children(selectors.DefaultSelector())
@@ -83,7 +83,7 @@ class Loop:
     # -- on the loop's thread ------------------------------------------------------------------
 
     def soon(self, act: Act) -> None:
-        """Call ``act`` at the end of this turn, after everything that has arrived."""
+        """Call ``act`` at the end of this iteration of the loop, after its sockets and timers were served."""
         self._soon.append(act)
 
     def after(self, seconds: float, act: Act) -> Timer:

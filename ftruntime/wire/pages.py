@@ -40,7 +40,7 @@ class _Pipe:
         fcntl.fcntl(self._in, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
 
     def send(self, sock: socket.socket, view: memoryview) -> int | None:
-        """Return the bytes that ``sock`` has taken, or None if the system refuses to pass any on."""
+        """Splice ``view`` into ``sock``. Return the bytes that it took, or None if splicing is forbidden."""
         address = ctypes.addressof(ctypes.c_char.from_buffer(view))
         pipe_in, pipe_out, to = self._in.fileno(), self._out.fileno(), sock.fileno()
         sent = 0

@@ -1,4 +1,4 @@
-"""A job's register in an etcd of one server or a cluster."""
+"""Keeps a job's head, records and leases in etcd, on one server or a cluster."""
 
 from __future__ import annotations
 

@@ -22,9 +22,9 @@ from .writer import Writer
 
 
 class EtcdBackend:
-    """The register of ``job`` in the cluster at ``endpoints``.
+    """Reads, writes and watches the data of ``job`` in the etcd cluster at ``endpoints``.
 
-    watches: changes of the register, not only ranks' endpoints
+    watches: whether to deliver changes of the head, records and leases, and not only ranks' endpoints
     first:   number of the endpoint to begin with, so that clients are spread over the servers
     of:      the only rank whose endpoint is delivered; None: all are
     """
@@ -73,8 +73,7 @@ class EtcdBackend:
         self._writer.sit(seat)
 
     def publish(self, report: Report) -> None:
-        """Store a status report. One that is too large loses its history, but still says why the job
-        waits."""
+        """Store a status report. If it is too large for etcd, its failures and lost times are left out."""
         key = self._book.keys.key("look", *report.key)
         try:
             self._asking.transact([], [self._book.put(key, report)])
@@ -125,8 +124,8 @@ class EtcdBackend:
             yield from (message for message in news if message is not None)
 
     def _read(self, event: Any) -> Changed | RankEndpoints | None:
-        """Decode a watch event. After a foreign value, which stays in etcd's history, the watch starts
-        anew."""
+        """Decode a watch event. One written without the job's token raises Unsealed, and makes the watch
+        restart from the current state, because that event stays in etcd's history."""
         try:
             return self._book.news(event)
         except Unsealed:

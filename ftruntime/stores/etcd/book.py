@@ -1,4 +1,4 @@
-"""Encodes and decodes a job's values in etcd, sealed with its token."""
+"""Encodes and decodes a job's values in etcd. Each has a *seal*: a MAC that is keyed by the job's token."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Book:
     # -- reading -------------------------------------------------------------------------------
 
     def opened(self, kv: Any) -> bytes:
-        """Verify the seal of ``kv`` and return its body. Even a key with an unused value needs a seal (!)."""
+        """Verify the seal of the entry ``kv``, and return its body. Even an unused value needs a seal (!)."""
         return self._seal.open(kv.key.decode(errors="replace"), kv.value)
 
     def written(self, kv: Any) -> Written:
@@ -64,7 +64,7 @@ class Book:
         return _report(self.opened(kv))
 
     def stands(self, kvs: Iterable[Any], watches: bool = True) -> CurrentState:
-        """Decode etcd's keys into the current state: the endpoints, and with ``watches`` the register too."""
+        """Decode the entries ``kvs`` into endpoints, and with ``watches`` the head, records and leases."""
         head, records, leased, seats = None, [], [], []
         for kv in kvs:
             body = self.opened(kv)

@@ -1,4 +1,4 @@
-"""The change history of a job's register, as far as etcd has kept it."""
+"""Reads the past changes of a job's head, records and leases, as far as etcd has kept them."""
 
 from __future__ import annotations
 

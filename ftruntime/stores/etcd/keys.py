@@ -3,7 +3,7 @@
     look/SOURCE/REPLICA              a status report
     register/head                    when it was written (Unix seconds), and the head
     register/lease/REPLICA/LIFE      exists while the member has its lease
-    register/life/REPLICA/LIFE       the life that the head names, where it has changed
+    register/life/REPLICA/LIFE       written when the head registers this life, to fence earlier ones
     register/record/REPLICA/LIFE     a record
     seat/REPLICA/POSITION/LIFE       where a rank listens
 

@@ -52,7 +52,7 @@ class Line:
 
     @contextmanager
     def _reaching(self) -> Iterator[grpc.Channel]:
-        """Yield the channel. After any failure, turn to the next server and raise StoreUnavailable."""
+        """Yield the channel. If the block fails, switch to the next server and raise StoreUnavailable."""
         if self._closed:
             raise StoreUnavailable("closed")
         try:
@@ -104,7 +104,8 @@ class Line:
             )
 
     def watch(self, key: bytes, end: bytes, revision: int) -> Iterator[Any]:
-        """Watch from ``revision`` on, for WATCH_S. Each response holds whole revisions."""
+        """Yield the changes of keys ``key`` to ``end`` from ``revision`` on, for ``WATCH_S`` seconds. Each
+        response holds whole revisions."""
         create = rpc.WatchCreateRequest(key=key, range_end=end, start_revision=revision)
         with self._reaching() as channel:
             asked = iter([rpc.WatchRequest(create_request=create)])

@@ -17,7 +17,7 @@ OWN: Final = ("ETCDCTL_KEY", "ETCDCTL_CERT")  # for servers that require client 
 
 def credentials(variables: Mapping[str, str] = os.environ) -> grpc.ChannelCredentials | None:
     """Return the TLS credentials for etcd that the variables name, or None if none is set. Raises ConfigError
-    for a file that cannot be read, or half a pair."""
+    for a file that cannot be read, or if only one of the client's key and certificate is given."""
     authority, key, own = (_read(variables, name) for name in (AUTHORITY, *OWN))
     if (key is None) != (own is None):
         raise ConfigError(f"of {OWN[0]} and {OWN[1]} only one is set: a certificate needs its key")

@@ -40,7 +40,7 @@ class Lease(NamedTuple):
 
 
 class Writer:
-    """Carries requests out, one after the other. Raises StoreUnavailable."""
+    """Writes heads, records, leases and endpoints to etcd, one request at a time. Raises StoreUnavailable."""
 
     def __init__(self, line: Line, book: Book) -> None:
         self._line, self._book, self._keys = line, book, book.keys
@@ -101,7 +101,7 @@ class Writer:
     # -- records and leases --------------------------------------------------------------------
 
     def put(self, request: s.Put) -> s.PutDone:
-        """Replace the records of earlier incarnations. Incarnation 0 replaces none and is never refused."""
+        """Write a record and delete earlier lives' ones. Incarnation 0 deletes none and is never refused."""
         member = request.record.member
         write = self._book.put(self._keys.key("register", "record", *_pair(member)), request.record)
         if member.incarnation == 0:
@@ -126,7 +126,7 @@ class Writer:
         return s.Renewed(not taken.succeeded)
 
     def expire(self, request: s.Expire) -> s.Expired:
-        """Delete the member's key. The empty etcd lease expires by itself."""
+        """End a member's lease by deleting its key. The etcd lease that held the key expires by itself."""
         self._leases.pop(request.member, None)
         key = self._keys.key("register", "lease", *_pair(request.member))
         self._line.transact([], [_delete((key.encode(), b""))])
@@ -144,8 +144,8 @@ class Writer:
         return self._unless([self._keys.after("register", kind, *_pair(member)) for kind in kinds], then)
 
     def _unless(self, later: list[tuple[bytes, bytes]], then: list[Any]) -> Any:
-        """Run ``then`` if the ranges ``later`` are empty. A key without the job's seal raises Unsealed
-        instead of fencing."""
+        """Run the operations ``then`` if the key ranges ``later`` are empty. If a key there was written
+        without the job's token, raise Unsealed instead of taking it for a later life."""
         done = self._line.transact([_none(keys) for keys in later], then, [_range(keys) for keys in later])
         for found in [] if done.succeeded else done.responses:
             for kv in found.response_range.kvs:

@@ -1,4 +1,4 @@
-"""A job's register in a torch.distributed.TCPStore."""
+"""Keeps a job's head, records and leases in a torch.distributed.TCPStore."""
 
 from __future__ import annotations
 

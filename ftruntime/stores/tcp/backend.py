@@ -1,4 +1,4 @@
-"""The register in a TCPStore, which has no watches, leases or persistence.
+"""Keeps the register (head, records, leases) in a TCPStore, which has no watches, leases or persistence.
 
 Changes are polled, every few milliseconds at first and less often while idle. Each watcher times the leases
 and expires them for all. If the host dies, the protocol rebuilds the register in its replacement. Each change
@@ -40,7 +40,8 @@ class Patience:
         self._seen: dict[MemberId, tuple[int, float]] = {}  # the newest beat, and seconds without another
 
     def over(self, beats: dict[MemberId, int], ttls: dict[MemberId, float], passed: float) -> list[MemberId]:
-        """Return the members whose lease has expired, ``passed`` seconds after the last check."""
+        """Return the members whose count of renewals, in ``beats``, has not changed for their ``ttls``
+        seconds. ``passed`` is the time since the last call."""
         before, self._seen = self._seen, {}
         for member, beat in beats.items():
             known, quiet = before.get(member, (beat, 0.0))

@@ -22,9 +22,9 @@ _c: Final = ctypes.CDLL(None)
 
 @contextmanager
 def bounded(port: int, connecting: float, calls: float) -> Iterator[None]:
-    """Bound the connections to ``port`` that the body opens. They are shut down if the body exceeds
-    ``connecting`` seconds; later each reply must come within ``calls``. A blocked call raises
-    RuntimeError."""
+    """Put timeouts on the connections to ``port`` that the block opens. They are shut down if the block
+    exceeds ``connecting`` seconds; later each reply must come within ``calls`` seconds. A call that times out
+    raises RuntimeError."""
     before, made = _connections(port), threading.Event()
 
     def cut() -> None:

@@ -30,8 +30,8 @@ _SIGNATURE: Final = struct.Struct("=H2x4s120xBBH4x80s")
 class GuardedStore:
     """A TCPStore behind a gate. It listens ``at`` at once, but clients wait for ``serve``. Raises OSError.
 
-    token:        for sponsors; empty: there are none
-    descendants:  whether those of this process are admitted
+    token:        lets other processes vouch for their connections (``gate.Sponsor``); empty if none may
+    descendants:  whether the descendants of this process are admitted
     admitted:     called on the gate's thread for each client
     """
 

@@ -1,4 +1,4 @@
-"""One connection to a TCPStore. Errors become StoreUnavailable, and values are sealed."""
+"""One connection to a TCPStore. Errors become StoreUnavailable, and the job's token signs all values."""
 
 from __future__ import annotations
 
@@ -86,6 +86,6 @@ class Line:
             store.delete_key(self.key(name))
 
     def count(self, name: str, more: int) -> int:
-        """Add to a counter; one that is new begins with 0."""
+        """Add ``more`` to the counter ``name``, which starts at 0, and return its new value."""
         with self._reaching() as store:
             return int(store.add(self.key(name), more))

@@ -1,4 +1,4 @@
-"""The register as one value in a TCPStore, changed as a whole by compare_set."""
+"""Keeps a job's head, records and leases as one value in a TCPStore, changed as a whole by compare_set."""
 
 from __future__ import annotations
 
