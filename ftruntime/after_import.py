@@ -19,7 +19,7 @@ def when_imported(name: str, act: Callable[[], object]) -> None:
 
 
 class _Finder:
-    """Lets the other finders find one module, and appends a call to its loader."""
+    """An import hook that wraps the loader of the module ``name``, to call ``act`` once it has run."""
 
     def __init__(self, name: str, act: Callable[[], object]) -> None:
         self._name = name

@@ -60,7 +60,7 @@ def build(folder: Path, opt_level: str = "3") -> None:
 
 
 def _sources(folder: Path) -> Path:
-    """Copy the packages to ``folder``: in site-packages, mypy would take every library for our source."""
+    """Copy our packages to ``folder``: in site-packages, mypy would treat all libraries as our source."""
     for package in ("ftruntime", "emulator", "faultinject", "conformance"):
         shutil.copytree(ROOT / package, folder / package, ignore=shutil.ignore_patterns("__pycache__"))
     return folder

@@ -1,9 +1,9 @@
 """Stops a launched script that trains without joining the job, since each replica would train its own copy.
 
 A script may step an optimizer before it joins, for example to fit a probe. So at the first step the source of
-the loaded modules is read, and the script goes on, with a warning, only if some line of it can make a job.
-A step on zeros, which only creates the optimizer's state, does not count.
-This module imports no torch, because a script may set variables before it does.
+the loaded modules is searched for ``JOINERS``, the names such as ``Trainer`` by which a script joins. If one
+is found, the script goes on with a warning. A step on zeros, which only creates the optimizer's state, does
+not count. This module imports no torch, because a script may set variables before it does.
 """
 
 from __future__ import annotations
@@ -63,7 +63,8 @@ def _watch_steps() -> None:
 
 
 class FirstStep:
-    """A hook of optimizers that raises SystemExit at a step, unless the script may still make a job."""
+    """A hook before optimizer steps. It raises SystemExit at the first step that trains, unless the script's
+    source has one of ``JOINERS``. A step from one of ``STOCK_LOOPS`` is always refused."""
 
     _may_join = False
 
@@ -86,7 +87,7 @@ class FirstStep:
 
 
 def _trains(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
-    """Return whether a step has a closure, or a gradient whose part at this rank is not all zeros."""
+    """Return whether an optimizer step may train: it has a closure, or a nonzero gradient at this rank."""
     if any(map(callable, (*args[1:], *kwargs.values()))):
         return True
     gradients = (param.grad for group in optimizer.param_groups for param in group["params"])
@@ -124,7 +125,7 @@ def _source(module: ModuleType) -> str:
 
 
 def joiners_in(tree: ast.AST, imports_count: bool) -> set[str]:
-    """Return the ``JOINERS`` that ``tree`` imports from fthsdp; only used ones unless ``imports_count``."""
+    """Return the ``JOINERS`` that ``tree`` imports from fthsdp and, unless ``imports_count``, also uses."""
     nodes = list(ast.walk(tree))
     imported: dict[str, str] = {}  # by its name in the tree, each thing's own name
     for node in nodes:

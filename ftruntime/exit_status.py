@@ -1,4 +1,4 @@
-"""Holds the exit status that a driver shares with ``copies.py``, which must not import a driver."""
+"""Defines the exit status that forbids a restart, here because ``copies.py`` must not import a driver."""
 
 from typing import Final
 

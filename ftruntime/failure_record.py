@@ -42,8 +42,8 @@ class FailureRecord(msgspec.Struct, frozen=True):
 
 
 def write_failure(record: FailureRecord) -> None:
-    """Hand ``record`` to the launcher, if there is one. A full disk must not hide the failure itself, so
-    errors are ignored. The record of a hang stays, because later errors only follow from the life's end."""
+    """Write ``record`` for the launcher, if there is one. Errors are ignored, so that a full disk cannot hide
+    the failure. Only another hang replaces the record of a hang, since later errors are its consequences."""
     if path := os.environ.get(VARIABLE):
         earlier = _read(Path(path))
         if earlier is not None and earlier.kind == HANG and record.kind != HANG:

@@ -34,9 +34,9 @@ def _watch_start() -> None:
 def _let_gloo_finish() -> None:
     """Keep a script that ends right after a collective from aborting, which would count as a crash.
 
-    gloo's thread frees the tensors after it has reported the result, and needs the interpreter's lock for
-    that. If it gets the lock only when Python is shutting down, the process aborts. So give the lock up until
-    those threads sleep. One look is too few, because a thread also sleeps while it waits for the lock.
+    gloo's thread frees the tensors after it has reported the result, and needs the GIL for that. If it gets
+    the GIL only when Python is shutting down, the process aborts. So release the GIL until gloo's threads are
+    asleep in several checks in a row: one is too few, because a thread also sleeps while it awaits the GIL.
     """
     quiet_looks = 0
     for _ in range(GLOO_LOOKS):

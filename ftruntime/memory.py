@@ -26,9 +26,10 @@ MAPPED = 1 << 20  # bytes from which a block is mapped
 
 
 class Pool:
-    """Hands out blocks that ``fresh`` allocates. Free bytes are limited to the reserve plus the peak use.
+    """Hands out blocks that ``fresh`` allocates, and keeps returned ones for reuse.
 
-    used, most:  bytes in use now, and at most so far
+    The free blocks take at most the bytes requested through ``reserve`` plus ``most``. ``used`` is the number
+    of bytes in use now, and ``most`` is its peak.
     """
 
     def __init__(self, fresh: Callable[[int], Block] | None = None) -> None:
@@ -103,7 +104,7 @@ class Pool:
 
 
 def retirable(view: Bytes) -> bool:
-    """Whether ``view`` lies in a block of a pool that has a mapping of its own."""
+    """Whether ``view`` lies in a pool's block that is mapped by itself, as ``Pool.retire`` requires."""
     return _give_back_of(view) is not None
 
 

@@ -1,7 +1,8 @@
 """Chooses the hosts of a replica from the network's topology (docs/hosts.md). It does no I/O.
 
 A *place* is a path of ever smaller domains, such as ``("building-1", "rack-7")``. A host without a label has
-the empty place, so such hosts form no domain of their own. The rules, the strongest first:
+the empty place, so such hosts form no domain of their own. A *seat* is here a host's index in its replica.
+The rules, the strongest first:
 
 1. Hosts with a ``flaw`` are used only if the others are too few.
 2. The replica lies in the smallest domain that can hold it.
@@ -53,7 +54,8 @@ def place_replica(seats: Sequence[Host | None], free: Sequence[Host]) -> list[Ho
 
 @functools.lru_cache(maxsize=64)
 def lay_out(replicas: int, buildings: int) -> tuple[int, ...]:
-    """Return the building of each replica of a new job, in buildings of equal size that have room for all."""
+    """Return the building in which each replica of a new job is placed. The buildings are taken to be equally
+    large, with room for all replicas."""
     taken = [0] * min(replicas, buildings)
     result = []
     for _ in range(replicas):
@@ -91,7 +93,7 @@ def _by_domain(hosts: Iterable[Host]) -> dict[Place, deque[Host]]:
 
 
 def _smallest_domain(hosts: list[Host], count: int, seated: set[str]) -> Sequence[Host]:
-    """Return the hosts of the deepest domain that has ``count``, or all if there are too few."""
+    """Return the hosts of the smallest domain with at least ``count`` hosts, or all if there is none."""
     domains = _by_domain(hosts)
 
     def merit(place: Place) -> tuple[int, int, int]:

@@ -23,10 +23,12 @@ def slot_bytes(slots: int, chunk_bytes: int) -> int:
 
 
 def most_chunk_bytes(gradient_bytes: int, slots: int) -> int:
-    """Return the largest chunk with which the slots stay small beside a GPU's gradients."""
+    """Return the largest chunk size at which all slots take at most 1 / ``SLOT_SHARE`` of ``gradient_bytes``,
+    but no less than ``LEAST_CHUNK_BYTES``."""
     return max(LEAST_CHUNK_BYTES, gradient_bytes // (SLOT_SHARE * SLOT_SETS * slots) // 16 * 16)
 
 
 def wire_bytes(gradient_bytes: int, wire_dtype: str) -> int:
-    """Return the size of a rank's gradients on the network. A ring of N sends 2 (N - 1) / N times that."""
+    """Return the bytes of a rank's gradients as ``wire_dtype``. In a ring of N ranks, each sends 2 (N - 1) /
+    N times as many."""
     return gradient_bytes * WIRE_VALUE_BYTES[wire_dtype] // GRADIENT_VALUE_BYTES

@@ -62,7 +62,7 @@ class HeldRound(Protocol):
     """A learner's buffer for the sums of one round."""
 
     def store(self, index: int, data: Any) -> None:
-        """Keep finished chunk ``index``, in the tapped member's order of finishing."""
+        """Keep summed chunk ``index``, counted in the order in which the forwarding rank finishes chunks."""
 
 
 class Device(Protocol):
@@ -146,14 +146,14 @@ class Device(Protocol):
 class Summing(NamedTuple):
     """One rank's request to sum the gradients of a round across replicas.
 
-    round:        increases from call to call
-    members:      in ring order, including this rank
-    sizes:        bytes of each bucket
-    grads, sums:  a byte tensor for each bucket, padded to 16; ``grads`` None: this rank contributes nothing
-    given_up:     poll it often; True: another member has failed, so abort the round
-    begins:       a device event after which ``sums`` may be written; None: immediately
-    events:       for each gradient, a device event after which it is complete (None: it already is). The
-                  sequence grows while later gradients are computed. No sequence: all are complete
+    round:        the number of the round, which increases from call to call
+    members:      the members of the ring in their order, including this rank
+    sizes:        the bytes of each bucket
+    grads, sums:  a byte tensor for each bucket, padded to 16. If ``grads`` is None, this rank adds nothing
+    given_up:     returns True once another member has failed. Poll it often, and then abort the round
+    begins:       a device event after which ``sums`` may be written, or None if that is allowed at once
+    events:       for each gradient, a device event after which it is complete, or None if it already is. The
+                  sequence grows while later gradients are computed. If it is None, all are complete
     patience_s:   seconds by which a member may be late in this round, on top of the usual timeouts
     news:         if given, it is set whenever ``events`` grows or the round is given up, so one thread may
                   wait for it in place of polling, and clear it

@@ -24,7 +24,7 @@ class DiskCalls:
         self._newest_ended.set()
 
     def unless_stalled(self, act: Callable[[], T]) -> T:
-        """Return the result of ``act``. While the disk stalls, nothing is queued, so callers may retry."""
+        """Return the result of ``act``. While the disk stalls, it is not queued, so callers may retry it."""
         if not self._newest_ended.is_set():
             raise TimeoutError("the storage does not answer")
         return self.sooner_or_later(act)

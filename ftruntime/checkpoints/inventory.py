@@ -1,4 +1,7 @@
-"""Lists the checkpoints in a folder or an object store, and finds the place where a run keeps its own."""
+"""Lists the checkpoints in a folder or an object store, and finds the place where a run keeps its own.
+
+``folder`` is the launcher's folder of a run, and ``place`` is the folder or prefix that holds checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +72,7 @@ def checkpoints_of(folder: Path) -> Path:
 
 
 def choose_checkpoints(folder: Path, given: str, command: Sequence[str] = ()) -> Path:
-    """Return where the run in ``folder`` is to keep its checkpoints: at ``given``, or else as before.
+    """Return the place for the checkpoints of the run in ``folder``: ``given``, or else the one used so far.
 
     It saves a tiny checkpoint there first, so that wrong credentials stop the launch and not the first save.
     Raises ConfigError and OSError.
@@ -92,7 +95,7 @@ def choose_checkpoints(folder: Path, given: str, command: Sequence[str] = ()) ->
 
 
 def job_id_of(folder: Path) -> str:
-    """Return the id of the job in ``folder``, which gets one if it has none. Raises OSError, ConfigError."""
+    """Return the id of the job in ``folder``, and create it if there is none. Raises OSError, ConfigError."""
     if not (job_id := read_note(folder / JOB_ID, str)):
         job_id = secrets.token_hex(8)
         write_note(folder / JOB_ID, job_id)
@@ -136,7 +139,8 @@ def _inherited(folder: Path, place: Path, here: JobHome) -> set[str]:
 
 
 def _lost_home(here: JobHome, place: Path, others: dict[str, JobHome]) -> JobHome | None:
-    """Return the former home of the job that a new folder continues, chosen among ``others``, or None."""
+    """Return where the job last ran that the new folder ``here`` continues, or None if it continues none. The
+    candidates are ``others``, the jobs that keep checkpoints in ``place``."""
     homes = set(others.values())
     # A pod that is made anew has the same paths on another host. So has each job of a sweep, which only its
     # command tells apart.
@@ -169,8 +173,8 @@ def _uses(folder: Path, place: Path) -> bool:
 
 
 def _claim_place(folder: Path, place: Path) -> None:
-    """Refuse a copy of a run's folder whose original also has its checkpoints at ``place``, because each job
-    would delete those of the other."""
+    """Record in ``folder`` its own path. Raises ConfigError if it is a copy of another run's folder that also
+    keeps its checkpoints at ``place``, because each job would delete those of the other."""
     original = Path(read_note(folder / OWNER, str) or folder)
     if original.exists() and not original.samefile(folder) and checkpoints_of(original) == place:
         raise ConfigError(

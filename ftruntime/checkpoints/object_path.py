@@ -97,8 +97,8 @@ class ObjectPath:
         return self._with_client(lambda client: request(lambda: act(client), size_bytes))
 
     def _get(self, act: Callable[[Any], T], size_bytes: int = 0) -> T:
-        """Like ``_call``, for an object that may be missing. Unless the user may list the whole bucket, S3
-        answers "access denied" for a missing object, so its prefix is then listed to see if it exists."""
+        """Run ``act`` on the file system, for an object that may be missing. S3 answers "access denied" for a
+        missing object unless the user may list the whole bucket, so its prefix is then listed to find out."""
 
         def get(client: Any) -> T:
             try:

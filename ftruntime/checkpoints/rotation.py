@@ -1,4 +1,5 @@
-"""Seals the checkpoints that the head lists, and deletes the job's obsolete ones and nothing else."""
+"""Seals the checkpoints that the head lists, which marks them as valid (``catalogue.py``), and deletes the
+job's obsolete ones and nothing else."""
 
 from __future__ import annotations
 
@@ -41,12 +42,12 @@ NAME_OR_DRAFT: Final = re.compile(rf"{NAME.pattern}(\.(part|by)-\d+-\d+)?")
 
 
 def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
-    """Seal the checkpoints that the head lists (at most ``kept``), and delete those that it can never list.
+    """Seal the ``listed`` checkpoints of the head (at most ``kept``), and delete those it can never list.
 
-    Nothing is deleted until the list is full, and then only checkpoints older than all listed ones. That
-    protects the newest one and any that is still being written. Milestones are never deleted, and one that
-    was made while updates were skipped stays until there is any newer one. Neither counts towards ``kept``.
-    Raises OSError.
+    Nothing is deleted until ``kept`` checkpoints are listed, and then only those older than all of them. That
+    protects the newest one and any that is still being written. Two kinds do not count towards ``kept``:
+    milestones, which are never deleted, and a checkpoint made while updates were being skipped, which stays
+    until there is any newer one. Raises OSError.
     """
     # Without its store a job continues from a sealed checkpoint, so nothing is deleted if this fails (!).
     _do_all([partial(_seal, folder / checkpoint.name, checkpoint) for checkpoint in listed])

@@ -126,7 +126,8 @@ def read_skips(folder: Path) -> tuple[SampleRange, ...]:
 
 
 def origin_at(step: int, ledger: Ledger, skips: Iterable[SampleRange]) -> Origin:
-    """Return the origin of a run at ``step`` and ``ledger``, with the ``skips`` that lie ahead."""
+    """Return the starting point of a run at ``step`` and ``ledger``. Of ``skips``, the samples that an
+    operator has told the job to skip, it keeps those that the ledger has not passed."""
     return Origin(step, ledger, ahead(ledger, merged(skips)))
 
 
@@ -181,8 +182,8 @@ def _has_origin(initial: Path) -> bool:
 
 
 def era(checkpoint: Path) -> tuple[int, int]:
-    """Return the numbers of the phase and the run of ``checkpoint``. They order checkpoints before the step
-    does, because a later run may have lower steps."""
+    """Return the numbers of the phase and the run of ``checkpoint``. Checkpoints are sorted by these first,
+    and only then by step, because a later run may have lower steps."""
     run = run_of(checkpoint)
     return len(earlier_ends(checkpoint.parent)), (0 if run is None else run.number)
 

@@ -41,8 +41,8 @@ def audit_facts(feed: Feed, trainee: TorchTrainee, whole: bool) -> AuditFacts:
 
 
 def describe_data(work: Work, feed: Feed) -> None:
-    """Note the digests of the samples of ``work``. The script splits iterable data itself, so there only the
-    content of each sample can show that it is trained once."""
+    """Store a digest of the samples of ``work`` in it. For iterable data, also store a hash of each sample:
+    the script splits such data itself, so only the content can show that a sample is trained once."""
     work.corpus_digest = feed.digest(work.ranges)
     if isinstance(feed, IteratedFeed) and work.plan is not None:
         work.sample_digests = [
@@ -52,7 +52,7 @@ def describe_data(work: Work, feed: Feed) -> None:
 
 
 def _sample_digests(content: Any, count: int) -> list[int]:
-    """Hash each sample of a batch, or the whole batch if it has no columns of ``count`` rows."""
+    """Hash each of the ``count`` samples of a batch, or the whole batch if it cannot be split into them."""
     samples = list(zip(*_columns(content, count), strict=True)) or [content]
     return [int(fingerprint(sample), 16) for sample in samples]
 

@@ -17,8 +17,8 @@ class Execution:
 
     audit:         whether to audit the job even if the script does not ask for it
     resumes:       whether the job may continue with other settings (``resumption.py``)
-    state_digest:  set if the driver gets a substitute for the trainee's state, and then names it;
-                   the trainee's own state is neither hashed nor saved in that case
+    state_digest:  the digest of a substitute state that the driver gets in place of the trainee's, or "".
+                   With a substitute, the trainee's own state is neither hashed nor saved
     """
 
     audit = False

@@ -61,7 +61,8 @@ from .update import Schedule, Update, UpdateHook, UpdateHooks
 
 
 class Inspected(NamedTuple):
-    """Says what a job trains, and by which classes its gradients are collected and applied."""
+    """The result of ``Job._inspect``: what a job trains, and the factories of the ``form`` of its loop, which
+    collects the gradients, and of its ``trainee``, which applies them."""
 
     model: nn.Module
     optimizers: Optimizers
@@ -175,8 +176,8 @@ class Job:
         return StateGuards(self.trainee)
 
     def _begin(self, given: Arguments) -> None:
-        """Prepare this process to join the job. An error in the arguments is final. An error of the host, the
-        store or the storage may not recur, so the launcher tries again."""
+        """Prepare this process to join the job. An error in the arguments ends the replica for good. An error
+        of the host, the store or the storage may not recur, so the launcher restarts the replica."""
         stop_watching()
         Job._before_loop.close()
         if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not dist.is_initialized():
@@ -406,7 +407,8 @@ class Job:
                 self._body.complete(work, step)
 
     def _leave_early(self, loop_thread: int) -> None:
-        """Stop training at this replica. It serves its state until it exits, while the script goes on."""
+        """Stop training at this replica, whose script has left the loop early. While the script goes on,
+        other replicas can still fetch the state from it."""
         self._left_early = True
         self.refuse_next_phase("a break, which ends only one replica's loop: use job.stop()")
         self._process.pause(True, final=True)
@@ -479,7 +481,8 @@ class Job:
 
     @contextmanager
     def _state_protected(self) -> Iterator[None]:
-        """Hide the state from the driver during the block, and restore it afterwards. Raises ConfigError."""
+        """Let the driver read a copy of the state during the block, and restore the original afterwards.
+        Raises ConfigError if the block has left the state changed."""
         if self._guards is None or self._ended or self._left_early or self.trainee.is_frozen:
             yield
             return

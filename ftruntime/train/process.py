@@ -360,10 +360,10 @@ class RankProcess:
             driver.watchdog.paused = paused
 
     def stop(self) -> None:
-        """Shut the drivers down after the last step, and say which step is saved.
+        """Shut the drivers down after the last step, and print which step is saved.
 
-        If the last one could not be saved, or updates are being skipped, the script may still export its
-        model, so only its exit status changes.
+        If the last step could not be saved, or the job was skipping updates, the process later exits with a
+        failure status. Nothing is raised, so that the script can still export its model.
         """
         for driver in self.drivers:
             driver.stop()

@@ -98,8 +98,8 @@ def _find(place: str) -> Any:
 
 
 def _has(owner: Any, name: str) -> bool:
-    """Return whether ``owner`` has the attribute ``name``. For a class it is enough that a method mentions
-    the name, as it does for an attribute of instances."""
+    """Return whether ``owner`` has the attribute ``name``. For a class it is enough that one of its methods
+    mentions the name, because attributes of instances do not exist on the class."""
     members = (member for kind in getattr(owner, "__mro__", ()) for member in vars(kind).values())
     codes = (getattr(getattr(member, "__wrapped__", member), "__code__", None) for member in members)
     return hasattr(owner, name) or any(name in (*code.co_names, *code.co_consts) for code in codes if code)

@@ -64,9 +64,9 @@ class TorchShelf:
     ``folder`` belongs to this job alone, and ``writer`` names this process start as REPLICA-LIFE. All ranks
     of a replica must construct it together, because it creates a process group.
 
-    creates:   whether a missing ``folder`` is made. If it should exist, its volume may not be mounted, and
-               the job would then list checkpoints that only this host has (!)
-    inspects:  whether checkpoints of a newer format are looked for, which a running job has done already
+    creates:   whether to create a missing ``folder``. One that should exist may be missing because its volume
+               is not mounted, and the job would then list checkpoints that only this host has (!)
+    inspects:  whether to refuse a folder with checkpoints of a newer format; a running job has checked that
     """
 
     def __init__(
@@ -151,7 +151,7 @@ class TorchShelf:
         return content_of(self._names, state, self._position)
 
     def _contents(self, state: Bytes) -> dict[int, dict[str, Any]]:
-        """Return the content of each position for which this process writes a file and an index."""
+        """Return, by position, the state_dicts that this process writes, each with an index of its own."""
         return {self._position: self._content(state)}
 
     def _save(self, folder: Path, state: Bytes, name: str) -> None:
@@ -173,7 +173,8 @@ class TorchShelf:
         self._agree(write_sums(writer, self._position, name))
 
     def _save_alone(self, folder: Path, contents: dict[int, dict[str, Any]], name: str) -> None:
-        """Write files and an index for each of ``contents``, and with all ranks the layout."""
+        """Write files and an index for each position in ``contents``. All ranks must call it, because they
+        also collect the layout, which says how each tensor is sharded."""
         writers = {at: TensorWriter(folder, at, Format().index_of(at)) for at in contents}
         failure = ""
         try:
@@ -191,7 +192,7 @@ class TorchShelf:
                 raise OSError(str(error)) from None
 
     def _layout(self, own: list[Stage]) -> list[Stage]:
-        """Return the pipeline stages of all ranks, given this process's ``own``. Equal ones are sent once."""
+        """Gather and return the ``own`` pipeline stages of all ranks. Equal stages are sent only once."""
         by_digest = {checksum_of(msgspec.json.encode(stage.tensors)): stage for stage in own}
         if self._group is None:
             return list(by_digest.values())
@@ -221,10 +222,10 @@ def indexes_for(ranks: int) -> int:
 def write_sums(
     writer: TensorWriter, position: int, name: str, indexes: int = 0, layout: Sequence[Stage] = ()
 ) -> str:
-    """Write the checksums of the files of ``position`` in checkpoint ``name``, and for position 0 the format
-    and the ``layout``.
+    """Write the checksums of the files that ``position`` has in checkpoint ``name``. Position 0 also writes
+    the format number and the ``layout`` of the pipeline stages.
 
-    ``indexes`` is the number of ranks if each has an index of its own. Returns why it has failed, or "".
+    ``indexes`` is the number of ranks if each has an index of its own. Returns the error's text, or "".
     """
     try:
         if position == 0:

@@ -1,8 +1,8 @@
-"""Writes the index of one rank of a large replica, and joins such indexes into the one for torch's tools.
+"""Writes the index of one rank of a large replica, and merges such indexes into one for torch's tools.
 
-An index has an entry for each shard of each tensor. One for all ranks therefore grows with their number, and
-torch gathers it at one rank and reads it at all. So each rank of a large replica indexes only its own file,
-and needs no other to restore it, unless the layout has changed (``shard_search.py``).
+An index (torch's ``Metadata``) has an entry for each shard of each tensor. A common index thus grows with the
+number of ranks, and torch gathers it at one rank and reads it at all. So each rank of a large replica indexes
+only its own file, and needs no other to restore it, unless the sharding has changed (``shard_search.py``).
 """
 
 from __future__ import annotations
@@ -70,5 +70,5 @@ def _is_empty(index: Metadata, place: MetadataIndex) -> bool:
 
 
 def write_index(folder: Path, index: Metadata) -> None:
-    """Store ``index`` as the one of the whole checkpoint in ``folder``. Raises OSError."""
+    """Store ``index``, which covers the files of all ranks, in the checkpoint ``folder``. Raises OSError."""
     durable(folder / METADATA, pickle.dumps(index))

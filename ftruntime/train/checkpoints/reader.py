@@ -37,8 +37,8 @@ warnings.filterwarnings("ignore", "torch.distributed is (disabled|unavailable|un
 class CheckpointReader:
     """Reads the checkpoint at ``path``, which ``ranks`` ranks have written. Its methods raise BadCheckpoint.
 
-    It holds one stored index at a time, and needs no other rank. If the head lists the checkpoint
-    (``is_listed``), its files must have been written under that name.
+    It keeps one stored index in memory at a time, and needs no other rank. If the head lists the checkpoint
+    (``is_listed``), files that were written under another checkpoint's name are refused.
     """
 
     def __init__(self, path: Path, is_listed: bool = False) -> None:
@@ -72,8 +72,8 @@ class CheckpointReader:
         return map(self.index, ranks if self._format.indexes else [0])
 
     def fill(self, tensors: Mapping[str, Tensor], near: int) -> None:
-        """Read the stored values of ``tensors`` into them, by their flat keys. The search for shards begins
-        at the stored rank ``near``, which must have the tensors that are stored for each rank separately."""
+        """Read the stored values of ``tensors`` into them, by their flattened keys. The search for shards
+        begins in the index of the stored rank ``near``. Per-rank tensors are looked for only there."""
         search = ShardSearch(tensors)
         search.take(self.index(near), near)
         if self._format.indexes and not any(map(is_of_one_rank, search.missing)):

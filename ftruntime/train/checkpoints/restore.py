@@ -1,6 +1,7 @@
 """Restores a rank's state from a checkpoint of any number of ranks and any layout.
 
-A rank reads what it needs itself. Whatever concerns all stored ranks is shared out among the present ones.
+Each rank reads what it needs itself. Checks that cover all *stored* ranks, those that wrote the checkpoint,
+are divided among the present ranks: each takes a range of stored ranks, its *share*.
 """
 
 from __future__ import annotations
@@ -37,9 +38,9 @@ def load_state(
 ) -> None:
     """Make the checkpoint at ``path`` the state of ``trainee``, which has not trained yet (design 3.9).
 
-    Without ``all_buffers``, or if the checkpoint has another layout, buffers that are not persistent stay as
-    the script has made them. An index of all ranks does not show that they have only swapped places, so the
-    caller says if they were in an ``other_mesh``. All ranks must call it. Raises BadCheckpoint.
+    Non-persistent buffers are loaded only with ``all_buffers`` and an unchanged layout; otherwise they keep
+    the script's values. ``other_mesh`` says that the ranks were arranged in another mesh, because an index
+    common to all ranks does not show that they swapped places. All ranks must call it. Raises BadCheckpoint.
     """
     names = Names(trainee)
     state = copy_of(trainee)
@@ -95,7 +96,7 @@ def _of_all_ranks(own: dict[str, list[int]]) -> dict[str, list[int]]:
 
 
 def _share(reader: CheckpointReader, position: int, ranks: int) -> tuple[int, int]:
-    """Divide the stored ranks among the present ``ranks``, and return the start and end for ``position``."""
+    """Return the start and end of the range of stored ranks that rank ``position`` of ``ranks`` checks."""
     return position * reader.ranks // ranks, (position + 1) * reader.ranks // ranks
 
 
@@ -128,11 +129,10 @@ def copy_of(trainee: TorchTrainee) -> Bytes:
 
 
 def read_state(names: Names, path: Path, state: Bytes, position: int, ranks: int, skip: str = "") -> Bytes:
-    """Fill ``state``, the state of rank ``position`` of ``ranks``, from the checkpoint at ``path``, and
-    return it.
+    """Fill ``state``, the state of rank ``position`` of ``ranks``, from checkpoint ``path``, and return it.
 
-    The checkpoint may have been written by any number of ranks. If that is another, the state is valid only
-    if this succeeds at all ranks. Tensors under the key ``skip`` are left as they are. Raises BadCheckpoint.
+    If another number of ranks wrote the checkpoint, the state is valid only if this call succeeds at all
+    ranks. Tensors under the key ``skip`` are left as they are. Raises BadCheckpoint.
     """
     _fill(CheckpointReader(path, is_listed=True), names, state, position, ranks, skip)
     return state
@@ -177,8 +177,8 @@ def _buffer(reader: CheckpointReader, rank: int, key: str) -> Tensor:
 
 
 def _refuse_differences(reader: CheckpointReader, position: int, ranks: int, kinds: tuple[str, ...]) -> None:
-    """Raise BadCheckpoint if stored ranks differ in what each has stored for itself, under a name that begins
-    with one of ``kinds``. Each present rank compares the neighbours in its share, and so together all."""
+    """Raise BadCheckpoint if a per-rank tensor whose name begins with one of ``kinds`` differs between stored
+    ranks. Each caller compares its share and the next stored rank, so together they cover all."""
     first, last = _share(reader, position, ranks)
     compared = range(first, min(last + 1, reader.ranks))
     if len(compared) < 2:

@@ -1,8 +1,8 @@
-"""Finds the stored shards that overlap a rank's own, in as few indexes as possible.
+"""Finds the stored shards that overlap a rank's own, by reading as few of a checkpoint's indexes as possible.
 
-A checkpoint with an index for each rank also has a layout, which says how each tensor was cut, and does not
-grow with the ranks. It only says where to look first. What counts is that the shards which were really found
-cover those of the rank, because the rest would stay as it is without a word (!).
+A checkpoint with an index for each rank also stores a *layout*, which says how each tensor was sharded and
+does not grow with the ranks. The layout only suggests where to look first. The shards that are really found
+must cover the rank's own, because uncovered elements would silently keep their old values (!).
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ class Stage(NamedTuple):
 
 
 def shardings_in(content: Mapping[str, Any]) -> dict[str, Sharding]:
-    """Return how each tensor in the flat ``content`` is cut. A cut that cannot be described is left out."""
+    """Return the sharding of each tensor in the flattened state_dict ``content``. A tensor whose sharding
+    cannot be described is given as unsharded."""
     axes = functools.cache(axes_of)
 
     def sharding(key: str, tensor: Tensor) -> Sharding:
@@ -58,9 +59,9 @@ def has_shards(index: Metadata, tensors: Mapping[str, Tensor]) -> bool:
 
 
 class ShardSearch:
-    """Collects in ``found`` the entries of indexes that the flat ``tensors`` need, and no others.
+    """Collects in ``found`` just those index entries that are needed to load ``tensors``, by flattened key.
 
-    missing:  the parts that have not been found, by key. A key stays until its shape is known
+    missing:  by key, the boxes of the tensor that were not found yet. A key stays until its shape is known
     """
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
@@ -89,8 +90,8 @@ class ShardSearch:
                 self.missing.pop(key, None)
 
     def _entry(self, key: str, shape: Size) -> TensorStorageMetadata:
-        """Return the entry of ``key`` in ``found``. The search for it ends if it needs no data, or if the
-        stored ``shape`` is another, which the reader reports."""
+        """Return the entry of ``key`` in ``found``, adding it if it is new. Stop searching for the key if no
+        box of it is missing, or if the stored ``shape`` is wrong, which the reader reports."""
         entries = self.found.state_dict_metadata
         entry = entries.setdefault(key, TensorStorageMetadata(TensorProperties(), shape, []))
         assert isinstance(entry, TensorStorageMetadata)
@@ -119,8 +120,8 @@ class ShardSearch:
                         yield entry, _box(chunk), overlap, shard.detach()[overlap.within(box)]
 
     def holders(self, layout: Sequence[Stage]) -> Iterator[int]:
-        """Yield ranks that hold something that is still missing, according to ``layout``. Keys that it lacks
-        are given up."""
+        """Yield the stored ranks that hold missing shards according to ``layout``. Keys that ``layout`` does
+        not list are dropped from ``missing``."""
         places = {key: (stage.rank, cut) for stage in layout for key, cut in stage.tensors.items()}
         for key in list(self.missing):
             if key in places:

@@ -28,7 +28,7 @@ class _Read(NamedTuple):
 
 class Agreement:
     """Compares the batches of all ranks that train the same ``part`` of the replica's batch. ``sharers`` is
-    their number, or 0 if the parts differ in it.
+    the number of ranks for each part, or 0 if that number is not the same for all parts.
 
     It compares their content in the first step. If ranks ``may_skip`` unreadable samples, it also compares
     the skipped samples in every step in which a rank skips any.

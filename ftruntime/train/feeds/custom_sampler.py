@@ -56,8 +56,8 @@ class ReplayedOrder:
         self._epochs.clear()
 
     def _epoch(self, epoch: int) -> list[Any]:
-        """Return what the sampler yields in ``epoch``. It runs through all earlier ones, since it may have
-        state."""
+        """Return what the sampler yields in ``epoch``. All earlier epochs are iterated first, because the
+        sampler may carry state from one to the next."""
         if epoch < self._next and epoch not in self._epochs:
             self._rewind()
         while self._next <= epoch:

@@ -41,7 +41,7 @@ class RandomBatches(Feed):
             )
 
     def sample(self, position: int) -> dict[str, str]:
-        """Hash the first batch. Its name includes its shape, so that only equal shapes are compared."""
+        """Hash the first batch, under a key that names its shape, so that only equal shapes are compared."""
         first = self._drawn(0, 0)
         return {f"the first batch of shape {shapes(first)}": fingerprint(first)}
 

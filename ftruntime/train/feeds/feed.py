@@ -75,12 +75,12 @@ class Feed(ABC):
     The Trainer calls ``configure``, ``open``, then ``batches`` for each attempt at a step, and ``close``.
 
     batch:  samples in one microbatch of one rank; 0 if the data does not define it
-    state:  saved with the state of the job, and loaded before ``configure``
+    state:  the feed's constants, which are saved with the job's state and loaded before ``configure``
     until:  nothing is prefetched for this step or later ones; 0 means no limit
-    maker:  the script's dataset, source or function that makes what ``sample`` hashes
+    maker:  the script's dataset, source or function that produces the samples
 
-    ``takes_fillers`` is false if the loop usually reports several microbatches together, so that it could
-    not leave a filler out.
+    ``takes_fillers`` says whether the loop can be given filler batches (``Batch``). It is false if the loop
+    usually reports one loss for several microbatches, from which it could not exclude a filler.
     """
 
     batch = 0
@@ -116,7 +116,7 @@ class Feed(ABC):
         """
 
     def set_ramp(self, ramp: Ramp) -> None:
-        """Leave microbatches out of the steps in which ``ramp`` has fewer. Call it before ``configure``."""
+        """Give each step only as many microbatches as ``ramp`` sets for it. Call it before ``configure``."""
         raise ConfigError("a batch that ramps up needs a map-style dataset: give accumulation= one number")
 
     def is_trained(self, stream: int, index: int) -> bool:

@@ -114,8 +114,8 @@ class IndexedFeed(Feed):
             )
 
     def _check_other_data(self, config: JobConfig, identity: str) -> None:
-        """Warn that the checkpoint was trained on other data; reading still continues at its position. Raises
-        ConfigError if that position is past the last epoch."""
+        """Warn that the job's initial checkpoint was trained on other data. Reading still continues at the
+        checkpoint's position in the data. Raises ConfigError if that position is past the last epoch."""
         ledger = config.origin.ledger
         what = f"the checkpoint was not trained on these {identity}, and is {sum(ledger)} samples in"
         if self._total and exhausted(ledger, self._striping.ends(self._total)):

@@ -40,7 +40,7 @@ _MAX_FOREIGN_READERS = 8  # for streams of absent replicas; each may have worker
 
 
 class IteratedFeed(Feed):
-    """Reads the shards of iterable data. ``is_whole`` says that the script has not split it."""
+    """Reads the shards of iterable data. ``is_whole`` says that the script gave one loader over all data."""
 
     state: FeedState
 
@@ -81,8 +81,9 @@ class IteratedFeed(Feed):
         return with_identity(config, f"first batch {self._identity}")
 
     def _order(self, earlier: dict[str, int] | None) -> dict[str, int]:
-        """Return the constants that define how batches are numbered. A job that has begun keeps its
-        ``earlier`` numbering, on which its ledger depends. Old releases had no "stride" or "wait"."""
+        """Return the constants that define how batches are numbered: "stride" if the shards take turns in one
+        loader, "wait" if short shards wait for the longest, or none, as in old releases. A job that has begun
+        keeps its ``earlier`` constants, because its ledger depends on them."""
         if self._is_whole and (earlier is None or "stride" in earlier):
             return {"stride": self._shards}
         if earlier is None:
@@ -162,7 +163,8 @@ class IteratedFeed(Feed):
         return stream * self._share.ranks + self._share.part
 
     def _folder_of(self, part: int | str) -> Path | None:
-        """Return the folder for ``part``, a shard or "lengths". Its name says how batches are numbered."""
+        """Return the folder for the bookmarks of shard ``part``, or for the shards' lengths if ``part`` is
+        "lengths". The folder's name includes how batches are numbered."""
         order = "-strided" if self._stride > 1 else "-waiting" if self._waits else ""
         return self._folder / f"{part}-of-{self._shards}{order}" if self._folder else None
 
@@ -201,7 +203,7 @@ class IteratedFeed(Feed):
             )
 
     def _announce_end(self, batches: list[Batch]) -> None:
-        """Print what a shard does after its last batch. Of equally long shards, only one prints it."""
+        """Print that a shard has ended, and whether it waits or begins again, once for each shard length."""
         if self._waits and all(batch.samples for batch in batches):
             return
         then = "begins again, even if others have rows left"

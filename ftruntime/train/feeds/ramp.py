@@ -1,8 +1,8 @@
 """Lets the batch grow with the step, although the protocol deals equally many samples in every step.
 
-The ledger always has room for the largest batch. In a step with fewer microbatches, the last slots of each
-replica stay empty, and the samples move up. Which sample fills a slot depends only on the slot's number, so
-each is still trained exactly once.
+A *slot* is here a position in the ledger, and every step has enough slots for the largest batch. In a step
+with fewer microbatches, the last slots of each replica stay empty, and their samples move to later slots.
+Which sample fills a slot depends only on the slot's number, so each is still trained exactly once.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from ftruntime.protocol.errors import ConfigError
 
 
 class Ramp:
-    """``accumulation`` maps a step to the microbatches of a rank from then on. Raises ConfigError."""
+    """A schedule of the batch size. ``accumulation`` maps a step to the number of microbatches that each rank
+    has from that step on. Raises ConfigError."""
 
     def __init__(self, accumulation: Mapping[int, int]) -> None:
         whole = all(type(step) is type(n) is int and step >= 0 and n >= 1 for step, n in accumulation.items())
@@ -46,6 +47,6 @@ class Ramp:
         return microbatches * self.microbatch + min(offset, count * self.microbatch)
 
     def slots_for(self, samples: int) -> int:
-        """Return how many slots hold the first ``samples`` samples."""
+        """Return how many slots, including empty ones, it takes to hold the first ``samples`` samples."""
         slots = range((samples + self.replicas * self.microbatch) * self.most)
         return bisect_left(slots, samples, key=self.samples_before)

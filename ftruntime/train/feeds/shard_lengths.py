@@ -22,10 +22,10 @@ _FIRST_LOOK_SECONDS = 0.01
 
 
 class ShardLengths:
-    """Knows the lengths of ``shards`` shards from the files in ``folder``, if there is one, or by reading.
+    """Finds the lengths of ``shards`` shards, from the files in ``folder`` or else by reading the shards.
 
-    ``count(shard, epoch, begins)`` reads a shard to the end of an epoch, whose first batch has the number
-    ``begins``, and yields how many batches it has passed.
+    ``count(shard, epoch, begins)`` must read a shard to the end of an epoch, whose first batch has the number
+    ``begins``, and yield the running count of its batches.
     """
 
     def __init__(

@@ -31,9 +31,9 @@ class ShardReader:
 
     first, stride:  the shard has batch ``first`` of the loader and each ``stride``-th after it, counted
                     through all epochs. Bookmarks and private methods count the loader's batches
-    others:         ``ShardLengths.of_others`` for this shard, if it must wait for longer ones at its end. It
-                    then gives ``IDLE``, so that all shards begin an epoch at the same number
-    length:         the batches of the first epoch whose end this reader has seen
+    others:         ``ShardLengths.of_others``, if this shard must wait at its end for longer ones. Meanwhile
+                    its batches are ``IDLE``, so that all shards begin the next epoch at the same number
+    length:         the number of batches in the first epoch that this reader has seen end, or 0 until then
     """
 
     length = 0
@@ -76,8 +76,8 @@ class ShardReader:
         return copy.deepcopy(self._recent[number])
 
     def count(self, epoch: int, begins: int) -> Iterator[int]:
-        """Read to the end of ``epoch``, whose first batch has the number ``begins``, and yield how many of
-        its batches are passed. The reader is of no other use afterwards."""
+        """Read to the end of ``epoch``, whose first batch has the number ``begins``, and yield the running
+        count of its batches. The reader cannot be used for anything else afterwards."""
         self._rewind(begins, epoch)
         mark = self._bookmarks.newest(math.inf)
         while mark is not None and mark.epoch > epoch:
@@ -175,7 +175,7 @@ class ShardReader:
         self._offset += 1
 
     def _waits(self) -> bool:
-        """Return whether another shard has a batch at the present offset, where this one has none."""
+        """Return whether this shard, at the end of its epoch, must wait because another has more batches."""
         if not self._offset:
             raise ConfigError(
                 f"{self._name} has no batch in epoch {self._epoch}: build a new loader each time, with "

@@ -28,7 +28,8 @@ from .step import Step
 
 
 class Body:
-    """Prepares and completes each run of the loop's body. ``model`` and ``groups`` are what the body runs."""
+    """Prepares and completes each run of the body of the script's training loop. ``model`` is the module that
+    the body runs, and ``groups`` are its gradient buckets."""
 
     def __init__(self, trainee: TorchTrainee, layout: ReplicaLayout, feed: Feed, form: LoopForm) -> None:
         self._trainee = trainee
@@ -100,7 +101,8 @@ class Body:
 
     @contextmanager
     def attesting(self, work: Work, step: Step) -> Iterator[None]:
-        """Watch the block, which runs ``step``, and report a sketch of its gradient if the driver asks."""
+        """Wrap the run of ``step``. If ``work`` asks for it, give the driver a sketch of the gradient: a few
+        numbers that another replica compares with its own (``sketch.py``)."""
         works = work.parts if isinstance(work, JointWork) else [work]
         if works[0].attest is None:
             yield

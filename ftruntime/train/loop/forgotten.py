@@ -1,4 +1,4 @@
-"""Finds, in a life's first steps, tensors that training changes and that are in no state.
+"""Finds, in a life's first steps, tensors that training changes but that are not part of the job's state.
 
 A restart would reset them. What happens depends on what they are:
 
@@ -67,8 +67,8 @@ class _Seen:
 
 
 class ForgottenState:
-    """Watches the script that trains ``trainee``. ``roots`` lead to more tensors than its variables do,
-    and a name that is "local" among the rules of ``buffers`` may be reset."""
+    """Looks for such tensors in the script that trains ``trainee``, starting from its variables and from the
+    objects in ``roots``. A tensor whose name has the rule "local" in ``buffers`` is exempt."""
 
     def __init__(self, trainee: TorchTrainee, roots: Mapping[str, object], buffers: Buffers) -> None:
         self._trainee = trainee
@@ -84,7 +84,7 @@ class ForgottenState:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Watch the block, which is the first attempt at a step. Raises ConfigError."""
+        """Wrap the first attempt at a step. Raises ConfigError for a tensor that the table above refuses."""
         number = self._steps
         self._steps += 1
         if number <= FOLLOWED + 1 or number in LATE_LOOKS:
@@ -129,8 +129,8 @@ class ForgottenState:
         }
 
     def _check_parameters(self, in_body: bool) -> None:
-        """Refuse parameters that have changed since the last look, unless they are copies of the model's, or
-        the body trains them for its own purposes."""
+        """Refuse parameters outside the state that have changed since the last check. Exempt are copies of
+        the model's parameters, and trainable ones that the loop's body has changed (``in_body``)."""
         alive = self._alive(self._seen).items()
         changed = {
             name: tensor
@@ -178,10 +178,10 @@ def _memory_of(tensor: Tensor) -> int:
 
 
 class _Flow:
-    """Follows the values of some tensors through one step, by giving them another class for that time.
+    """Tracks where the values of some tensors go in one step, by changing their class to ``_Followed``.
 
-    used:         the names of those whose old values have reached a loss
-    overwritten:  the names of those that the step has written before that
+    used:         the names of the tensors whose values from before the step have reached a loss
+    overwritten:  the names of the tensors that the step has overwritten before that could happen
     """
 
     def __init__(self) -> None:

@@ -156,7 +156,7 @@ class SourceForm:
         return Step(work.step, batch.content, attempt.gradients.set_last, attempt.warm_up)
 
     def check(self, step: Step) -> None:
-        """Refuse any change of a buffer, because this form has no bucket in which to share it."""
+        """Refuse any change of a buffer, because this form has no bucket that would carry it to others."""
         self._buffers.check()
         if name := self._buffers.changed():
             raise ConfigError(

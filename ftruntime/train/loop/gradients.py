@@ -4,8 +4,8 @@ A parameter without a gradient counts as zeros (``unused``). A bucket of FSDP go
 the step's last backward pass goes on. That pass may reduce a bucket several times (a chunked loss, a layer
 that runs twice), so the first step of a process counts how often, and sends nothing early.
 
-Gradients that have not reached their bucket yet are all in one *unit*, by which they are multiplied on their
-way there (``loss_scale``).
+Gradients that have not reached their bucket yet all lack the same scale factor, the *unit*. They are
+multiplied by it when they are added to the bucket (``loss_scale``).
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from .submitted import SubmittedGradients
 
 
 class Gradients(SubmittedGradients):
-    """Runs backward passes and hands in their gradients. All ranks of the replica use it together.
+    """Runs backward passes and fills the buckets. All ranks of the replica use it together.
 
     The constructor checks ``model`` against ``layout`` (ConfigError), and makes the copies of each parameter
     equal. The gradients of named ``losses`` are collected after each pass, inside ``around_named_pass``.
@@ -83,7 +83,7 @@ class Gradients(SubmittedGradients):
                 group.module.set_all_reduce_hook(partial(self._reduced, bucket))
 
     def mark_unused(self) -> None:
-        """From now on, let the update pass over parameters that get no gradient in any replica."""
+        """From now on, mark missing gradients, so that the update skips parameters that no replica used."""
         self._marked = markable(self._groups, {param: name for name, param, _ in self._params})
         for sharded in self._sharded:
             sharded.marked = self._marked
@@ -135,10 +135,10 @@ class Gradients(SubmittedGradients):
     ) -> None:
         """Run the backward pass of ``loss``, a mean over ``weight`` items, at the scale of a plain loop.
 
-        first:  whether this is the first loss of its microbatch. Ranks outside FSDP may have different
-                numbers of further ones, so those cannot agree on a unit of their own
-        last:   whether it belongs to the step's last microbatch. ``param.grad`` then becomes the weighted
-                mean
+        first:  whether this is the first loss of its microbatch. Without FSDP, ranks may have different
+                numbers of further losses, so they cannot agree on a new unit for those, and keep the first's
+        last:   whether the loss belongs to the step's last microbatch. ``param.grad`` then becomes the
+                weighted mean
         """
         self._loss = None if self.losses is None or name is None else self.losses.by_name[name]
         if self._loss is not None:
@@ -188,7 +188,7 @@ class Gradients(SubmittedGradients):
                     flat[start : start + numel][:1].add_(0.0)  # removes the mark of an unused parameter
 
     def before_own_backward(self) -> None:
-        """Prepare for a backward pass that the script runs itself, on a sum."""
+        """Set the unit to 1 before a backward pass that the script runs itself, on a summed loss."""
         if not self.in_backward:
             self._change_unit(1.0)
 
@@ -264,11 +264,12 @@ class Gradients(SubmittedGradients):
             self.refuse_if(torch.stack(self._changes), _changed_between_passes)
 
     def _scales_of(self, work: Work) -> dict[int, Number] | None:
-        """Return ``work.scales`` if ``param.grad`` may lie in the buckets, which saves a GPU a copy of all
-        gradients. A bucket then keeps the scale of plain FSDP, with the weight of its first pass left out.
+        """Return ``work.scales`` if ``param.grad`` may be a view of its bucket, and otherwise None. Views
+        save a GPU a copy of all gradients. The bucket then keeps the scale of plain FSDP, and ``work.scales``
+        holds the factor that it lacks, which is the weight of its first pass.
 
-        The round must not commit before the body was checked for changing it. The buckets of totals ensure
-        that, because they are sent last (!).
+        The round must not commit until it is checked that the body has not changed such a bucket. So this
+        needs the buckets of totals (``totals.py``), which are sent last (!).
         """
         return work.scales if len(work.grads) > len(self._groups) else None
 
@@ -298,8 +299,9 @@ class Gradients(SubmittedGradients):
         self._being_read = {}
 
     def so_far(self) -> list[tuple[Tensor, Tensor, Number]] | None:
-        """Return this rank's gradients so far, as (parameter, elements, factor). Summed over all ranks, they
-        give what the buckets would if the step ended now. Returns None while FSDP holds unreduced ones."""
+        """Return this rank's gradients so far, as (parameter, elements, factor). Elements x factor, summed
+        over all ranks, is what the buckets would give if the step ended now. Returns None while FSDP holds
+        unreduced gradients."""
         work = self._work
         assert work is not None
         if any(sharded.unreduced() for sharded in self._sharded):
@@ -341,7 +343,7 @@ class Gradients(SubmittedGradients):
                 piece.param.grad = None  # makes room for the next bucket
 
     def _filled(self, work: Work, bucket: int) -> None:
-        """Sum a bucket outside FSDP over the ranks that had other data, and send it."""
+        """Sum a full bucket of non-FSDP parameters over the ranks that had other data, and send it."""
         group = self._groups[bucket % len(self._groups)]
         flat = self._floats(work, bucket)
         for dims, run in groupby(group.pieces, lambda piece: self._layout.outside(piece.param)):

@@ -76,7 +76,7 @@ class StateGuards:
 
     @contextmanager
     def watching(self, step: Step) -> Iterator[None]:
-        """Watch the block, which is the body of ``step``."""
+        """Wrap the body of ``step``. Refuse ``optimizer.step()`` inside it, and a changed state after it."""
         with _before_steps(self._trainee, _refuse_step):
             yield
         self.check_state()
@@ -160,8 +160,8 @@ class Guards(StateGuards):
             self._grads[param] = param.grad, param.grad._version
 
     def _check_second_loss(self, first: bool) -> None:
-        """Refuse a further loss of a microbatch if it reaches other optimizers than the first loss did. The
-        two cannot be chunks of one loss."""
+        """Refuse a further loss of a microbatch if its gradients go to other optimizers than those of the
+        ``first`` loss. The two then cannot be chunks of one loss, and must not be averaged."""
         if first:
             self._reached_first = self._reached
         elif self._reached and self._reached_first and self._reached != self._reached_first:
@@ -172,8 +172,8 @@ class Guards(StateGuards):
         self._reached = set()
 
     def _check_accumulated(self, param: Any) -> None:
-        """Refuse a gradient that was reset between backward passes. Those that are collected after each
-        pass are exempt."""
+        """Raise ConfigError if the gradient of ``param`` was reset or changed between backward passes. A
+        parameter is exempt if the runtime itself collects its gradient after each pass."""
         if param not in self._grads or param in self._collected:
             return
         grad, version = self._grads[param]
@@ -185,7 +185,7 @@ class Guards(StateGuards):
 
     @contextmanager
     def watching(self, step: Step) -> Iterator[None]:
-        """Watch the block, which is the body of ``step``, and run the remaining checks when it ends."""
+        """Wrap the body of ``step``. Refuse forbidden calls in it, then check gradients and state."""
         self._step = step
         step.after_loss = self._check_second_loss
         step.after_last_loss = self._take_norms

@@ -82,7 +82,8 @@ class Losses:
     def check(self, weight: Tensor | float) -> None:
         """Raise ConfigError if the losses are means that the step's ``weight`` would divide again.
 
-        A mean is accepted if it counts as one item, and a division if its divisor is not the recorded weight.
+        Means are accepted if ``weight`` counts each of them as one item. Sums that are divided by a count are
+        accepted if those counts do not add up to ``weight``.
         """
         terms = self._means + len(self._divisors)
         if self._has_other_terms or not terms or (items := float(weight)) <= terms:

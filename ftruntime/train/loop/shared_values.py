@@ -10,10 +10,11 @@ from ftruntime.protocol.config import JobConfig
 
 
 class SharedValues:
-    """Queues values by name. Every attempt sends the oldest of each in its totals, until one commits.
+    """Keeps a queue of values for each name. Every attempt at a step sends the oldest value of each queue
+    with its loss, in the bucket of totals, until an attempt commits.
 
     A value is usually the result of a pause, during which the other replicas have trained on. The attempt in
-    which it was found is then thrown away, and a later one must carry it.
+    which it was computed is then thrown away, and a later one must carry it.
     """
 
     def __init__(self) -> None:
@@ -26,7 +27,8 @@ class SharedValues:
             self._queues.setdefault(name, deque()).append(value)
 
     def for_attempt(self, work: Work, config: JobConfig) -> dict[str, float]:
-        """Return the values to send in the totals of ``work``. Two passes that are compared get the same."""
+        """Return the values to send with ``work``. If a step is computed twice as a check, both passes get
+        the same values."""
         if work.plan is None or (work.discarded and not work.repeated):
             return {}
         if work.repeated or not config.duplicates(work.step):

@@ -37,9 +37,10 @@ Addend: TypeAlias = tuple[int, Tensor]  # a part, and the sums of one tensor in 
 
 
 class Sketch:
-    """Reports the result of one attempt, whose ``works`` are its work at each position of this process.
+    """Computes the sketch of one attempt at a step, and reports it to the drivers.
 
-    All ranks of the replica use it together. ``parts`` is what ``parts_of`` has returned, and ``totals`` the
+    All ranks of the replica use it together. ``works`` has the work of each position that this process runs.
+    ``parts`` lists the parameter names that are sketched together (``parts_of``), and ``totals`` is the
     number of buckets that follow the gradients.
     """
 
@@ -108,9 +109,9 @@ class Sketch:
         return self._part_of[param], sums * factor
 
     def report_microbatch(self, gradients: SubmittedGradients, ranges: Ranges, is_separate: bool) -> bool:
-        """Report the sketch of the first microbatch, which has ``ranges``, if it ``is_separate`` from the
-        others at all ranks. Otherwise ``report`` covers the whole attempt. Returns whether the attempt can
-        end here, because it was run only for this result."""
+        """Report the sketch of only the first microbatch, whose samples are ``ranges``, if its gradient
+        ``is_separate`` from those of later ones at all ranks. Otherwise ``report`` covers the whole attempt.
+        Returns whether the attempt can end here, because it was run only for this sketch."""
         pieces = gradients.so_far()
         addends = (self._addend(*piece) for piece in pieces or ())
         self._report(addends, ranges, is_separate and pieces is not None)

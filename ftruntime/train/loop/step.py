@@ -318,7 +318,7 @@ class WeightedStep(Step):
         return [batch.samples for batch in self._batches[self._reported : self._taken]]
 
     def _report(self, count: int) -> None:
-        """Note that ``count`` microbatches are trained, and undo what a filler has done to the buffers."""
+        """Note that the first ``count`` microbatches have their loss, and undo a filler's buffer changes."""
         if self._before_filler is not None:
             self._buffers.revert(self._before_filler)
         self._reported = count

@@ -10,7 +10,7 @@ from .step import Step
 
 
 class Steps(Iterator[Step]):
-    """Iterates over ``attempts``.
+    """The iterator that ``job.steps()`` returns. It yields the steps of the generator ``attempts``.
 
     A ``break`` closes a generator only if nothing else, such as a progress bar, refers to it. So each loop
     gets its own iterator, which sets ``is_left`` when closed. A script may still go on, as with ``islice``.

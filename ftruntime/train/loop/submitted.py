@@ -113,7 +113,7 @@ class SubmittedGradients:
             self._filled(work, bucket)
 
     def _filled(self, work: Work, bucket: int) -> None:
-        """Send the full buckets that are next in order."""
+        """Send unsent buckets in the order of their numbers, up to the first one that is not full yet."""
         while (first := len(self._sent)) < self.buckets and not self._lacking[first]:
             self._send(work, first)
 
@@ -126,14 +126,14 @@ class SubmittedGradients:
         work.ready(bucket, self._place.mark())
 
     def refuse_if(self, changed: Tensor, error: Callable[[int], ConfigError]) -> None:
-        """Have ``run_checks`` raise ``error(i)`` if ``changed`` has a true element, the first at index i."""
+        """Queue a check: ``run_checks`` raises ``error(i)`` for the first i where ``changed[i]`` is true."""
         self._checks.append((changed, error))
         if self._place.on_cpu:
             self.run_checks()
 
     def run_checks(self) -> None:
-        """Raise ConfigError for what ``refuse_if`` was given. This waits for the device, once for all checks,
-        so it is best called when nothing is left to launch. No round may commit before it (!)."""
+        """Run the checks that ``refuse_if`` has queued. Raises ConfigError. This waits for the device once,
+        so it is best called when no kernel is left to launch. No round may commit before it has run (!)."""
         checks = self._checks
         self._checks = []
         if checks and torch.cat([changed for changed, _ in checks]).any():

@@ -1,4 +1,7 @@
-"""Reports the exception of which a script dies: one line for people, and a record for the launcher."""
+"""Reports the exception of which a script dies: one line for people, and a record for the launcher.
+
+A *refusal* is a ConfigError. If it is *final*, the launcher does not restart the replica.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +38,10 @@ class MisfitError(ConfigError):
 
 
 class FailureReport:
-    """Installs itself as ``sys.excepthook``. A refusal is one line; other errors keep their traceback.
+    """Installs itself as ``sys.excepthook``. It prints one line for a refusal, and a traceback otherwise.
 
-    shrink_rules:  in a shrunk life, their folder. A refusal goes there, so that the next life is whole
+    shrink_rules:  the folder of the shrink rules, if this replica has shrunk. A refusal is then stored there,
+                   so that the replica next starts with all of its GPUs
     """
 
     shrink_rules: Path | None = None

@@ -55,8 +55,8 @@ def agree_on_prefix(store: Store, rank: int, ranks: int) -> str:
     """Return a new key prefix, the same at all ranks, whatever earlier lives have left in ``store``. Raises
     ConfigError.
 
-    Each rank asks for the answer under a random key, so it cannot read an old answer. Rank 0 keeps answering
-    until every rank has confirmed the prefix, because a request that it sees may be from an earlier life.
+    Rank 0 chooses it. Each other rank asks for it under a new random key, so it cannot read an old answer.
+    Rank 0 keeps answering until all have confirmed the prefix, since a request may be from an earlier life.
     """
     own = f"fthsdp/{secrets.token_hex(8)}"
     if rank:

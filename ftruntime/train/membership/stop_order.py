@@ -15,8 +15,8 @@ from ftruntime.stores.query import Connect, Unreachable
 def order_stop(driver: Driver) -> Head | None:
     """Make the step that the job is training now its last, and wait until the store has that order.
 
-    Returns the head with the order, or None if it was needless.
-    Raises Unreachable if the store does not answer within ``timeouts.round``.
+    Returns the head with the order, or None if the job ends by that step anyway. Raises Unreachable if the
+    store does not answer within ``timeouts.round``.
     """
     settings = driver.settings
     at = Connect(str(settings.store), driver.config.job, settings.token)
@@ -30,8 +30,8 @@ def order_stop(driver: Driver) -> Head | None:
 
 
 def _stop_once(head: Head) -> Head:
-    """Return ``head`` with an order to stop after the current step. Any replica may give the order, and all
-    but the first get ConfigError."""
+    """Return ``head`` with an order to stop after the current step. Raises ConfigError if the job ends by
+    then anyway, as it does when another replica has given the order first."""
     if 0 < head.until <= head.end.step + 1:
         raise ConfigError("the job ends by then anyway")
     return steering.stop(head, head.end.step + 1)

@@ -201,7 +201,7 @@ class OnDevice:
 
 
 def _aligned(values: Tensor) -> Tensor:
-    """Return ``values`` at an aligned address, on which the order of a kernel's additions depends (!)."""
+    """Return ``values``, copied if unaligned: alignment changes the order of a kernel's additions (!)."""
     return values.clone() if values.data_ptr() % VECTOR_BYTES else values
 
 

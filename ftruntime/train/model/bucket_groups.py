@@ -100,7 +100,7 @@ def groups_of(model: nn.Module) -> list[Group]:
 
 
 def plain_groups(params: list[nn.Parameter], device: torch.device) -> list[Group]:
-    """Return buckets for ``params``, the last ones first. All ranks of the replica call it together."""
+    """Return buckets for the non-FSDP ``params``, in reverse order. All ranks of the replica must call it."""
     return _padded(list(_plain(params)), device)
 
 

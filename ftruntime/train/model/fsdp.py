@@ -75,13 +75,14 @@ class FsdpGroup:
         self._group.reduce_scatter_unused_params = False
 
     def use_as_gradient(self, total: Tensor) -> None:
-        """Make ``param.grad`` a view of ``total``, to which the running hook has added the flat gradient, so
-        that FSDP keeps no gradients of its own. Parameters of another type than ``total`` keep theirs."""
+        """Make each ``param.grad`` a view of ``total``, so that FSDP keeps no gradients of its own. Call it
+        from the all-reduce hook that adds the flat gradient to ``total``. Does nothing if any parameter has
+        another dtype than ``total``."""
         if all(param.dtype == total.dtype for param in self.params):
             self._total = total
 
     def reshard(self) -> None:
-        """Free the gathered parameters. The root module keeps its own if no backward follows a forward."""
+        """Free the gathered parameters, which FSDP's root module keeps after a forward without backward."""
         self._group.reshard()
 
     def unreduced(self) -> bool:

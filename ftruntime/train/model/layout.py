@@ -43,15 +43,16 @@ _DIMS: dict[int, list[Dim]] = {}  # of each live mesh, since each start asks for
 class ReplicaLayout:
     """Locates rank ``position`` of ``ranks`` in ``mesh``. Raises ConfigError for a mesh that does not fit.
 
-    Without ``mesh`` it is the one from which the parameters' meshes were sliced, or one batch dimension.
+    ``mesh`` defaults to the mesh from which the parameters' meshes were sliced, or else to one batch
+    dimension. The ``counts_`` flags choose who adds a value to the replica's sum, so that it counts once.
 
-    dims:                      those with more than one rank
-    batch_index, batch_ranks:  the replica's samples are dealt into ``batch_ranks`` shares; this rank's share
+    dims:                      the dimensions of the mesh that have more than one rank
+    batch_index, batch_ranks:  this rank trains share ``batch_index`` of ``batch_ranks`` shares of the samples
     data_ranks:                how many ranks of a stage compute on different samples or tokens
-    seed_offset:               equal at ranks that must draw the same random numbers
+    seed_offset:               a number that is equal at ranks that must draw the same random numbers
     counts_samples:            true at one rank of each share
-    counts_weight:             true at one rank of each share and part of its sequences
-    counts_loss:               true at ranks whose losses add up to the replica's (0 at stages without one)
+    counts_weight:             true at one rank of each share and each cp coordinate
+    counts_loss:               true at ranks whose losses add up to the replica's (a stage without one adds 0)
     """
 
     def __init__(self, model: nn.Module, mesh: DeviceMesh | None, position: int, ranks: int) -> None:

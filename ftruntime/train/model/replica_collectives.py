@@ -98,7 +98,7 @@ def _broadcast(own: T, source: int, group: dist.ProcessGroup | None) -> T:
 
 
 def _device(group: dist.ProcessGroup | None) -> str:
-    """Return the CPU, unless the script has made a process group that has only NCCL."""
+    """Return the device for collectives of objects: the CPU, unless the process group has only NCCL."""
     return str(dist.distributed_c10d._get_object_coll_device(group))
 
 
@@ -117,7 +117,7 @@ def replica_digest(own: bytes) -> str:
 def held_in_groups(own: bytes, size: int) -> bool:
     """Return whether each value of ``own`` is held by a multiple of ``size`` ranks. All ranks must call it.
 
-    For each bit of the value's digest, the number of ranks that have it set must be a multiple of ``size``.
+    No values are gathered: one all-reduce counts, for each bit of their digests, the ranks that have it set.
     """
     digest = int.from_bytes(hashlib.blake2b(own, digest_size=16).digest())
     counts = torch.tensor([digest >> bit & 1 for bit in range(128)], dtype=torch.int64, device=_device(None))

@@ -48,7 +48,7 @@ class Shards(nn.Module):
 
 
 class ShardLayout(ReplicaLayout):
-    """The layout of a replica whose ranks each say which share of its samples they read, as ``data_rank``.
+    """The layout of a ``Job``, in which each rank's ``data_rank`` says which share of the samples it reads.
 
     All ranks construct it together. Raises ConfigError.
     """

@@ -21,7 +21,7 @@ UNUSED_BITS: Final = -(1 << 31)  # as an int32
 
 
 def markable(groups: Sequence[Group], names: dict[Tensor, str]) -> set[Tensor]:
-    """Return the parameters that have elements at every rank, since a rank without any cannot read a mark.
+    """Return the parameters that can be marked as unused: those whose shard is not empty at any rank.
 
     All ranks of the replica must call it.
     """
@@ -47,8 +47,8 @@ class UnusedParameters:
         return torch.cat([flat.view(torch.int32).index_select(0, at.to(flat.device)) for flat, at in starts])
 
     def find(self, sums: Sequence[Tensor], firsts: Tensor | None = None) -> set[Tensor]:
-        """Return the unused parameters. This waits for the device, unless ``firsts`` is a copy on the host
-        that shows no mark."""
+        """Return the unused parameters, given the summed buckets. This waits for the device, unless the
+        caller passes a host copy of the result of ``firsts``, and that holds no negative zero."""
         firsts = self.firsts(sums) if firsts is None else firsts
         marked = [
             pair for pair, first in zip(self._pieces, firsts.tolist(), strict=True) if first == UNUSED_BITS

@@ -1,1 +1,1 @@
-"""Decides what a start does with the runs in the checkpoint folder: continue one, follow it, or refuse."""
+"""Decides whether a starting process joins a run in the checkpoint folder, begins one, or is refused."""

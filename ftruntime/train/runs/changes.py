@@ -76,7 +76,7 @@ def script_changes(old: Mapping[str, str], new: Mapping[str, str]) -> list[Chang
 
 
 def listed(changes: Collection[Change]) -> str:
-    """Return ``changes`` as text, without those that only follow from the others."""
+    """Return ``changes`` as text for a message, leaving out changes that are consequences of others."""
     rates = [change for change in changes if change.name.startswith(RATE_AT)]
     follow = [*FOLLOWING, *(LAYOUT for change in changes if change.name == "ranks_per_replica")]
     causes = [c for c in changes if c.name not in follow and "._" not in c.name and c not in rates[1:]]

@@ -41,12 +41,12 @@ KEEP_PHASE: Final = "keep the Trainers of ended phases in the script as they wer
 
 
 class Phase:
-    """The phase of one Trainer, which follows the ``earlier`` ones. Raises ConfigError.
+    """The part of a script that one Trainer trains. ``earlier`` has the ends of the phases before it.
 
-    All ranks of a replica call its methods together, unless a method says otherwise.
+    All ranks of a replica call its methods together, unless a method says otherwise. They raise ConfigError.
 
-    end:      is set if the job is past this phase
-    is_new:   whether the job is at the end of the phase before
+    end:      the last state of this phase if the job has finished it, and otherwise None
+    is_new:   whether the job has finished the previous phase and not yet begun this one
     is_main:  whether this is the main rank of an ended phase, and has yet to reach the next Trainer
     """
 
@@ -65,12 +65,12 @@ class Phase:
         return len(self.earlier) + 1
 
     def locate(self, folder: Path | None, last: str | None, joins: bool = False, noted: int = 0) -> None:
-        """Set ``end`` or ``is_new`` according to the phase that the job has reached. Its run is in
-        ``folder``, at the checkpoint ``last``.
+        """Set ``end`` or ``is_new`` according to the phase that the job has reached. Raises ConfigError.
 
-        ``last`` is "" if the newest state is not saved, and None if the store does not say. A replica that
-        ``joins`` others in its own phase does not wait for a storage that is down. ``noted`` is the phase
-        that the run's settings name, or 0. Raises ConfigError.
+        folder:  the folder of the job's current run, or None if there is no run
+        last:    the checkpoint of the newest state; "" if it is not saved, None if the store does not say
+        joins:   whether other replicas are training this phase; then a storage that is down is not awaited
+        noted:   the number of the phase that the run's settings name, or 0
         """
 
         def read() -> tuple[PhaseEnd, ...]:
@@ -125,7 +125,8 @@ class Phase:
             self._await_main(through)
 
     def _await_main(self, through: Path) -> None:
-        """Wait for the file ``through``, since the next phase may read what the main rank exports (!)."""
+        """Wait for the file ``through``, which the main rank creates when it reaches the next Trainer. The
+        next phase may read what that rank exports before then (!)."""
         tell = say if self._me.position == 0 else lambda line: None
         who = f"replica {self._me.replica}"
         deadline_s = time.monotonic() + hang_seconds()
@@ -144,7 +145,8 @@ class Phase:
                 write_note(folder_of(self._me.checkpoints, head.chain[0].lineage) / STOPPED, head.until)
 
     def following(self, head: Head | None) -> Phase:
-        """Return the next phase if this life has skipped this phase as finished. Otherwise raise SystemExit.
+        """Return the next phase if this one had ended before this life reached it. Otherwise raise
+        SystemExit, because a life trains only one phase.
 
         If this life has trained the phase, ``head`` is the last head that rank 0 has seen.
         """
@@ -200,7 +202,8 @@ class Phase:
 
 
 def _ends(folder: Path | None, last: str | None) -> tuple[PhaseEnd, ...]:
-    """Return the ends of the phases that the job has finished, without one that a rollback has undone."""
+    """Return the ends of all finished phases, up to that of the run in ``folder``. That run's own end is left
+    out if ``last`` names another checkpoint as the newest state, as it does after a rollback."""
     if folder is None:
         return ()
     own = own_end(folder)

@@ -92,9 +92,9 @@ class Found(NamedTuple):
 class Resumption:
     """Prepares ``trainee`` to train in the job of ``me``. All ranks of a replica use it together.
 
-    ``config`` is the ``requested`` configuration with what the job decides. ``joins`` says whether the
-    process joins an existing run, and ``stateless`` whether it does so without that run's initial state.
-    Without a ``program`` it begins the job without looking for one. Every method raises ConfigError.
+    ``config`` is ``requested``, amended by the settings that the job imposes. ``joins`` says whether the
+    process joins an existing run, and ``stateless`` whether it does so without that run's initial state. If
+    ``program`` is None, a job is begun without looking for an existing one. Every method raises ConfigError.
     """
 
     def __init__(
@@ -162,8 +162,8 @@ class Resumption:
     # -- what is there -------------------------------------------------------------------------
 
     def _find(self) -> Found:
-        """Return the job's present state. If it seems to run with other settings, wait until a leader answers
-        or the leases end, because a lease can outlive its process."""
+        """Return what is known of the job. If it seems to be running with other settings than this process's,
+        wait until a leader answers or the leases end, because a lease can outlive its process."""
         me = self._me
         told = False
         while True:
@@ -203,7 +203,7 @@ class Resumption:
         return Found(None, run, running) if running or not self._changes(run, Kind.SHARED) else Found()
 
     def _locate_phase(self) -> None:
-        """Tell the phase where the job is. Only the phase that the job begins in uses ``begin_with``."""
+        """Call ``Phase.locate`` with what was found. Only the job's starting phase uses ``begin_with``."""
         head = self._found.head
         run = self._found.run
         path = self._me.begin_with
@@ -222,8 +222,8 @@ class Resumption:
 
     def _described(self, head: Head, noted: JobConfig | None, records: Iterable[Record]) -> Run | None:
         """Return the description of the run of ``head`` from its folder, or else from the ``records`` of
-        earlier processes. Failing both, make one from the ``noted`` configuration, and store it now, because
-        a process with new settings overwrites that note."""
+        earlier processes. Failing both, build it from ``noted``, the configuration kept with the journals,
+        and store it now, because a process with new settings overwrites ``noted``."""
         folder = self._folder_of(head)
         damage = None
         try:
@@ -243,7 +243,7 @@ class Resumption:
         return None
 
     def _refuse_older_store(self, head: Head) -> None:
-        """Refuse ``head`` if the storage has a newer checkpoint than it knows, which the job would delete."""
+        """Raise ConfigError if a checkpoint is newer than ``head`` knows, since the job would delete it."""
         known = max(saved_step(head), 0 if head.rollback is None else head.rollback.from_step)
         with contextlib.suppress(OSError):
             for path in recorded(self._folder_of(head)):
@@ -291,7 +291,7 @@ class Resumption:
         return run.program.tensors == self._program.own.tensors and self._has_layout_of(run)
 
     def _other_tensor(self, run: Run | None) -> str:
-        """Return the end of a sentence that names a tensor which another layout has moved, or ""."""
+        """Return a clause for an error that names a tensor laid out differently than in ``run``, or ""."""
         if self._program is None or run is None or run.program is None or self._has_layout_of(run):
             return ""
         return self._program.own.other_tensor(run.program)
@@ -350,7 +350,7 @@ class Resumption:
             self._load_initial_state(run)
 
     def _follow(self, run: Run) -> None:
-        """Take the settings of a job that is running, or refuse to join it."""
+        """Adopt the running ``run``'s shared settings. Raises MisfitError if we would train differently."""
         replica = self._me.replica
         if changes := self._changes(run, Kind.UPDATE):
             raise MisfitError(
@@ -434,8 +434,8 @@ class Resumption:
             say(f"replica {self._me.replica}: the job changes {listed(changes)}")
 
     def _load_initial_state(self, run: Run, needed: bool = True) -> bool:
-        """Load the initial state of ``run``. If it cannot be read, return False; if it is ``needed``, the
-        process then becomes stateless."""
+        """Load the initial state of ``run``, and return whether it could be read. If it could not and is
+        ``needed``, the process becomes stateless."""
         me = self._me
         path = self._folder(run.config) / INITIAL
         try:
@@ -493,7 +493,7 @@ class Resumption:
         return self._load_initial_state(run) or self.stateless
 
     def named(self, config: JobConfig, digest: str) -> JobConfig:
-        """Return ``config`` with its ``initial_digest``, given the ``digest`` of the own state and data.
+        """Return ``config`` with ``initial_digest`` set, given the ``digest`` of our state and data.
 
         A new run has the job's id as a prefix, and so a lineage and a folder of its own. Two jobs may differ
         in what no digest covers, such as the loss, and would otherwise name their checkpoints alike (!).
@@ -508,7 +508,8 @@ class Resumption:
         return replace(config, initial_digest=prefix + digest, random_key=config.random_key or digest)
 
     def _unused_prefix(self, config: JobConfig) -> str:
-        """Return the job's id as a prefix. In a new store it is numbered if an earlier job had that id."""
+        """Return "JOB_ID:" as the prefix of ``initial_digest``. If the store has no head, and an earlier job
+        has left checkpoints under that prefix, a number is added to the id."""
         prefix = f"{self.job_id}:"
         with contextlib.suppress(OSError):  # then no checkpoint can be written either
             for number in itertools.count(2) if self._found.head is None else ():
@@ -587,7 +588,8 @@ def _older_model_digest(trainee: TorchTrainee) -> str:
 
 
 def _mention_checkpoints(checkpoints: Path) -> None:
-    """Several jobs may share a folder of checkpoints, so a new job only mentions those that it finds."""
+    """Print how to continue from a checkpoint in ``checkpoints``, if there is one. A new job does not load it
+    unasked, because several jobs may share the folder."""
     with contextlib.suppress(OSError):
         if (path := last_saved(checkpoints)) is not None:
             say(f"the store knows no job, so a new one begins; to continue, set FTHSDP_BEGIN_WITH={path}")

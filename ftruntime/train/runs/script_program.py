@@ -55,9 +55,10 @@ UNSHARED_VARIABLE: Final = re.compile(
 
 
 class ScriptProgram:
-    """Describes the script that has made ``trainee`` in ``own``, before any state is loaded.
+    """Holds in ``own`` the ``Program`` that describes this script. Construct it before ``trainee`` loads any
+    state, at all ranks of the replica together.
 
-    All ranks of the replica must construct it together. ``samples`` and ``maker`` are those of its ``Feed``.
+    ``samples`` and ``maker`` come from the ``Feed``. In the methods, ``of_job`` is the job's stored program.
     """
 
     def __init__(
@@ -90,9 +91,9 @@ class ScriptProgram:
         )
 
     def edited_constants(self, of_job: Program | None) -> list[str]:
-        """Return the buffers for which the script computes other values than the job's script did.
+        """Return the non-persistent buffers for which this script computes other values than the job's did.
 
-        An unchanged script without a seed may have drawn them at random, and then the job keeps its own.
+        If the script is unchanged and its seed differs, they may be random draws, and none are returned.
         """
         if of_job is None or not (self.own.edits(of_job) or self.own.seed == of_job.seed):
             return []
@@ -109,8 +110,8 @@ class ScriptProgram:
                 loaded[name].copy_(shard)
 
     def announced(self, of_job: Program | None, joins: bool) -> Program:
-        """Say how the script differs from the job's, and return the program for the run's description. A
-        process that ``joins`` a run gets the run's constants with its state."""
+        """Print how the script differs from the job's, and return the program to store with the run. If the
+        process ``joins`` a run, the result has the run's ``constants``, which come with its state."""
         own = self.own
         if of_job is None:
             return own
@@ -129,9 +130,9 @@ class ScriptProgram:
     def refuse_other_data(
         self, of_job: Program, of_replicas: Mapping[int, Program], is_running: bool
     ) -> None:
-        """Raise ConfigError if a sample differs from the job's. While the job runs, that is not final,
-        because only this host's copy of the data may differ. ``of_replicas`` has the program of each
-        replica's last life."""
+        """Raise ConfigError if a sample differs from the job's. If the job ``is_running``, the replica may be
+        restarted after this error, because perhaps only this host's copy of the data differs. ``of_replicas``
+        has the program of each replica's last life."""
         data = of_job.data
         if self.own.own_data and of_replicas:
             # The script may augment differently in each replica, unless two have shown that it does not.
@@ -177,7 +178,8 @@ class ScriptProgram:
 
 
 def parts_of(trainee: TorchTrainee) -> list[list[str]]:
-    """Return the names of the tensors in each part of a sketch. All ranks of the replica must call it."""
+    """Split the names of all trained parameters into the groups for which a gradient's sketch has separate
+    sums (``loop/sketch.py``). All ranks of the replica must call it."""
     own = {trainee.content.param_names[piece.param] for group in trainee.groups for piece in group.pieces}
     names = sorted({name for held in distinct(sorted(own)) for name in held.value})
     count = min(len(names), MOST_PARTS)
@@ -203,7 +205,7 @@ def mesh_in(layout: str) -> str:
 
 
 def _place_of(tensor: Tensor) -> list[tuple[str, int, int]]:
-    """Return for each mesh dimension that shards ``tensor``: how, into how many shards, and this rank's."""
+    """Return (placement, number of shards, this rank's shard) for each mesh dimension sharding ``tensor``."""
     if not isinstance(tensor, DTensor):
         return []
     return [

@@ -60,9 +60,9 @@ class ScriptSettings:
         self.values = of_replica(given | _sampled_rates(trainee, schedule) | _in_state(trainee))
 
     def before_edit(self, trained: bool) -> dict[str, str]:
-        """Guess the ``values`` of a run that recorded none, from its state, which was just loaded.
+        """Guess the settings (``values``) of a run that did not record them, from its state, just loaded.
 
-        If that state is ``trained``, only the options that no schedule moves are taken from it.
+        If that state is ``trained``, only the options that no schedule changes are taken from it.
         """
         loaded = of_replica(_in_state(self._trainee))
         if trained:
@@ -93,7 +93,7 @@ class ScriptSettings:
         self._reached = [_steps_in(stand_ins[one]) for one in self._schedulers if is_replaced]
 
     def impose(self, changed: Collection[str], step: int) -> None:
-        """Overwrite the ``changed`` settings in the state just loaded, of ``step``, with the script's values.
+        """Overwrite the ``changed`` settings in the loaded state of ``step`` with the script's values.
 
         If the schedule has changed, the new schedule is advanced by as many steps as the old one had taken.
         Raises ConfigError.
@@ -124,7 +124,7 @@ class ScriptSettings:
             set_options(group, {key: value for key, value in own.items() if wanted(key)})
 
     def _replay_schedulers(self, step: int) -> None:
-        """Reset the schedulers, and step them until they are as far as the loaded ones."""
+        """Reset the schedulers to how the script made them, and step them as often as the loaded ones."""
         schedulers = self._targets
         reached = self._reached or [_steps_in(scheduler.state_dict()) for scheduler in schedulers]
         self._set_options(_is_scheduled)
@@ -204,7 +204,7 @@ def _with_inner(scheduler: object) -> list[object]:
 
 
 def _structure(trainee: TorchTrainee) -> dict[str, str]:
-    """Return the schedulers' classes and the keys of the script's dicts, since values do not reveal them."""
+    """Return the schedulers' classes and the keys of the script's dicts as settings, so that edits show."""
     classes = [type(inner).__name__ for one in _schedulers(trainee) for inner in _with_inner(one.target)]
     dicts = {one.name: one.target for one in trainee.content.objects if isinstance(one.target, dict)}
     keys = {KEYS_OF + name: shown(sorted(map(str, own))) for name, own in dicts.items()}

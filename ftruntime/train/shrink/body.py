@@ -29,7 +29,7 @@ from .model_link import ModelLink
 
 
 class ShrunkBody(Body):
-    """Prepares and completes the loop body for all positions of a process, whose work is one ``JointWork``.
+    """The ``Body`` of a process in a shrunk replica. One ``JointWork`` covers all of the process's positions.
     The remaining ranks take the batches of a whole replica in turn, with the same random seeds."""
 
     def __init__(self, trainee: TorchTrainee, script: Script, link: ModelLink) -> None:
@@ -50,15 +50,15 @@ class ShrunkBody(Body):
         return super().begin(work, config)
 
     def after_pause(self) -> None:
-        """Give the model the master shards again, whatever the script has done to it."""
+        """Copy the master shards into the model again, to undo whatever the script did to it in the pause."""
         super().after_pause()
         self._link.masters_changed(frozen_too=True)
         self._link.refresh_model()
         self._versions = [param._version for param in self._params.values()]
 
     def _batches(self, work: Work) -> list[Batch]:
-        """Return this rank's batches, with a filler at the end if no batch is left for it in the last
-        pass."""
+        """Return this rank's batches. If the last pass has too few batches for all ranks, a rank that gets
+        none appends a filler."""
         batches = super()._batches(work)
         short = len(batches) * self._feed.batch * self._layout.batch_ranks < sample_count(work.ranges)
         if short and not isinstance(self._feed, SourceFeed):
@@ -102,7 +102,8 @@ class ShrunkBody(Body):
                 part.ready(bucket, moved)
 
     def _fill_rest(self, groups: Sequence[Group], blocks: Sequence[Any], totals: Sequence[Any]) -> None:
-        """Zero the buckets that have padding, since it counts in the norm, and copy the buckets of totals."""
+        """Zero the padded gradient buckets in ``blocks``, since padding counts in the norm, and copy
+        ``totals`` into the buckets that follow them."""
         tensor = self._trainee.place.tensor
         for group, block in zip(groups, blocks, strict=False):
             if sum(piece.numel for piece in group.pieces) < group.elements:

@@ -40,8 +40,8 @@ def described(params: Mapping[str, Tensor]) -> dict[str, str]:
 
 
 def constants(script: Script, trainee: TorchTrainee, data: str, first: int, until: int) -> dict[str, str]:
-    """Return, by description, the settings and schedule values that determine the updates from step ``first``
-    on. They must not depend on the number of ranks."""
+    """Return the settings and schedule values that determine the updates from step ``first`` on, as text
+    under readable names. They must not depend on the number of ranks. ``data`` is the digest of the data."""
     found = {"until": str(until), "max_norm": repr(script.max_norm), "the digest of the data": data}
     found |= {name: repr(value) for name, value in script.settings.items()}
     found["accumulation"] = repr(script.accumulation)

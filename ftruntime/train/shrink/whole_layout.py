@@ -21,8 +21,8 @@ DIGEST_BYTES: Final = 16
 
 
 class PositionKind(msgspec.Struct, frozen=True):
-    """The settings shared by all positions that have the same buckets. ``buckets`` lists, for each bucket,
-    the number and the first element of each parameter in it."""
+    """The ``JobConfig`` (``settings``) of all positions that have the same buckets. ``buckets`` lists, for
+    each bucket, its parameters as pairs of the parameter's number and its offset in the bucket."""
 
     settings: dict[str, Any]
     buckets: list[list[tuple[int, int]]]

@@ -158,8 +158,8 @@ class Buffers:
         return next((rule for key, rule in self._rules.items() if key == name or fnmatchcase(name, key)), "")
 
     def stand_for(self, ranks: int, weights: dict[str, float]) -> None:
-        """Make a shrunk replica average as if it had ``ranks`` ranks. ``weights`` has, for each rule, a
-        factor for this rank's changes."""
+        """Make a shrunk replica average the changes of buffers as a whole one of ``ranks`` ranks does.
+        ``weights`` has, for each rule, the factor by which this rank's changes are multiplied."""
         self._holders.fill_(ranks)
         self._weights = weights
 
@@ -214,7 +214,8 @@ class Buffers:
             block.restore()
 
     def apply(self, changes: Tensor, shares: float) -> None:
-        """Apply ``changes``, the sum over all ranks. ``shares`` is the step's size in replica batches."""
+        """Add ``changes``, the sum over all ranks, to the buffers. For the rule "mean" they are averaged over
+        the ranks and over ``shares``, the step's samples divided by those of one replica's batch."""
         for block in self._blocks:
             change = changes[block.index]
             mean = block.buffers[0].rule == "mean"
@@ -273,7 +274,7 @@ def _agree(buffers: Sequence[_Buffer], sharded: bool) -> tuple[dict[str, int], T
 
 
 def _set_keys(buffers: Sequence[_Buffer], sharded: bool) -> None:
-    """Decide what happens to buffers whose initial values differ between ranks.
+    """Set each buffer's ``key``, so that ranks which hold different values of it get different keys.
 
     A plain model takes those of rank 0, as under DDP. Each rank of a sharded model keeps its own, as under
     FSDP.

@@ -29,8 +29,8 @@ class FrozenState:
 
     def restore(self, parts: Sequence[Part], round_trips: bool) -> str:
         """Copy the frozen bytes back into ``parts``. Returns the name of the first part that differed by more
-        than rounding, or "" if none did. The rounding of a 16-bit type could hide a real change, so it
-        is allowed only if the script is known to make ``round_trips``."""
+        than rounding, or "". In a 16-bit type, rounding could hide a real change, so it is tolerated only if
+        the script is known to convert weights and back (``round_trips``), as schedule-free optimizers do."""
         changed = ""
         for part, view in zip((p for p in parts if local(p.tensor).numel()), self.views, strict=False):
             now = bytes_of(part.tensor)

@@ -55,7 +55,7 @@ class NamedLosses:
         self.bucket_bytes = [4 * group.elements for group in groups] * (len(sets) - 1)
 
     def combine(self, sums: Sequence[Tensor], weights: Mapping[str, float]) -> list[Tensor]:
-        """Return the bytes of the model's buckets with the sum of the losses' mean gradients."""
+        """Divide each loss's gradients in ``sums`` by its weight, and add them into one set of buckets."""
         combined = [
             sums[0].new_full((group.elements,), UNUSED, dtype=torch.float32) for group in self._groups
         ]

@@ -110,8 +110,8 @@ class StateObject:
         return ""
 
     def load(self, values: Any) -> None:
-        """Load the tensors in ``parts`` and the unpacked ``values`` into ``target``, after an installed state
-        has overwritten those tensors."""
+        """Load the tensors in ``parts`` and the unpacked plain ``values`` into ``target``. Call it after a
+        fetched or restored state was written into those tensors."""
         tensors = {part.name: part.tensor for part in self.parts}
 
         def put(key: str, value: Any) -> Any:

@@ -33,9 +33,9 @@ class Cell(NamedTuple):
 
 
 class Cells:
-    """Reads and writes the cells of ``optimizers``, as outlines.
+    """Reads and writes the cells of ``optimizers``, as outlines: plain descriptions (``outlines.py``).
 
-    names:   of all parameters, including tensors outside the model
+    names:   the names of all parameters, including tensors outside the model
     frozen:  the parameters that are never updated, whose state is left alone
     """
 

@@ -4,9 +4,9 @@ Each tensor that an optimizer will ever have gets a *slot* (``optimizer_trial``)
 the tensor, the slot holds a placeholder from which the optimizer never steps. Everything else, such as step
 counts and which slots are in use, is in ``values``.
 
-``values`` only has the cells that differ from the usual ones, so it is a few bytes for torch's optimizers. It
-is empty in a job's initial state and in all states of earlier releases. Only the number of the next step
-tells these two apart, so ``begin_update`` decides.
+``values`` lists only the cells (``optimizer_cells``) that differ from their usual form in the trial steps, so
+it is a few bytes for torch's optimizers. It is empty in a job's initial state, and also in trained states of
+earlier releases. ``begin_update`` tells these two cases apart by the number of the next step.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ VALUES_NAME = "the optimizer's numbers"
 class OptimizerState:
     """Records what ``optimizers`` held after the last update. Raises ConfigError.
 
-    names:    of the model's parameters
-    trained:  those that get gradients, in the order of the buckets
+    names:    the names of the model's parameters
+    trained:  the parameters that get gradients, in the order of the buckets
     outside:  names of the tensors outside the model that the optimizers update, such as master weights
-    parts:    all tensors; ``owners`` has the parameter that each belongs to, or None
+    parts:    all tensors of the optimizers; ``owners`` has the parameter that each belongs to, or None
 
-    ``expected_bytes`` is the room that ``values`` will need beyond a few bytes.
+    ``expected_bytes`` estimates how large ``values`` will grow. It is 0 if a few bytes are enough.
     """
 
     def __init__(
@@ -164,7 +164,7 @@ class OptimizerState:
         self.values = b"" if self._undecided else self._packed(self._outlines)
 
     def _take(self, cell: Cell, path: str, tensor: Tensor) -> int:
-        """Put ``tensor`` into its slot, or a copy if its bytes are in another order than the slot's."""
+        """Put ``tensor`` into its slot, as a copy if its memory order differs. Returns the slot's number."""
         number = self._numbers.get(slot_key(cell, path, tensor))
         if number is None:
             raise ConfigError(

@@ -1,7 +1,9 @@
 """Learns which tensors optimizers will create, from trial steps that are then undone.
 
 Replicas exchange a state of fixed size, so they must know it before the first update. Nothing that a trial
-computes is kept: the optimizers initialise themselves again in their first real step.
+computes is kept: the optimizers initialise themselves again in their first real step. A *cell* is one entry
+of an optimizer (``optimizer_cells``). Its *outline* describes it in plain values, and refers by number to
+tensors of the state and to *constants*, which every process has for itself (``outlines``).
 """
 
 from __future__ import annotations
@@ -70,14 +72,14 @@ def layout_of(tensor: Tensor) -> list[list[int]]:
 class Trial:
     """Steps ``optimizers`` on made-up gradients of ``updated``, and undoes it. Raises ConfigError.
 
-    slots:             for all tensors that the optimizers had or have made; ``numbers`` has each by
-                       ``slot_key``
-    layouts:           the ``layout_of`` each slot's tensor
+    slots:             one for each tensor that the optimizers had or have made; ``numbers`` maps a
+                       ``slot_key`` to the index of its slot
+    layouts:           the result of ``layout_of`` for each slot's tensor
     initial:           the outlines of the cells as the script made them
     last:              their outlines after the last trial step
-    usual:             the outline of each parameter's state that was always the same dict of tensors
-    only_tensors:      whether all state is of that kind
-    added:             for each parameter group, the numbers that the first step has added to it
+    usual:             the outlines of the parameters' states that were the same dict of tensors in every step
+    only_tensors:      whether ``usual`` covers the states of all parameters
+    added:             for each parameter group, the numeric options that the first step has added to it
     has_own_counters:  whether a step changes something that belongs to no parameter
     """
 
@@ -108,7 +110,7 @@ class Trial:
         self._finish()
 
     def _remember(self) -> None:
-        """Copy all that a step may change. Everything that exists now counts as a constant at first."""
+        """Copy all that a step may change, for ``_undo``. Existing objects count as constants at first."""
         outliner = self._cells.outliner
         self._first_constant = len(outliner.constants)
         outliner.accepts = lambda value: True
@@ -129,7 +131,7 @@ class Trial:
         self._make_variable({id(value) for value in loaded})
 
     def _make_variable(self, ids: set[int]) -> None:
-        """Move tensors that existed before the trial from the constants into the state."""
+        """Treat the existing tensors whose ``id()`` is in ``ids`` as state, and no longer as constants."""
         for tensor in self._unchanged:
             if id(tensor) in ids:
                 self._cells.outliner.forget(tensor)
@@ -174,7 +176,8 @@ class Trial:
                 )
 
     def _read(self, seen: Callable[[int, Tensor], object]) -> dict[Cell, Outline]:
-        """Outline the cells, and make a slot for each new tensor."""
+        """Return the outline of each cell. Each new tensor gets a slot, and ``seen`` is called with the
+        slot's number and the tensor for every tensor that is found."""
         first: dict[tuple[Any, ...], int] = {}
         tensors = list(self._updated)
 
@@ -296,8 +299,8 @@ def _is_helper(value: object) -> bool:
 
 
 def _summary(helper: object) -> list[object]:
-    """Return something that changes when a number or a tensor among the attributes of ``helper`` does,
-    or the content of a helper without attributes, such as a set or a generator of NumPy."""
+    """Return a value by which a change of the object ``helper`` can be noticed. It covers the numbers and
+    tensors in its attributes, or the whole content if it has none, as a set or a generator of NumPy."""
     if not hasattr(helper, "__dict__"):
         try:
             return [pickle.dumps(helper)]

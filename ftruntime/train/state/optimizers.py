@@ -56,7 +56,7 @@ class Optimizers:
 
     @property
     def param_groups(self) -> list[Options]:
-        """Each parameter group once, except groups without a rate, in which containers list parameters."""
+        """Each parameter group once, except those without "lr", which containers use to list parameters."""
         groups = (group for one in self.all for group in one.param_groups if "lr" in group)
         return list({id(group): group for group in groups}.values())
 
@@ -110,7 +110,7 @@ class Optimizers:
 
 
 def plain_rates(rates: Any) -> float | list[float]:
-    """Return what ``lr=`` has returned, which may be an array or a tensor, as numbers. Raises ConfigError."""
+    """Convert a result of the script's ``lr`` function, even a tensor, to floats. Raises ConfigError."""
     plain = rates.tolist() if hasattr(rates, "tolist") else rates
     try:
         return [float(rate) for rate in plain] if isinstance(plain, Sequence) else float(plain)

@@ -45,7 +45,7 @@ class Outliner:
         self._labels: dict[int, str] = {}  # of parameters, by their id()
 
     def add_parameter(self, param: Tensor, name: str) -> None:
-        """Register a parameter as a constant. Dicts may have it as a key, or have its ``id()``."""
+        """Register a parameter as a constant, so that dicts may be keyed by it or by its ``id()``."""
         self._labels[id(param)] = name
         self._add(id(param), param)
 

@@ -16,8 +16,8 @@ def give(params: Sequence[nn.Parameter], grads: Sequence[Tensor | None]) -> None
 
 
 class OverlappedStep:
-    """Updates one bucket after the other, and first calls ``free`` for each view of the state that it
-    changes."""
+    """Steps ``optimizer`` on one bucket after the other. ``views`` numbers the tensors of the state that each
+    bucket's step changes. First ``free`` is called with each number, to wait until that tensor is copied."""
 
     def __init__(
         self,

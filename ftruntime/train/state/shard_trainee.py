@@ -57,7 +57,7 @@ class ShardTrainee(TorchTrainee):
 class NoOptimizer(optim.Optimizer):
     """Stands in for the optimizer of a job whose ``apply`` does all the work.
 
-    Raises ConfigError if these arguments of the job need an optimizer.
+    Raises ConfigError if ``apply`` is None, or if ``lr`` or an elastic ``batch`` would have to set a rate.
     """
 
     def __init__(self, apply: UpdateHook | None, lr: object, batch: str, config: Mapping[str, Any]) -> None:

@@ -52,7 +52,8 @@ class Tally:
 class TotalsFormat:
     """Writes and reads the totals of a model with ``buffers``, and of the metrics and losses with ``names``.
 
-    ``bucket_bytes`` has one bucket, or two if a single one would be so large that the wire may round it.
+    ``bucket_bytes`` has the size of one bucket. If that would exceed ``EXACT_BYTES``, above which a bucket
+    may be rounded for the network, the changes of buffers get a second one.
     """
 
     def __init__(self, buffers: Buffers, names: Sequence[str] = ()) -> None:
@@ -89,7 +90,7 @@ class TotalsFormat:
         torch.split_with_sizes_copy(bucket.view(torch.uint8), list(map(len, blocks)), out=list(blocks))
 
     def head_of(self, first: Tensor) -> Tensor:
-        """Return the numbers of ``Totals``, given the bytes of the first bucket."""
+        """Return the floats at the start of the ``first`` bucket of totals, which hold all of ``Totals``."""
         return first[: 4 * self._head].view(torch.float32)
 
     def read(self, blocks: Sequence[Tensor], head: Tensor | None = None) -> tuple[Totals, Tensor]:

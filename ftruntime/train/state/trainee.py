@@ -120,7 +120,7 @@ class TorchTrainee:
         )
 
     def _order_views(self) -> None:
-        """Find the views of the state that each bucket's step changes, and the other changeable ones."""
+        """Note which of ``State.views`` each bucket's optimizer step changes, and which others can change."""
         pairs = zip(self.content.parts, self.content.owners, strict=True)
         parts = [(part, owner) for part, owner in pairs if local(part.tensor).numel()]
         of_owner: dict[Tensor | None, list[int]] = {}
@@ -184,8 +184,8 @@ class TorchTrainee:
         return self.norm_of_buckets(self._combined(sums))
 
     def _begin_to_read(self, sums: Sequence[Tensor]) -> None:
-        """Queue copies of the numbers that the update needs on the host. The norm waits for the same stream
-        next, so the update need not wait for the device again (!)."""
+        """Start copying to the host the numbers in ``sums`` that the update needs. Reading the gradient norm
+        next waits for the same stream, so the update need not wait for the device again (!)."""
         head = None
         if self._totals is not None:
             head = self._totals.head_of(sums[-len(self._totals.bucket_bytes)]).to("cpu", non_blocking=True)
@@ -193,8 +193,8 @@ class TorchTrainee:
         self._ahead = (weakref.ref(sums[-1]), head, firsts)
 
     def _read_ahead(self, sums: Sequence[Any]) -> tuple[Tensor | None, Tensor | None]:
-        """Return the head of the totals and each gradient's first element, if they were copied to the host
-        with the norm of ``sums``. At a replica that catches up, the copies may be of later sums."""
+        """Return what ``_begin_to_read`` has copied from ``sums``: the totals and each gradient's first
+        element. Both are None if it last ran on other sums, as it may at a replica that catches up."""
         ahead = self._ahead
         return ahead[1:] if ahead is not None and ahead[0]() is sums[-1] else (None, None)
 
@@ -220,7 +220,7 @@ class TorchTrainee:
 
     @record_function("fthsdp.install")
     def installed(self) -> None:
-        """Load the installed bytes into optimizers, buffers, schedulers and the script's objects."""
+        """Load a state that was written into the views into optimizers, buffers, schedulers and objects."""
         if self._offload is not None:
             self._offload.forget()
         self.content.installed()

@@ -84,7 +84,8 @@ class State:
         return found + [None] * (len(self.parts) - len(found))
 
     def views(self) -> list[Any]:
-        """Return the bytes of each part that has any, and of the plain values; on the host as memoryviews."""
+        """Return the memory of each non-empty tensor, then of the plain values: memoryviews on the host, and
+        byte tensors on a device."""
         flat = [bytes_of(part.tensor) for part in self.parts if local(part.tensor).numel()]
         return [
             *(part.numpy().data if part.device.type == "cpu" else part for part in flat),
@@ -170,7 +171,7 @@ class State:
         self._used = used_bytes(self.values)
 
     def accept_writes(self) -> None:
-        """Forget that tensors were written to. The caller verifies that their content is as it was."""
+        """Stop counting past writes to tensors as changes. The caller verifies that the content is intact."""
         self._follow_objects()
 
     def changed(self, tensors_too: bool = True) -> tuple[str, str] | None:
