@@ -13,9 +13,9 @@ WIDTH: Final = 300  # of one value in a message
 class Broken(AssertionError):
     """A guarantee does not hold.
 
-    promised, came:  what the back end promises, and what it did
-    history:         the shortest sequence of calls that shows it, one a line
-    guarantee:       its number, if it is not the one in the name of the test
+    promised, came:  the result that the guarantee requires, and the result that the back end gave
+    history:         the shortest sequence of calls that shows the violation, one call a line
+    guarantee:       the guarantee's number, if it is not the one in the name of the test
     """
 
     def __init__(
@@ -34,7 +34,7 @@ class Misuse(Exception):
 
 
 def hold(good: object, promised: str, came: str, history: Sequence[str] = ()) -> None:
-    """Raise Broken unless ``good``."""
+    """Raise Broken, with the expected result ``promised`` and the actual one ``came``, unless ``good``."""
     if not good:
         raise Broken(promised, came, history)
 

@@ -22,7 +22,7 @@ class _StopShrinking(BaseException):
 
 
 class Failures:
-    """Collects a search's failures, since Hypothesis reports a failure that does not repeat as flaky."""
+    """Collects the failures of a Hypothesis search, which would report one that does not repeat as flaky."""
 
     def __init__(self) -> None:
         self._found: list[Broken] = []
@@ -34,13 +34,14 @@ class Failures:
         self._found.append(broken)
 
     def look_further(self) -> None:
-        """Call before each example: ends the search when shrinking has taken long."""
+        """End the search ``SHRINK_S`` after its first failure. Call this before each example."""
         if self._found and time.monotonic() > self._deadline:
             raise _StopShrinking
 
     @contextmanager
     def raise_shortest(self) -> Iterator[None]:
-        """Wrap the search, and raise its shortest failure. In a tie the latest has the simplest values."""
+        """Wrap a search, and raise the failure that has the shortest history. In a tie the latest one is
+        raised, because Hypothesis has shrunk its values furthest."""
         try:
             yield
         except (Exception, _StopShrinking):
@@ -62,7 +63,7 @@ def example_settings(examples: int) -> hypothesis.settings:
 def for_all(
     strategy: SearchStrategy[_Example], check: Callable[[_Example], object], count: int, seed: int
 ) -> None:
-    """Call ``check`` with ``count`` examples. Raises the Broken with the shortest history."""
+    """Call ``check`` on ``count`` examples from ``strategy``. Raises the Broken with the shortest history."""
     failures = Failures()
 
     @hypothesis.seed(seed)

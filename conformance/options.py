@@ -33,5 +33,6 @@ def destination(option: str) -> str:
 
 
 def given(config: pytest.Config, option: str) -> Any:
-    """Return the value of one of ``OPTIONS`` in this run. It is false if the option was not given to us."""
+    """Return the value of one of ``OPTIONS`` in this run. It is falsy if the option was not given, or if its
+    name belongs to the project."""
     return config.getoption(destination(option), None)

@@ -115,7 +115,8 @@ def _by_name(results: Results) -> dict[str, list[Check]]:
 def _pairs(
     ones: list[Check], others: list[Check], suites: dict[str, str]
 ) -> Iterator[tuple[Check | None, Check | None]]:
-    """Match the results of one test, closest match first. An ambiguous one is paired with every candidate."""
+    """Pair up one test's results from two reports: by full test name, else by back end, class name or suite.
+    A result with several matches is paired with each, and one without any is paired with None."""
     keys: tuple[Callable[[Check], object], ...] = (
         lambda check: check.test,
         lambda check: check.backend,

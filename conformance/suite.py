@@ -51,7 +51,8 @@ _Test = TypeVar("_Test", bound=Callable[..., Any])
 
 
 class Conformance:
-    """Base of all suites. ``SEAMS``: the back end's interfaces; a missing member is reported once.
+    """The base class of all suites. A suite lists in ``SEAMS`` the interfaces that a back end must implement;
+    a missing method or attribute is reported only once.
 
     capabilities:    what the back end under test declares
     does_not_apply:  capabilities of ``INAPPLICABLE`` that it cannot have, each with the reason, as in

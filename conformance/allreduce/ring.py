@@ -100,7 +100,7 @@ class Ring:
         self.ids = tuple(new if me == old else me for me in self.ids)
 
     def requests(self, grads: dict[MemberId, Sums], **more: Any) -> dict[MemberId, Summing]:
-        """Build the next round's request for each member in ``grads``. ``more`` sets other fields."""
+        """Build the next round's ``Summing`` for each member in ``grads``. ``more`` sets other fields."""
         self.round += 1
         lengths = [len(grad) for grad in next(iter(grads.values()))]
         self.note(f"round {self.round}: {', '.join(map(str, grads))} sum buckets of {lengths} elements")
@@ -185,7 +185,7 @@ class Ring:
                     raise Broken(promised, f"{one[at].item()} at {me}", self.history())
 
     def check(self, numbers: Sequence[int], lengths: Sequence[int]) -> None:
-        """Run a round of the members ``numbers``, which must give the right sums."""
+        """Run a round of the replicas ``numbers`` on buckets of ``lengths`` elements, and check the sums."""
         grads = self.whole(numbers, lengths)
         self.expect(self.reduce(grads), total(grads))
 

@@ -42,8 +42,8 @@ class Audit:
         return f"element {index} of bucket {bucket}"
 
     def differing_parts(self, position: int, lineage: str) -> str:
-        """Return a clause that names where the state that was logged last differs from the first one of its
-        lineage, or "" if that is not known."""
+        """Return a clause that names the parts in which the state last logged for ``lineage`` at ``position``
+        differs from the first one logged for them, or "" if that is not known."""
         names = self._differing.get((position, lineage), [])
         more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
         return f"; they differ in {', '.join(names[:NAMED])}{more}" if names else ""

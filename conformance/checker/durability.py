@@ -71,7 +71,8 @@ class Durability(Invariant):
         return self.world.faults.clean_since(life.key[0], self._settled_since())
 
     def _settled_since(self) -> float:
-        """Return the time since which a replica must have been reachable to surely hold a lease."""
+        """Return the time ``stall_bound_s`` before the recovery began. A replica that has been reachable
+        since then certainly holds a lease."""
         return self.world.recovering_since - self.world.config.stall_bound_s
 
     def _holder(self, e: Entry, head: HeadView, life: Life, lost: list[Link]) -> None:

@@ -128,8 +128,8 @@ class Shrunk(_Entry, frozen=True, array_like=True, tag="shrunk", forbid_unknown_
     """Logs that a newly registered life of a replica has no GPU for the positions ``missing``.
 
     speed:       samples a second, relative to a whole replica
-    microbatch:  its share of a step is a multiple of so many samples
-    eased:       shares of a constant batch also follow measured slowdowns
+    microbatch:  the replica's share of a step is a multiple of this many samples
+    eased:       whether shares of a constant batch also depend on measured slowdowns
     """
 
     replica: int
@@ -274,9 +274,9 @@ class Initial(_Entry, frozen=True, array_like=True, tag="initial", forbid_unknow
 
 
 class Audited(_Entry, frozen=True, array_like=True, tag="audit", forbid_unknown_fields=True):
-    """A rank of an audited real job describes its data and its state, once in each life.
+    """Logs a description of a rank's data and state, once in each life of an audited real job.
 
-    samples:    digests of some samples, by names that are to mean the same sample in every process
+    samples:    digests of some samples, each under a name that must mean the same sample in every process
     gradients:  for each parameter its name, and the bucket, start and length of its gradient
     parts:      the names of the parts of the state
     """
@@ -302,7 +302,7 @@ class Parts(_Entry, frozen=True, array_like=True, tag="parts", forbid_unknown_fi
 class Samples(_Entry, frozen=True, array_like=True, tag="samples", forbid_unknown_fields=True):
     """Logs what a rank of an audited real job read from iterable data for its next ``computed`` entry.
 
-    batches:  for each its shard, its number there, its epoch, and a digest of each sample
+    batches:  for each batch its shard, its number in that shard, its epoch, and a digest of each sample
     """
 
     replica: int

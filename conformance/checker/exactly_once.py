@@ -105,7 +105,8 @@ class ExactlyOnce(Invariant):
             book.corpus[i] = old.corpus[old.index[life.key]]
 
     def _take(self, e: Entry, life: Life, book: Book, ranges: list[list[int]]) -> int | None:
-        """Check a rank's samples against the plan. Return its replica's index there, or None if wrong."""
+        """Check a rank's sample ``ranges`` against the plan, and record that it has computed the round.
+        Return its replica's index among the contributors, or None if the rank departs from the plan."""
         self.checked += 1
         i = book.index.get(life.key)
         if i is None:

@@ -31,7 +31,8 @@ NEVER = float("-inf")
 
 
 class Active(NamedTuple):
-    """Holds a fault in effect and the replicas it affects. If ``bound``, it ends with their processes."""
+    """Holds a fault in effect and the replicas ``who`` that it affects. If ``bound``, the fault ends when the
+    processes of such a replica exit."""
 
     fault: dict[str, Any]
     who: frozenset[int]
@@ -92,7 +93,7 @@ def _named(target: str) -> Iterator[int]:
 
 
 class Faults:
-    """The faults in effect, and when each replica was last touched by one."""
+    """Tracks the faults in effect, and when each replica was last affected by one."""
 
     def __init__(self) -> None:
         self.active: list[Active] = []
@@ -117,7 +118,7 @@ class Faults:
         self.last = t
 
     def life_over(self, t: float, replica: int) -> None:
-        """End the faults that were bound to the processes of ``replica``, which have exited."""
+        """End the faults of processes (crash, hang, slow ...) in ``replica``, whose processes have exited."""
         self._end(t, [a for a in self.active if a.bound and replica in a.who])
 
     def new_epoch(self, t: float) -> None:
@@ -144,11 +145,11 @@ class Faults:
         return any(STORE in a.who or EVERYONE in a.who for a in self.active)
 
     def touched_since(self, replica: int, t: float) -> bool:
-        """Whether a fault touched ``replica`` (or the whole job) at ``t`` or later."""
+        """Whether a fault affected ``replica`` (or the whole job) at ``t`` or later."""
         return self.on(replica) or max(self._until.get(who, NEVER) for who in (replica, EVERYONE)) >= t
 
     def clean_since(self, replica: int, t: float) -> bool:
-        """Whether nothing has touched ``replica`` or the store from ``t`` until now."""
+        """Whether no fault has affected ``replica`` or the store from ``t`` until now."""
         last = max(self._until.get(who, NEVER) for who in (replica, STORE, EVERYONE))
         return last < t and not self.on(replica) and not self.store_away()
 

@@ -79,7 +79,8 @@ def _lanes(n: int) -> tuple[int, int]:
 
 
 def scalar(last_buckets: Iterable[int]) -> float:
-    """Return the scalar that a round's votes carry. It sums small integers, so it is exact in any order."""
+    """Return the number that a round's votes carry in place of a gradient norm: the sum of the top 24 bits of
+    each position's last bucket. These are small integers, so the sum is exact in any order."""
     return float(sum(bucket >> 40 for bucket in last_buckets))
 
 

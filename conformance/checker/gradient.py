@@ -218,7 +218,7 @@ class Gradient(Invariant):
         )
 
     def _scalars(self, e: Entry, book: Book) -> list[float]:
-        """Return the scalars that the round's votes must carry, or the entry's if they cannot be computed.
+        """Return the scalars that the round's update must use, or those of entry ``e`` if they are unknown.
 
         A position's sums are not yet taken modulo 2**64 before its first update, hence the mask.
         """

@@ -22,10 +22,10 @@ MAX_SPREAD = 4096  # states that the last rank of a life may be behind the first
 class Life:
     """Tracks one start of a replica, and which state each of its ranks holds.
 
-    positions: of the ranks that are run; ``width`` of them
+    positions: the positions of the ranks that are run; ``width`` is their number
     at_top:    how many ranks have reached the newest state of the walk
-    decided:   round -> "applied" or "dropped", of recent rounds
-    retained:  for each rank the book of the last round that it computed, and the gradients
+    decided:   for each recent round, whether this life has "applied" or "dropped" it
+    retained_*: for each rank the ``Book`` and the gradients of the last round that it computed
     """
 
     __slots__ = (

@@ -58,7 +58,8 @@ class Overlap:
         return self.between > max(len(self._newest) - 1, 0) * (3 * self._within + 2)
 
     def caveats(self) -> list[str]:
-        """Return a line for repeats that prove nothing, and one if not all samples were compared."""
+        """Return lines for the report that say if shards share samples without proving an overlap, and if
+        only some of the samples were compared."""
         found = []
         if self.between and not self.is_proven:
             found.append(

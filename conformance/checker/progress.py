@@ -25,7 +25,8 @@ class Progress(Invariant):
 
     @property
     def due(self) -> bool:
-        """Whether progress should have been checked: the run committed, and had no fault or a long calm."""
+        """Whether this invariant should have been checked: the run committed a step, and either had no fault
+        or had its clock run for longer than ``progress_bound_s``."""
         world = self.world
         return world.commits > 0 and (not world.faults.seen or self._ran > world.config.progress_bound_s)
 

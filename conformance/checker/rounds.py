@@ -12,9 +12,9 @@ class Book:
     """Holds what the checker knows about one round: its plan, who has computed it, and its sums.
 
     index:    contributor -> its place in the plan
-    done:     for each contributor one flag a position: it has computed (or reused) its gradients
-    missing:  for each contributor how many positions have not
-    skips:    the ranges ahead of the base that an operator has told the job to skip
+    done:     for each contributor and position, whether that rank has computed (or reused) its gradients
+    missing:  for each contributor how many of its ranks have not done so
+    skips:    the sample ranges, not yet reached in the base state, that an operator has told the job to skip
     corpus:   for each contributor the digest of the samples that it read
     sums:     for each position the sum of gradients so far, one number a bucket
     counts:   for each position how many contributors are in that sum
@@ -88,7 +88,8 @@ class Book:
         return sorted(part for owned in self.ranges for part in owned)
 
     def adds_to_kept(self, member: Member, ranges: list[list[int]]) -> bool:
-        """Whether ``ranges`` are fewer than planned for ``member``, which then reuses kept gradients."""
+        """Whether ``member`` computed fewer ``ranges`` than planned, and so adds to gradients that it kept
+        from an earlier attempt."""
         return member in self.index and len(ranges) < len(self.ranges[self.index[member]])
 
     def samples(self) -> int:

@@ -62,7 +62,7 @@ class Result:
     expected: invariants that this run should have exercised
     failures: one line for each violated invariant, each that was expected and never checked, a log that does
               not reach its end, and a job that committed nothing
-    corruptions_seen: injected silent corruptions of gradients and states that show in what devices did
+    corruptions_seen: how many injected silent corruptions of gradients and states showed in the log
     caveats:  what was seen and could not be judged
     """
 

@@ -24,10 +24,10 @@ UNNAMED_S = 1.0  # seconds that processes may be there, and be hit, before they 
 class HeadView:
     """Holds the parsed fields of a ``head`` entry. ``end`` is where the chain should end after this head.
 
-    done:      the round that it decides, if that round was open and its book is known
-    committed: the round was committed
-    opens:     the book of the round that it opens, unless it is a recovering head
-    target:    the link that it rolls back to, if it does and the link is on the chain
+    done:      the ``Book`` of the round that this head decides, if that round was open and is known
+    committed: whether that round was committed
+    opens:     the ``Book`` of the round that this head opens; None if the job is recovering
+    target:    the commit to which this head rolls back, if it does and that commit is on the chain
     """
 
     __slots__ = (

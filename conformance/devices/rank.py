@@ -22,7 +22,7 @@ class Bench(Protocol):
     """Creates the devices under test, and provides the test hooks that depend on their implementation.
 
     buckets:  bytes of each gradient bucket, multiples of 16; a few hundred suffice
-    ranges:   into how many ranges a state is cut
+    ranges:   the number of pieces into which a state is cut when another replica fetches it
     """
 
     buckets: tuple[int, ...]
@@ -76,7 +76,7 @@ class Rank:
         return launched
 
     def apply(self, round: Round, update: Update = PLAIN) -> None:
-        """Apply the sums of ``round``, under a lineage that hashes all inputs."""
+        """Apply the sums of ``round``. The new lineage is a hash of the old one and ``update``."""
         device = self.device
         named = hashlib.blake2b(f"{device.lineage}{update}".encode(), digest_size=16).hexdigest()
         scalars, (_, divisor, lr_factor) = device.measure(round), update
@@ -91,7 +91,7 @@ class Rank:
         return self.device.digest()
 
     def freeze(self) -> Lineage:
-        """Freeze the current state, and return its lineage."""
+        """Take a snapshot of the current state for others to fetch, and return its lineage."""
         self.now = self.device.freeze(self.device.lineage, self.now)
         return self.device.lineage
 

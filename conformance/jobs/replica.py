@@ -27,7 +27,8 @@ class Snapshot(NamedTuple):
 
 
 class Replica:
-    """Drives this rank of the job that ``make`` returns with its body. The job never joins a store."""
+    """Drives this rank of a job by hand, without a store. ``make`` returns the job and its *body*: a function
+    that runs the training loop's body for one step."""
 
     def __init__(self, make: Callable[[], tuple[Job, Callable[[Any], object]]]) -> None:
         made = make()

@@ -110,8 +110,9 @@ class Causes:
 def _bounds_by_rollbacks(
     promised: list[tuple[float, str]], bounded: Iterable[tuple[Entry, float, float]]
 ) -> tuple[dict[int, float], dict[int, float]]:
-    """Return further lower and upper bounds by the number of the entry: a rank holds the state that it
-    promised for a rollback at the time of that rollback.
+    """Return further lower and upper bounds on the times of one rank's entries, each by the entry's index.
+    ``promised`` has the time of each rollback and the lineage that the rank's replica reported for it. The
+    rank must have reached that state before the rollback, and left it only afterwards.
 
     A rank may hold one state several times. The bounds are valid whichever of these times the promise meant.
     """

@@ -57,7 +57,7 @@ def find_gaps(logs: Logs, positions: Sequence[int]) -> Gaps:
 
 
 def _states(entries: Iterable[Entry]) -> tuple[dict[Rank, str], dict[Rank, str]]:
-    """Return the last lineage that each rank held, and the one with which it ended well, if it did."""
+    """Return two maps by rank: the last lineage that it held, and its lineage at a normal exit, if any."""
     held: dict[Rank, str] = {}
     finished: dict[Rank, str] = {}
     for entry in entries:
@@ -74,7 +74,7 @@ def _states(entries: Iterable[Entry]) -> tuple[dict[Rank, str], dict[Rank, str]]
 
 
 def _line(found: Iterable[tuple[int, ...]], text: str) -> Iterator[str]:
-    """Yield one line for the lives or ranks that were ``found``, if there are any."""
+    """Unless ``found`` is empty, yield a line: its first life or rank, ``text``, and a count of the rest."""
     if every := sorted(found):
         replica, incarnation, *position = every[0]
         name = f"{replica}.{incarnation}" + (f" rank {position[0]}" if position else "")

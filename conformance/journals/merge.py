@@ -161,7 +161,7 @@ def _by_causes(logs: Logs, processes: Processes, reason: str) -> Merged:
 
 
 def _nearest_heads(noted: list[Entry], heads: Iterator[tuple[float, Entry]]) -> list[tuple[float, Entry]]:
-    """Return the first head after each noted fault, and the last head, each with its time as written."""
+    """Return the first head after each ``noted`` fault, and the last head, as (original time, head) pairs."""
     times = sorted(map(_time, noted))
     following: dict[int, tuple[float, Entry]] = {}  # by the number of noted faults before it
     last = (-inf, list[object]())
@@ -190,8 +190,8 @@ def _place_exits(logs: Logs, processes: Processes, causes: Causes) -> None:
 
 
 def _place_noted(noted: list[Entry], references: list[tuple[float, Entry]], causes: Causes) -> None:
-    """Estimate the times of noted faults from ``references``: placed entries of the same clock, each with its
-    time as written.
+    """Move the ``noted`` faults to the merged log's time axis, in place. ``references`` are (original time,
+    entry) pairs of entries that were written on the faults' clock and have been moved already.
 
     A fault keeps its distance to the end of the life that it hit, or else to the next reference.
     """

@@ -23,8 +23,8 @@ NAMING_FIELDS: Final = 6  # of an entry: its kind, time, rank and round
 
 
 class Conflict(NamedTuple):
-    """Two entries of a process that no clock offset can place: ``early`` precedes its cause or ``late``
-    follows its effect, by ``seconds`` in total."""
+    """Names two entries of a process that cannot both fit the store's clock. Whatever the offset between the
+    clocks, ``early`` precedes its cause or ``late`` follows its effect, by ``seconds`` in total."""
 
     seconds: float
     early: Entry
@@ -54,8 +54,8 @@ def place(scratch: Scratch, life: Life, journal: Log, causes: Causes, default_s:
 
 
 def _forward(life: Life, journal: Log, causes: Causes) -> Iterator[Entry]:
-    """Yield for each entry: the entry whose cause determines its time, the earliest time that it and those
-    before it allow, the entry itself, and its latest time."""
+    """Yield [decisive, earliest, entry, latest] for each entry. ``earliest`` is the first time that its
+    causes and those of earlier entries allow, and ``decisive`` is the entry whose cause sets that time."""
     earlier: Entry = [None, -inf, [None, 0.0]]
     for whole, lower, upper in causes.bounds(life, journal):
         entry = whole[:NAMING_FIELDS]

@@ -19,10 +19,11 @@ Life = tuple[int, int]
 
 
 def join_boots(heads: Log, journals: Sequence[Log], *outside: list[Entry]) -> bool:
-    """Shift the times of later boots behind those of earlier ones. Each sequence is in the order of writing.
+    """Shift the times in all logs, in place, so that each boot's entries follow those of earlier boots.
+    Returns whether there was a reboot. Each log must be in the order in which it was written.
 
-    The store's log shows each reboot, and in which boot each life registered. ``outside`` are logs from
-    the launcher's machine, about lives that may outlast its boot. Returns whether there was a reboot.
+    ``heads``, the store's log, shows each reboot and the boot in which each life registered. ``outside`` are
+    logs from the launcher's machine; the lives that they describe may outlast a reboot of that machine.
     """
     lives = {}
     last_boot = 0

@@ -34,7 +34,7 @@ def as_sharded(make: Any) -> Sharded:
 
 
 class EveryPosition(Bookmarks):
-    """Keeps a bookmark for every batch, in memory."""
+    """Keeps in memory the loader's saved state (a ``Bookmark``) before every batch."""
 
     def __init__(self) -> None:
         super().__init__(None, 1)

@@ -41,7 +41,7 @@ def sample(source: SampleSource, stream: int, index: int) -> bytes:
 
 
 def changed(at: SampleId, before: bytes, now: bytes, history: Sequence[str] = ()) -> Broken:
-    """The failure for a sample that was read with two contents."""
+    """Return the Broken that says that sample ``at`` was read once as ``before``, and once as ``now``."""
     first = next((n for n, (a, b) in enumerate(zip(before, now, strict=False)) if a != b), 0)
     one, other = (f"{len(x)} bytes with {x[first : first + 8].hex(' ')} at {first}" for x in (before, now))
     return Broken(f"sample {at[1]} of stream {at[0]} is always the same: {one}", other, history)

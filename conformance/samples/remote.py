@@ -36,7 +36,8 @@ def read_all(make: Callable[[], Any] | str, wanted: Sequence[SampleId]) -> list[
 def hold_same_elsewhere(
     work: bytes, wanted: Sequence[SampleId], expected: list[bytes], folder: str, preload: Sequence[str] = ()
 ) -> None:
-    """Run ``work``, which reads ``wanted``, as another rank. Raise Broken unless it gives ``expected``."""
+    """Run ``work``, a pickled call that reads the samples ``wanted``, in a process set up as another rank.
+    Raise Broken unless it returns ``expected``."""
     found, history = read_elsewhere(work, expected, folder, preload)
     for at, before, now in zip(wanted, expected, found, strict=True):
         if before != now:

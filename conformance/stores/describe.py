@@ -76,6 +76,7 @@ def several(name: str, lines: Iterable[str]) -> str:
 
 
 def contrast(promised: Any, came: Any, difference: str) -> tuple[str, str]:
-    """Describe both values, adding ``difference`` if the descriptions are equal."""
+    """Return a line for the expected value ``promised``, and one for the actual value ``came``. If the lines
+    are equal, ``difference`` is added to the second."""
     one, other = line(promised), line(came)
     return one, f"{other} ({difference})" if one == other else other

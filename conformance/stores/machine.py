@@ -62,8 +62,9 @@ class StoreMachine(RuleBasedStateMachine):
             raise Broken(f"{what} {promised}", came, guarantee=FENCING if fences else None)
 
     def _shows_the_same(self) -> None:
-        """Compare the store's view with the model's. If only a record, and not the head, shows that an
-        incarnation has a successor, its lease may last until it expires: the protocol does not rely on it."""
+        """Check that the store shows the same head, records and leases as the model. A replaced incarnation
+        may keep its lease until that expires if only a record, and not the head, shows its successor: the
+        protocol does not rely on that lease ending sooner."""
         view, expected = self._members[0].ask(s.Read(True)), self.model.view()
         succeeded = self.model.succeeded
         registered = {} if view.head is None else dict(enumerate(view.head.incarnations))
@@ -90,7 +91,8 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(asker=askers, behind=st.booleans(), replica=replicas, new_life=st.booleans())
     def swap(self, asker: int, behind: bool, replica: int, new_life: bool) -> None:
-        """Try to replace the head by compare-and-set. With ``behind``, expect a stale version."""
+        """Try to replace the head by compare-and-set. With ``behind`` the request names an outdated version,
+        and with ``new_life`` the new head registers the next incarnation of ``replica``."""
         head = self.model.head
         if head is None:
             return self.found(asker)

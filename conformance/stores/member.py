@@ -31,7 +31,8 @@ Connect = Callable[[Loop, Endpoint, StoreCallbacks], Client]
 
 
 def no_server() -> None:
-    """Do nothing: the ``restart`` of a store without a server, which is as durable as its clients' writes."""
+    """Do nothing. This is ``Served.restart`` for a store that has no server to restart, and whose durability
+    depends only on its clients' writes."""
 
 
 class Served(NamedTuple):
@@ -171,8 +172,8 @@ class Member:
         self.until(lambda: done() or time.monotonic() >= end)
 
     def heard(self, changes: Iterable[s.Change], later: s.Change | None = None) -> None:
-        """Wait until all of ``changes`` have arrived, in any order. If a change that was made ``later`` than
-        all of them arrives, the missing ones are lost, and there is no need to wait for long."""
+        """Wait until all of ``changes`` have arrived, in any order. ``later`` is a change that was made after
+        all of them: once it arrives, the missing ones are lost, and the wait fails soon."""
         wanted, seen = list(changes), 0
 
         def lacking() -> list[s.Change]:

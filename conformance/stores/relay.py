@@ -59,7 +59,7 @@ class Relay:
         _end(source, to)
 
     def mute(self, after: int = 0) -> None:
-        """Drop replies from now on, except for the first ``after`` parts on each connection."""
+        """Drop replies from now on, except for the next ``after`` socket reads on each connection."""
         self._after = after
         self._muted = abs(self._muted) + 1
 

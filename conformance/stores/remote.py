@@ -56,7 +56,8 @@ def swap(connect: Connect, endpoint: Endpoint, patience_s: float, me: int) -> Co
 
 
 def adds_up(counts: Sequence[Count], first: int, view: s.View) -> None:
-    """Raise Broken unless each version after ``first`` was taken once, and all records are there."""
+    """Raise Broken unless each version of the head after ``first`` was written by exactly one process, and
+    ``view`` shows the last record of every process. ``counts`` has the results of the processes."""
     versions = Counter(version for count in counts for version in count.taken)
     gained = (0 if view.head is None else view.head.version) - first
     total = f"{versions.total()} swaps were called taken, and the head gained {gained} versions"
@@ -74,7 +75,7 @@ def adds_up(counts: Sequence[Count], first: int, view: s.View) -> None:
 
 
 def begin_watch(connect: Connect, endpoint: Endpoint, patience_s: float) -> s.View:
-    """Connect a member that stays until ``end_watch``. Returns what it reads."""
+    """Connect a client that watches the store until ``end_watch``, and return the store's content."""
     _watchers.append(Place(Served(endpoint, connect), patience_s).member())
     return _watchers[-1].read()
 

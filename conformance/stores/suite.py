@@ -93,7 +93,8 @@ class ConsensusStoreConformance(Conformance):
             pytest.skip(f"Served.connect cannot be sent to another process: {error}")
 
     def _is_alone(self) -> None:
-        """Fail or skip because other processes do not see this one's writes."""
+        """End a test because other processes do not see this one's writes. It fails if the class names the
+        capability "relayed", and is otherwise skipped: the store may live in one process's memory."""
         if {"relayed"} & {*self.capabilities, *self.does_not_apply}:
             raise Broken("another process reads what this one has written", "it reads nothing")
         pytest.skip("it lives in the memory of one process, and other processes have a store of their own")
@@ -294,7 +295,8 @@ class ConsensusStoreConformance(Conformance):
             watcher.heard(changes, later)
 
     def test_g1_a_process_that_was_paused_misses_no_change(self, place: Place, other_processes: Pool) -> None:
-        """A client that polls on a thread has a long backlog only if its whole process stands still."""
+        """Suspend a watcher's whole process during a burst of writes. Only that gives a long backlog to a
+        client that polls on a thread."""
         work, member = self._packed(begin_watch, place), place.member()
         member.ask(s.Put(record(0, 1, 1)))
         with other_processes.some(1, [__name__]) as (watcher,):
@@ -319,7 +321,7 @@ class ConsensusStoreConformance(Conformance):
         hold(not others, "callbacks are passed to loop.call", f"they were called on {', '.join(others)}")
 
     def test_g8_a_client_that_does_not_watch_is_served(self, place: Place) -> None:
-        """Launchers use such a client, and report a death just before they exit."""
+        """A client without a watch must be served: launchers use one to report a death before they exit."""
         member, launcher, lease = place.member(), place.member(watches=False), MemberId(0, 1)
         member.ask(s.Renew(lease, TTL))
         member.heard([s.LeaseChanged(lease, True)])
@@ -445,7 +447,7 @@ def equal(came: Any, promised: Any) -> None:
 
 
 def _burst(member: Member) -> tuple[list[s.Change], s.Change]:
-    """Write ``PENDING`` records at once, and then one more. Return the burst's changes, and the last one."""
+    """Write ``PENDING`` records at once, then one more. Return (the burst's changes, the last change)."""
     records = [record(replica, 1) for replica in range(PENDING)]
     for call in [member.send(s.Put(one)) for one in records]:
         member.answer(call)

@@ -28,8 +28,8 @@ def streamed_check(pieces: Iterable[Bytes]) -> bytes:
 
 
 def range_check(part: Bytes, before_block: Callable[[], object] = lambda: None) -> bytes:
-    """Return the checksum that is sent with a range of a state. ``before_block`` is called before each block
-    is hashed, and may wait."""
+    """Return the checksum that a donor sends with ``part``, one piece of the state that a catcher fetches.
+    ``before_block`` is called before each block is hashed, and may wait."""
     digest = xxhash.xxh3_64()
     for start in range(0, len(part), HASHED_BYTES):
         before_block()
@@ -54,6 +54,6 @@ def _earlier_range_check(part: Bytes) -> int:
 
 
 def finite(block: Bytes, dtype: str) -> bool:
-    """Whether a gradient has no infinity or NaN. Reads it twice; only bfloat16 is copied."""
+    """Whether the gradient ``block`` has no infinity or NaN. It is read twice; only bfloat16 is copied."""
     values = as_floats(block, dtype)
     return not len(values) or (math.isfinite(values.min()) and math.isfinite(values.max()))

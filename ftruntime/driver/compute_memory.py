@@ -22,8 +22,8 @@ class ComputeMemory(Protocol):
     """Allocates, reads and writes the memory of one device. Any thread may call it, but only one at a time
     calls ``save`` and ``load``.
 
-    device:  as torch names it
-    pool:    memory of the host, fit for copies from here and to here
+    device:  the device's name in torch
+    pool:    allocates host memory that is suited for copies to and from the device
     on_cpu:  whether blocks are the host's own memory
     """
 
@@ -38,7 +38,7 @@ class ComputeMemory(Protocol):
         """Return ``block`` as a tensor of bytes, for an all-reduce."""
 
     def mark(self) -> Any:
-        """Return an event that follows the device work that this thread has queued, or None on a CPU."""
+        """Return a device event that completes after the work that this thread has queued; None on a CPU."""
 
     def norm(self, blocks: Sequence[Any], dtype: str) -> float:
         """Return the squared norm of ``blocks``, some of which may be on the host. Equal bytes give equal
@@ -59,8 +59,8 @@ class ComputeMemory(Protocol):
         """Copy ``state`` into ``parts``, filling one after the other."""
 
     def summing(self, make: Callable[[], AllReduce]) -> AllReduce:
-        """Create the all-reduce back end with ``make``, on a stream of its own. The thread that sums calls
-        this first."""
+        """Create the all-reduce back end with ``make``, on a stream of its own. The all-reduce thread calls
+        this before anything else."""
 
 
 def host_pieces(memory: ComputeMemory, block: Any, after: Any) -> Iterator[Bytes]:

@@ -17,15 +17,16 @@ class Settings(msgspec.Struct, frozen=True):
     """Describes one rank's process to its driver.
 
     life:         how often its launcher has started this replica before
-    interface:    what it listens at and dials from (``wire.local_address``); "": towards the store
+    interface:    where it listens and dials from (``wire.local_address``); "": where it reaches the store
     bulk_bps:     bytes a second that catch-up may take at most; 0: no limit
     journal:      file for the event log of this process; None: none is written
     audit:        write digests, gradients and sums into the journal, for the checker; for small models
     checkpoints:  folder of checkpoints; None: none are written
-    observe:      its logs, metrics and status reports
-    positions:    of a folded replica, those that run; empty: all
-    layout:       of its replica, if that lacks GPUs
-    description:  its settings, for other processes (``protocol/description.py``); by default ``config``
+    observe:      the settings for its logs, metrics and status reports
+    positions:    the positions that run, if ranks that behave alike are run only once; empty: all
+    layout:       the layout of its replica, if that has shrunk because it lacks GPUs
+    description:  the encoded settings that other processes see (``protocol/description.py``); by default they
+                  are those of ``config``
     stateless:    the trainee does not hold the job's initial state, so the replica fetches or restores one
     """
 

@@ -1,4 +1,5 @@
-"""Treats SIGTERM and its like as a notice, which schedulers send before they kill (docs/launch.md)."""
+"""Treats SIGTERM and similar signals as a *notice*: a scheduler's warning before it kills
+(docs/launch.md)."""
 
 from __future__ import annotations
 

@@ -191,7 +191,7 @@ class Driver:
         )
 
     def _create_handlers(self) -> None:
-        """Create the parts, and map each effect to its handler."""
+        """Create the objects that carry out effects, and map each type of effect to its handler."""
         parts = DriverParts(
             self.settings,
             self.loop,
@@ -276,7 +276,7 @@ class Driver:
             self.loop.after(DRAIN_S, lambda: self._drain(latest))
 
     def _create_observer(self) -> Observer | None:
-        """Create the observer, unless there is no sink and this rank publishes no reports."""
+        """Create the ``Observer``, unless this rank writes no logs or metrics and publishes no status."""
         leads = self.address[1] == 0 and self.settings.observe.publish_s > 0
         if not (leads or self._sinks.all):
             return None
@@ -352,7 +352,7 @@ class Driver:
         return self.chunks.landing(source[0], message, size)
 
     def _accept_guest(self, connection: Connection, who: PeerIdentity) -> None:
-        """Handle a connection that is not a link between ranks."""
+        """Serve a connection from an operator or from a child in the replica's tree, and close any other."""
         if who.kind == OPERATOR:
             attend(connection, self.rank, self._on_operator_command)
         elif who.kind == CHILD and (who.replica, who.life) == (self.address[0], self.settings.life):
@@ -361,7 +361,7 @@ class Driver:
             connection.close()
 
     def _on_operator_command(self, event: e.Event) -> None:
-        """Handle an operator's command."""
+        """Pass an operator's command to the protocol. An order to leave is recorded in the journal first."""
         if isinstance(event, e.Leave):
             self.journal.drained()
         self.handle(event)
@@ -477,7 +477,8 @@ class Driver:
         say(f"rank {replica}/{position} of {me} ends: {effect.reason}; {again}")
 
     def exit(self, effect: f.Exit) -> None:
-        """End the process. After a notice, only the leader says why."""
+        """Print the reason, give up the replica's lease, and end the process. If the replica leaves on a
+        termination notice, only its leader prints the reason."""
         if not (self._leaving and effect.restart):
             self._say_exit(effect)
         elif self.rank.leader is not None:
@@ -499,7 +500,7 @@ class Driver:
             self._carry_out([f.Note("unsaved", 0, problem)])
 
     def note(self, effect: f.Note) -> None:
-        """Record a note, and print those about non-fatal problems."""
+        """Pass a note of the protocol to the journal, and print it if it reports a non-fatal problem."""
         self.journal.note(effect)
         if effect.what in NOTICES:
             say(f"replica {self.address[0]}: {effect.detail}")

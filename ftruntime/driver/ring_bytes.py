@@ -63,8 +63,8 @@ def follows(spot: Spot, before: Spot) -> bool:
 class RingBytes:
     """Holds the gradients and sums of one round at one member of the ring.
 
-    grads:  own gradient of each bucket; None for a member that sends zeros of ``item`` bytes each
-    sums:   the sums, complete once every chunk was taken; with one member, the own gradients
+    grads:  this member's gradient for each bucket. With None it sends zeros, of ``item`` bytes an element
+    sums:   the sums, complete once every chunk was taken; in a ring of one member they are ``grads``
     """
 
     learned = False
@@ -154,7 +154,8 @@ def whole_units(size: int) -> int:
 
 
 def _zeros(pool: Pool, size: int, item: int) -> Bytes:
-    """Return negative zeros. They change no sum, while +0 would erase the marks of unused parameters."""
+    """Return a block of negative zeros. Adding them changes no bit, whereas +0 would erase the -0 that marks
+    the gradient of an unused parameter."""
     block = pool.take(size)
     block.fill(0)
     block[item - 1 :: item] = 0x80

@@ -22,10 +22,11 @@ Submit = Callable[[Callable[[], None]], object]  # queues a task for one thread
 
 
 class BusyThread(NamedTuple):
-    """A thread that has not come back to its queue.
+    """Describes a watched thread that has been busy for ``seconds`` without taking a task from its queue.
 
-    place:         its line of Python; "" if it has never answered, so that its identity is unknown
-    communicates:  that line waits for other ranks
+    place:         the line of Python that it runs; "" if it has never run a task of the watchdog, which
+                   therefore does not know its thread id
+    communicates:  whether that line waits for other ranks
     """
 
     name: str
@@ -93,7 +94,7 @@ class Watchdog:
         return probe.describe() if probe.waited_s else None
 
     def frame(self, name: str) -> FrameType | None:
-        """Return the innermost frame of the thread ``name``, once that has answered."""
+        """Return the innermost frame of the thread ``name``; None until it has run a task of the watchdog."""
         return sys._current_frames().get(next(probe.thread for probe in self._probes if probe.name == name))
 
     def _slowest(self) -> _Probe:

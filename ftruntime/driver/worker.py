@@ -97,18 +97,19 @@ class Work:
 
     grads:        a block of the rank's ``ComputeMemory`` for each bucket's raw sum over these samples
     events:       for each bucket reported so far, the device's event after which it is complete
-    round:        the round that wants it now; a retry takes the work over
-    plan:         the plan that asked for it, or None in a warm-up and in a proof
+    round:        the round that needs the gradients now; it changes when a retry reuses them
+    plan:         the plan that asked for it, or None in a warm-up and in a catcher's trial computation
     not_finite:   the buckets in which a check found an infinity or a NaN
     discarded:    whether its gradients are only compared with others, so that it must leave no other trace
     repeated:     whether it is discarded and the next work must give the same gradients
     lent:         whether ``grads`` is emptied when the training thread goes on, so that a script that still
                   refers to the work keeps no memory
-    scales:       if it is not None, the loop may note here, for a bucket of float32 on a GPU, a factor by
-                  which it is yet to be multiplied. ``param.grad`` can then lie there at its usual scale
-    attest:       if it is not None, the loop must give it the replica's ``Result``, for all samples or, if
-                  ``attests_early``, perhaps for the first microbatch; ``attests_state`` adds the state
-    before_ready: the loop may set it to read each finished bucket first; it returns the event to wait for
+    scales:       if it is not None, the training loop may note here a factor by which a float32 bucket on a
+                  GPU is yet to be multiplied. ``param.grad`` can then lie there at its usual scale
+    attest:       if it is not None, the training loop must call it with the replica's ``Result``, which is
+                  compared between replicas. That covers all samples or, if ``attests_early``, perhaps only
+                  the first microbatch; ``attests_state`` adds a checksum of the state
+    before_ready: a hook of the training loop that reads each finished bucket and returns the event to await
     began_s:      when the training thread took it up, on the monotonic clock
     waited_s:     returns, once the gradients are ready, how long it waited for other ranks of the replica
     """
@@ -171,8 +172,8 @@ Item: TypeAlias = Work | Order | None
 
 
 def carry_out(orders: Sequence[Order]) -> None:
-    """Carry out ``orders`` together, phase by phase, because the positions in one process share parts of
-    their state."""
+    """Carry out ``orders`` together: first all their waits, then all ``act`` calls, then all ``done`` calls.
+    The positions that run in one process need that, because they share parts of their state."""
     for order in orders:
         for copy in order.after:
             copy.result()

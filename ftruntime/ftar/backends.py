@@ -104,7 +104,7 @@ def _pci_folder(index: int) -> Path:
 
 
 class Platform:
-    """The parts of FTAR that depend on the hardware. A rehearsal replaces the instance ``platform``."""
+    """The parts of FTAR that depend on the hardware. Runs on mock GPUs replace the instance ``platform``."""
 
     def check(self, device: str) -> None:
         """Raise ConfigError if FTAR cannot run on ``device``."""

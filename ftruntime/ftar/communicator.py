@@ -66,7 +66,7 @@ class Communicator:
     """Sums gradients with the ranks of the same position in other replicas.
 
     me:       this rank's replica and its incarnation
-    loop:     moves the chunks of rounds in which every member has one; otherwise Python does, over ``wire``
+    loop:     the C++ polling loop, used in rounds whose members all have one; else Python drives ``wire``
     tier_of:  gives the network distance of a peer, which sets the first congestion window
     direct:   whether a GPU offers ``sum_buffers``, which saves a copy and costs two more buffers of sums
     quiet:    seconds to wait for the writes of an earlier round to end, before its slots are replaced
@@ -233,9 +233,9 @@ class Communicator:
     # -- a round -------------------------------------------------------------------------------
 
     def _clear_slots(self, retrying: tuple[MemberId, ...], given_up: Callable[[], bool]) -> None:
-        """Wait until no late write can reach the receive slots (!), or else replace them. After a failed
-        round, ``retrying`` has the members of the retry, and a writer that is not among them is not waited
-        for."""
+        """Wait until no write of an earlier round can reach the receive slots (!), or else replace them.
+        After a failed round, ``retrying`` has the members of the retry; a writer that is not among them is
+        not waited for."""
         until = self._clock() + self._quiet
         idle = 0
         while (writer := self.grants.current) is not None:
@@ -318,7 +318,8 @@ class Communicator:
         return any(other.replica == peer.replica and other > peer for other in self._cards)
 
     def _forget_earlier_incarnations(self, writers: set[MemberId]) -> None:
-        """Drop replaced incarnations, except ``writers``, whose death must still be detected."""
+        """Disconnect from incarnations that a later one has replaced. Those in ``writers`` are kept: slots
+        are reserved for their late writes, so their death must still be detected."""
         last = {peer.replica: peer for peer in sorted(self._cards)}
         for peer in self._cards.keys() - set(last.values()) - writers:
             del self._cards[peer]
@@ -349,8 +350,8 @@ class Communicator:
         return self.wire.poll()
 
     def _handle_outside_round(self, event: WireEvent) -> bool:
-        """Handle an event that does not belong to the running round. Return False if the running round must
-        see the event."""
+        """Process what ``event`` says about other rounds' writes and messages, and about lost peers. Return
+        False if the running round must see the event too."""
         if isinstance(event, Heard):
             return self._handle_message_outside_round(event)
         if not isinstance(event, Gone):

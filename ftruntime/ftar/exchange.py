@@ -32,7 +32,7 @@ POSITION: Final[Position] = 0  # addresses are (replica, position), and a wire c
 class Patience:
     """The timeouts, in seconds, and the number of retries of an all-reduce.
 
-    chunk:    time without progress after which a neighbour is probed; after another, it is accused
+    chunk:    time without progress after which a neighbour is probed; after twice as long it is accused
     kernel:   how long the host waits for its kernel, and the kernel for its host
     retries:  new attempts with each neighbour within a round
     """
@@ -58,7 +58,7 @@ class Exchange(abc.ABC):
     """Runs one round with the two ring neighbours, after ``engine`` has begun that round. Call ``turn`` until
     ``failure`` is set or ``finished`` is true.
 
-    ready:    buckets 0 .. n-1 are launched
+    ready:    the number of buckets whose kernels have been launched, in order
     cut:      the connection to the right neighbour broke: bytes that it carried may still arrive
     ignored:  counts of discarded messages: "damaged", "repeated" or "stale"
     """
@@ -108,7 +108,7 @@ class Exchange(abc.ABC):
 
     @abc.abstractmethod
     def see(self, event: WireEvent, now: float) -> None:
-        """Handle an event of the wire."""
+        """Process a message, the end of a write, or the loss of a peer, as reported by the wire."""
 
     @abc.abstractmethod
     def turn(self, now: float) -> bool:
@@ -143,7 +143,7 @@ class Exchange(abc.ABC):
         return self.ready == 0 and wait()
 
     def replay(self, now: float) -> None:  # noqa: B027
-        """Bring the protocol's ring up to date, if it does not move the chunks itself."""
+        """Bring the protocol's ring up to date with the native loop. Without that loop, do nothing."""
 
     def probed_from(self, peer: MemberId, round: Round, now: float) -> None:
         """Answer a member that waits for this rank in a later ``round``, now and whenever the answer changes.

@@ -40,7 +40,7 @@ class Writer(NamedTuple):
 class Grants:
     """Tracks write access to the receive slots of ``engine`` and to registered sums.
 
-    current:  the writer of the slots in use
+    current:  the peer and round to which the slots in use are granted, or None if they are free
     revoked:  how often slots had to be replaced
     """
 

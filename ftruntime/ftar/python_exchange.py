@@ -107,7 +107,7 @@ class PythonExchange(Exchange):
     # -- the wire ----------------------------------------------------------------------------
 
     def see(self, event: WireEvent, now: float) -> None:
-        """Handle an event of the wire."""
+        """Process a message, the end of a write, or the loss of a peer, as reported by the wire."""
         if isinstance(event, Done | Failed):
             self.held.pop(event.write, None)
         if isinstance(event, Heard):
@@ -179,7 +179,8 @@ class PythonExchange(Exchange):
     # -- received chunks -----------------------------------------------------------------------
 
     def _check(self, peer: MemberId, chunk: m.Chunk, now: float) -> None:
-        """Start verifying the chunk if it is the next expected one. Data of any other is never used."""
+        """Start verifying the checksum of ``chunk`` if it is the next one expected. The data of any other
+        chunk is never used."""
         due = self.ring.received + len(self._unchecked)
         if not self.ring.is_left(peer.replica, chunk.round, chunk.incarnation):
             self.ignored["stale"] += 1
@@ -243,7 +244,8 @@ class PythonExchange(Exchange):
             self._wire.tell(self.left, Grant(message, self._wire.card))
 
     def _release_acks(self) -> bool:
-        """Send only the latest eligible acknowledgement, since they are cumulative."""
+        """Acknowledge the chunks that the kernel has consumed, and return whether there were any. Only the
+        latest acknowledgement is sent, since they are cumulative."""
         last = None
         while self._acks and (self._acks[0][0] < 0 or self._engine.is_done(self._acks[0][0])):
             last = self._acks.popleft()[1]

@@ -18,14 +18,15 @@ DOZE_S: Final = 0.1  # between looks at the neighbours and the device, while thi
 
 
 class Pace:
-    """How often waiting threads poll. On a real host each such thread has its own core. A rehearsal runs many
+    """Sets how often waiting threads poll. On a real host each has its own core. A run on mock GPUs has many
     ranks on each core, which their polling alone would saturate, so it sets a longer ``idle_s``."""
 
     idle_s = IDLE_S
 
     @classmethod
     def sleep_s(cls, idle: int, first_s: tuple[float, ...]) -> float:
-        """Return the sleep after ``idle`` empty polls. On a real host, ``first_s`` lists the first sleeps."""
+        """Return the seconds to sleep after ``idle`` polls in a row that found nothing. ``first_s`` lists the
+        first sleeps, and is ignored if ``idle_s`` was raised."""
         if cls.idle_s > IDLE_S:
             return min(cls.idle_s, IDLE_S * (1 << min(idle, 12)))
         return first_s[idle] if idle < len(first_s) else IDLE_S

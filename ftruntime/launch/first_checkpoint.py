@@ -79,8 +79,9 @@ def loses_nothing(folder: Path, checkpoints: Path, begin_with: str) -> bool:
 
 
 def forget_lost_store(folder: Path, checkpoints: Path) -> None:
-    """If the store's folder is gone, move aside what belonged to it, so that the job continues from its
-    checkpoints instead of waiting for the store's content. Raises OSError and ConfigError."""
+    """If the store's folder is gone, move aside the job's journals, counts of lives and choice of first
+    checkpoint. The job then continues from its checkpoints instead of waiting for the store's content. Raises
+    OSError and ConfigError."""
     has_run = has_config(folder / "journals") and any(folder.glob("journals/*.log"))
     if (folder / "store").exists() or not has_run:
         return
@@ -100,7 +101,8 @@ def forget_lost_store(folder: Path, checkpoints: Path) -> None:
 
 
 def _is_repeated(given: Path, given_before: str, chosen: Path) -> bool:
-    """Whether ``given`` means the ``chosen`` checkpoint, which may have been moved or deleted since."""
+    """Return whether ``given``, this launch's ``--begin-with``, names the checkpoint that an earlier launch
+    has ``chosen``. That checkpoint may have been moved or deleted since."""
     if str(given) == given_before or given.resolve() in (chosen, *chosen.parents):
         return True
     return bool(chosen.name) and (

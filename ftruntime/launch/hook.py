@@ -21,13 +21,13 @@ SITE: Final = Path(__file__).with_name("site")
 
 
 def hook_variables(module: str) -> dict[str, str]:
-    """Return the variables that make ``module`` the hook of all processes that inherit them."""
+    """Return the environment variables that make ``module`` the hook of all processes that inherit them."""
     others = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path != str(SITE)]
     return {HOOK: module, "PYTHONPATH": os.pathsep.join([str(SITE), *filter(None, others)])}
 
 
 def private_names() -> Any:
-    """Return the module ``site/_fthsdp.py``."""
+    """Import and return ``site/_fthsdp.py``, which loads our packages under private names."""
     if str(SITE) not in sys.path:
         sys.path.append(str(SITE))
     return import_module("_fthsdp")

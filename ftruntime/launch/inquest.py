@@ -1,4 +1,5 @@
-"""Gathers what the ranks of a failed life have left, for the supervisor's verdict and for the blame.
+"""Gathers the exit statuses, errors and failure records of a failed life's ranks. They decide whether the
+replica is restarted, and which host is blamed.
 
 A life is examined twice. The first exits decide at once whether it is restarted. The culprit is sought only
 when all ranks are gone, because it is often one of those that the launcher had to kill.
@@ -58,7 +59,8 @@ class Inquest:
     def life_end(
         self, replica: Replica, failed: Statuses, lost: Statuses, head: Head | None, joined: bool
     ) -> LifeEnd:
-        """Describe the most telling failure: a lost GPU, then a crash, then an exit to be restarted."""
+        """Describe the end of the life by one of its ``failed`` ranks. One that has ``lost`` its GPU is
+        preferred, then one that crashed, then one that exited in order to be restarted."""
         position, status = min((lost or failed).items(), key=lambda found: found[1] == AGAIN)
         error = self._error(replica, position)
         reason = f"rank {position} {describe_exit(status)}"
@@ -100,7 +102,7 @@ class Inquest:
 
 
 def _may_repeat(status: int, joined: bool, job_is_over: bool) -> bool:
-    """Whether the script caused an exit that left no failure record, so that every life could end that way.
+    """Return whether an exit ``status`` without a failure record is the script's doing, and so may recur.
 
     A signal does not count while the job trains, since it may come from the hardware. After the last step it
     can count, or a library that crashes at Python's shutdown would have the replica restarted for ever.

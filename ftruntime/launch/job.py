@@ -75,7 +75,8 @@ class Options:
 
 
 class LaunchedJob:
-    """A job that this process launches and supervises. ``start_rank`` replaces the warm process.
+    """A job that this process launches and supervises. ``start_rank``, if given, starts each rank's process;
+    by default ranks are forked from a *warm* process, which has done their imports.
 
     The constructor raises ConfigError for bad options, and OSError if the folder or a port cannot be used.
     """
@@ -299,7 +300,8 @@ class LaunchedJob:
         return [replica for replica in replicas if self._launcher.state(replica) is ProcessState.AWAY]
 
     def _absent(self) -> list[Replica]:
-        """Return the replicas for which the others must not wait at the job's start, rollback or end."""
+        """Return the replicas that were given up or, with ``min_replicas``, lack hosts. The others must not
+        wait for them at the job's start, rollback or end."""
         absent = self._given_up()
         if self._pool is not None and self._options.min_replicas:  # only then is it usual to lack hosts
             absent += sorted(self._pool.without_hosts)

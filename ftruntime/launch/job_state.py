@@ -31,9 +31,9 @@ class Absences:
 
     is_over:   returns whether the life with this number, of this replica, has certainly ended
     absent:    returns the replicas that have no process and are not to be waited for
-    founds:    whether a store that has had no head since this launch is certainly that of a new job. Only a
-               first life creates a job unasked, and all first lives may have failed before they joined, so
-               later ones are then told to create it
+    founds:    whether the job is certainly new if the store has had no head since this launch. Only a
+               replica's first life creates a job by itself. All first lives may fail before they join, so
+               with ``founds`` later lives are told to create it
     """
 
     def __init__(

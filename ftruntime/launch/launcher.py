@@ -89,8 +89,8 @@ class Launcher:
     error:    returns the last error that the process at (replica, position) printed, or ""
     hosts:    where the processes run; by default on this machine
     gpu_loss: lets replicas shrink; without it, a replica always starts with all ranks
-    prepare:  calls its argument when ``spawn`` can be used
-    failure, start_note:  return what the process at (replica, position) has left (``blame.RankEnd``)
+    prepare:  is given a callback, and calls it once ``spawn`` can be used
+    failure, start_note:  return a rank's failure record, and its note on a slow start (``blame.RankEnd``)
     """
 
     def __init__(
@@ -330,8 +330,8 @@ class Launcher:
     # -- ending --------------------------------------------------------------------------------
 
     def _exited(self, replica: _Replica, life: int, position: Position) -> None:
-        """Handle the exit of a rank. Only the first failure and the last exit need a look at all ranks, of
-        which there may be thousands."""
+        """Record a rank's exit, and end the life if that rank failed or was the last. Only the first failure
+        and the last exit need a look at all ranks, of which there may be thousands."""
         if life != replica.life or replica.state not in ALIVE:
             return
         replica.running.discard(position)
@@ -428,7 +428,7 @@ class Launcher:
         self._state_changed(replica)
 
     def _charge(self, replica: _Replica, verdict: Verdict) -> Verdict:
-        """Charge a failed life to a host, and return ``verdict`` with the best reason that is known now."""
+        """Blame a host for a failed life, and return ``verdict`` with the best reason that is known now."""
         number = replica.number
         incarnation = self.incarnation(number)
         found = self._inquest.charge(number, replica.processes, replica.failed, joined=bool(incarnation))
@@ -469,7 +469,7 @@ class Launcher:
         )
 
     def _refresh_reports(self) -> None:
-        """Report the spare nodes when they change, and everything to a store that has just come up."""
+        """Publish the spare nodes when they change, and all replicas' states when the store reconnects."""
         self._loop.after(REPORT_S, self._refresh_reports)
         fresh = self._client.up and not self._store_has_reports
         self._store_has_reports = self._client.up
@@ -517,7 +517,8 @@ class Launcher:
                 self._replicas[number].leaves = True
 
     def _follow_orders(self, before: Head | None, head: Head) -> None:
-        """Act on an operator's orders in the head. A new launch continues a job that was stopped."""
+        """Act on the operator's orders in ``head`` to stop the job or revive replicas. If the first head
+        shows that the job was stopped before this launch, continue it."""
         stopped = head.finished and head.steering.goal is not None and head.status is not Status.LOST
         self._continues = stopped and (before is None or self._continues)
         if self._continues:  # repeated for each new head, because a replica's registration may come first

@@ -1,5 +1,5 @@
-"""Adds up gradients that are computed in parts, as when the retry of a constant batch adds samples to those
-that a replica has trained already.
+"""Adds up gradients that are computed in parts. With a constant batch, the retry of a failed round gives a
+replica further samples, whose gradients are added to those that it has computed already.
 
 The training loop sees an ordinary ``Work`` with the added samples alone. Each part has memory of its own,
 because transfers of the failed round may still read that of the part before.
@@ -36,7 +36,7 @@ class Accumulation:
         self._earlier: dict[int, tuple[Any, Any, Any]] | None = None if earlier is None else earlier._totals
 
     def move_earlier_to_host(self) -> None:
-        """Free the GPU memory of the earlier part, for which a job that just fits has no room."""
+        """Move the earlier part's gradients to host memory: a nearly full GPU cannot hold two parts."""
         assert self._earlier is not None, "there is an earlier part"
         for bucket, (block, event, scale) in self._earlier.items():
             self._earlier[bucket] = self._memory.fetch(block, event), None, scale

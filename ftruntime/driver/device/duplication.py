@@ -15,8 +15,8 @@ from ftruntime.driver.worker import Work
 class Duplication:
     """Receives the finished buckets of both passes on the training thread, through ``first`` and ``second``.
 
-    ready:    gets each bucket of the second pass that has the bits of the first
-    differs:  gets the first bucket that has not; nothing is ready after that
+    ready:    is called with each bucket that has the same bits in both passes
+    differs:  is called with the first bucket that differs; ``ready`` is not called after that
     """
 
     def __init__(

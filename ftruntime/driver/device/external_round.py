@@ -1,4 +1,4 @@
-"""The memory of a round that an all-reduce outside the protocol sums."""
+"""Holds the memory of a round that is summed by an all-reduce back end, and not by the protocol's ring."""
 
 from __future__ import annotations
 
@@ -49,7 +49,8 @@ class ExternalRound:
         self.sums: list[Any] = []
 
     def allocate(self, wanted: Summing, offered: Sequence[Any] | None) -> Summing:
-        """Return ``wanted`` with memory for its sums: what the all-reduce has ``offered``, or new blocks."""
+        """Return the all-reduce request ``wanted`` with memory for its sums: the buffers that the back end
+        has ``offered``, or else new blocks."""
         memory = self._memory
         if self._reader is not None:
             wait([self._reader])
@@ -60,7 +61,7 @@ class ExternalRound:
         return wanted._replace(grads=grads, sums=tensors)
 
     def complete(self) -> None:
-        """Move the finished sums to the host, if they are to be held there. Raises MemoryError."""
+        """Move the finished sums to host memory, if ``held_in`` was given. Raises MemoryError."""
         if self._held_in is not None:
             summed = self._memory.mark()
             held = [self._held_in.take(size) for size in self._sizes]
@@ -69,6 +70,6 @@ class ExternalRound:
             self.sums = held
 
     def finished(self, index: int) -> Any:
-        """Return finished chunk ``index``, counted in the order of the ring's first member."""
+        """Return the sums of chunk ``index``, counting chunks as they finish at the ring's first member."""
         spot = self._table.finished[index]
         return self.sums[spot.bucket][spot.start : spot.end]

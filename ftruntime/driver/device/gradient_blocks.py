@@ -31,8 +31,9 @@ class BucketViews(Sequence[Any]):
 
 
 def takes_scales(memory: ComputeMemory, config: JobConfig) -> bool:
-    """Return whether the loop may leave buckets unscaled (``Work.scales``), to be scaled and summed in place.
-    That needs a GPU and a built-in all-reduce: a plug-in may rely on gradients and sums being apart."""
+    """Return whether the training loop may leave buckets unscaled (``Work.scales``), to be scaled and summed
+    in place. That needs a GPU and a built-in all-reduce: a plug-in may rely on gradients and sums being in
+    separate memory."""
     return not memory.on_cpu and config.ftar.sums in ("ftar", "nccl")
 
 
@@ -69,7 +70,7 @@ class GradientBlocks:
         return list(views) if self._memory.on_cpu else views
 
     def tensors(self) -> Sequence[Any]:
-        """Return the buckets as tensors that are padded to whole units, for an all-reduce."""
+        """Return the buckets as tensors that are padded to a multiple of 16 bytes, for an all-reduce."""
         views = BucketViews(len(self._sizes), lambda bucket: self._memory.tensor(self._block(bucket)))
         return list(views) if self._memory.on_cpu else views
 

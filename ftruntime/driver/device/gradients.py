@@ -26,12 +26,12 @@ from .threads import DeviceThreads
 
 
 class GradientCallbacks(NamedTuple):
-    """The callbacks by which one computation of gradients reports its progress. All run on the loop.
+    """The callbacks by which one computation of gradients reports its progress, on the control thread.
 
     ready:    gets the buckets that have become ready, which continue those reported before
     timed:    gets the time at which the last bucket was finished; None if the work is not timed
     differs:  if given, the gradients are computed twice, and it gets a bucket whose two results differ
-    attest:   gets the result of a task that attests
+    attest:   gets the ``Result`` with which a catcher's own is compared, if the task asks for one
     """
 
     ready: Callable[[Work, range], object]
@@ -44,7 +44,8 @@ class Gradients:
     """Holds the gradients that this rank computes from ``state``, in buckets of ``bucket_bytes``.
 
     check_finite:  whether each bucket is checked for infinities and NaNs before it is reported
-    scaled:        whether the all-reduce looks a bucket up only once it is ready, and can sum it in place
+    scaled:        whether the training loop may leave buckets unscaled (``Work.scales``). The all-reduce must
+                   then look a bucket up only once it is ready, and be able to sum it in place
     audit:         whether the journal reads the gradients of each work
     """
 
@@ -78,7 +79,8 @@ class Gradients:
         state.before_each_change(self._forget_work)
 
     def launch(self, plan: Plan, task: Task, reuse: bool, kept: int, callbacks: GradientCallbacks) -> bool:
-        """Start computing the gradients of ``task``, adding to those of its first ``kept`` ranges.
+        """Start computing the gradients of ``task``. Its first ``kept`` sample ranges were computed by the
+        last launch, and the new gradients are added to theirs.
 
         Returns True if the gradients of the last launch, finished or not, are reused instead.
         """
@@ -128,7 +130,8 @@ class Gradients:
         self._state.worker.put(self._discarded(plan, ranges, ready))
 
     def prove(self, trial: Try, done: Callable[[Result], object]) -> None:
-        """Compute the gradients of ``trial`` outside any round, and give ``done`` the replica's result."""
+        """Compute the gradients of ``trial`` outside any round, to test whether this replica computes as the
+        others do. ``done`` gets the replica's result, and the gradients are discarded."""
         work = self._discarded(None, trial.ranges, lambda work, bucket, event: None)
         work.attest = partial(self._attest, done)
         work.attests_state = trial.with_state
@@ -157,7 +160,8 @@ class Gradients:
     def _bucket_finished(
         self, callbacks: GradientCallbacks, finished: set[int], work: Work, bucket: int, event: Any
     ) -> None:
-        """Pass a bucket from the training thread to the loop. It is complete after the device's ``event``."""
+        """Pass a bucket from the training thread to the control thread. Its gradient is complete after the
+        device's ``event``."""
 
         def report_time(timed: Callable[[Work, float], object]) -> None:
             _wait_for(event)
@@ -185,7 +189,7 @@ class Gradients:
             report_bucket()
 
     def _report_in_order(self, callbacks: GradientCallbacks, work: Work, bucket: int, event: Any) -> None:
-        """Report the buckets that now follow the reported ones without a gap, as the protocol needs."""
+        """Report the ready ``bucket`` once all earlier ones are ready: the protocol needs them in order."""
         if work is not self.work or bucket in self._events:
             return
         self._events[bucket] = event

@@ -27,7 +27,7 @@ class RankState:
     """Identifies the state of ``trainee`` by ``step`` and ``lineage``, starting from ``initial``.
 
     audit:        whether ``digest`` is computed after each change, for the journal of a small model
-    last_change:  a mark of the device that follows the last change of the state
+    last_change:  a device event (``ComputeMemory.mark``) that completes after the last change of the state
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class RankState:
     # -- readers -------------------------------------------------------------------------------
 
     def begin_copy(self) -> StateCopy:
-        """Return a copy of the current state that is yet to be made. Later changes wait for it."""
+        """Return a ``StateCopy`` of this state, for the caller to ``make``. Later changes wait for it."""
         order = () if self._in_parts is None else self._in_parts.turns()
         last_change = self.last_change
         copy = StateCopy(
@@ -163,7 +163,7 @@ class RankState:
         self.worker.put(Order(change, on_training_thread, readers, changes_state=True))
 
     def _record_change(self) -> None:
-        """Set ``last_change`` and ``digest``. The thread that changed the state calls this."""
+        """Record a device event and, in an audit, the state's digests, on the thread that changed it."""
         self.last_change = self.memory.mark()
         if self._audit:
             digest = hashlib.blake2b(digest_size=8)

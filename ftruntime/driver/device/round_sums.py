@@ -58,7 +58,8 @@ class RoundSums:
         self.rounds[round] = RingBytes(self._memory.pool, geometry, index, grads, self._add, item)
 
     def open_external(self, plan: Plan, geometry: Geometry, zeros: bool) -> tuple[Summing, ExternalRound]:
-        """Open a round of an external all-reduce, and return its request, which has no sums yet."""
+        """Open a round of an external all-reduce. Return the request for the back end, and the object that
+        will allocate its sums. With ``zeros`` this rank contributes zeros in place of gradients."""
         memory = self._memory
         gradients = self._gradients
         assert plan.round not in self.rounds, f"round {plan.round} is open already"

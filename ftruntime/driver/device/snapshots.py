@@ -1,4 +1,5 @@
-"""Holds whole states in host memory: snapshots that others fetch, and states that this rank is fetching."""
+"""Holds whole states in host memory: snapshots that others fetch, and states that this rank is fetching. A
+state is fetched in pieces called *ranges*, which are *staged* (kept aside) until the state is installed."""
 
 from __future__ import annotations
 
@@ -63,7 +64,7 @@ class Snapshots:
 
     @property
     def serving(self) -> bool:
-        """Whether this rank holds a snapshot for another one."""
+        """Whether this rank holds a snapshot that a catcher may fetch."""
         return bool(self._frozen)
 
     def pause_serving(self, paused: bool) -> None:

@@ -1,4 +1,5 @@
-"""Copies the state view by view, ahead of the update, so that a step need not wait for all of it."""
+"""Copies a rank's state to host memory one *view* (a part of ``Trainee.state``) at a time. The optimizer step
+can change the views that are copied, and so need not wait for the whole copy."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ class StateCopy:
     """Copies ``state()`` into one block of ``pool``. A copying thread calls ``make``; any other thread may
     call the other methods.
 
-    order:  the first views to be copied; the others follow
+    order:  the indices of the views to copy first, in the order in which the update changes them
     save:   copies one view into memory of the host
     """
 

@@ -65,8 +65,8 @@ class BulkPause:
         self._pause(False)
 
     def _account(self, per_second: float) -> None:
-        """Update the budget of pause time, at ``per_second`` since the last change. The budget can hold two
-        pauses, because a first pause may have begun too early."""
+        """Add ``per_second`` to the budget of pause time for each second since a pause last began or ended.
+        The budget is capped at two pauses' worth, because a first pause may have begun too early."""
         now = self._loop.now()
         credit_s = self._credit_s + per_second * (now - self._changed_at)
         self._credit_s = min(max(credit_s, 0.0), 2 * LONGEST_S)

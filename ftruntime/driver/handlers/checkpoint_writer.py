@@ -126,9 +126,9 @@ class CheckpointWriter:
             del task  # it holds a copy of the state
 
     def seen(self, head: Head) -> None:
-        """Mark the checkpoints that ``head`` newly records, and delete old ones. The rank that wrote a
-        checkpoint does so at once. In case it dies first, the others do the same a little later, and before
-        they exit."""
+        """Mark in the storage the checkpoints that ``head`` newly lists as valid, and delete old ones. The
+        rank that wrote a checkpoint does so at once. In case it dies first, the others do the same a little
+        later, and before they exit."""
         if self._shelf is None or head.checkpoints == self._recorded:
             return
         first = not self._recorded
@@ -162,7 +162,8 @@ class CheckpointWriter:
         self._alert(problem)
 
     def flush(self, seconds: float) -> None:
-        """Mark recorded checkpoints before an exit, so that another job can start from them."""
+        """Before an exit, mark the checkpoints that the head lists as valid, so that another job can start
+        from them. Waits up to ``seconds`` for the storage."""
         self._is_ending = True
         self._settle()
         is_idle = threading.Event()

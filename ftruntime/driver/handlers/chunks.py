@@ -39,8 +39,8 @@ class _Outgoing:
     """What one round sends to the right neighbour.
 
     slots:    the block and the place of the chunk in each send slot, by the slot's index
-    fresh:    the lowest number that has never been sent
-    lent_by:  the round's ring, once the socket has been given pages and not a copy
+    fresh:    the lowest chunk number that has never been sent
+    lent_by:  the round's ring, set once a chunk was sent without a copy, so that the socket reads its pages
     """
 
     def __init__(self, slot_count: int) -> None:
@@ -76,15 +76,16 @@ class Chunks:
         self._open[round] = _Outgoing(slots)
 
     def close(self, round: Round) -> None:
-        """Free the slots. A neighbour that has not acknowledged all chunks may still read the pages of the
-        last ones, and even complete the round with them, so their memory is never used again (!)."""
+        """Free the send slots of ``round``. Chunks may be sent without a copy, so a neighbour that has not
+        acknowledged all of them may still read the last ones from this memory, and even complete the round
+        with them. In that case the memory is never used again (!)."""
         outgoing = self._open.pop(round, None)
         if outgoing is not None and outgoing.lent_by is not None and not outgoing.lent_by.acked_all:
             for block, _ in outgoing.slots.values():
                 self._parts.device.state.memory.pool.retire(block)
 
     def passes(self, round: Round) -> bool:
-        """Whether chunks of ``round`` are wanted here."""
+        """Return whether ``round`` is open here, so that its chunks are accepted."""
         return round in self._open
 
     def reconnected(self, peer: Address, reason: str) -> None:
@@ -212,8 +213,8 @@ class Chunks:
             parts.links.transfer(to, Frame(chunk, (data,), round, done, lent))
 
     def _sent(self, round: Round, number: int) -> Callable[[], object]:
-        """Return the callback that frees a ring's only slot once the socket has taken its content
-        (``ring_flow``)."""
+        """Return a callback that tells the protocol that the socket has taken chunk ``number``. A ring with
+        only one send slot needs that to fill the slot again (``ring_flow``)."""
         return lambda: self._parts.soon(e.Sent(round, number + 1))
 
     def post_tap(self, effect: f.PostTap) -> None:
@@ -227,4 +228,4 @@ class Chunks:
         self._parts.device.sums.finished(effect.round, effect.index, there)
 
     def store_tap(self, effect: f.StoreTap) -> None:
-        """Do nothing, because the chunk was received into its final location."""
+        """Do nothing: a summed chunk that is forwarded to a catcher is received into its final location."""

@@ -32,7 +32,7 @@ class AuditFacts(NamedTuple):
 class EventJournal:
     """Writes a rank's journal for the checker, with one method for each kind of entry.
 
-    source:  says where the staged state came from
+    source:  where the state that is to be installed came from, such as "checkpoint"
     facts:   set before an audited rank starts, so that the checker can compare data and name parameters
     """
 

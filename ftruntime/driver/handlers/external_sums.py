@@ -37,9 +37,9 @@ class ExternalSums:
     """Queues rounds for the back end, which ``make`` creates once the rank has registered and has a member
     id.
 
-    card_of:   the card that another member has published; None: none yet
-    patience:  seconds to wait for it; after twice as long, a back end that ignores ``give_up`` ends the rank
-    card:      how this rank is reached; empty until there is a back end
+    card_of:   returns the card that another member has published, or None if there is none yet
+    patience:  seconds to wait for a card. The rank fails if the back end ignores ``give_up`` twice as long
+    card:      this rank's own card; empty until there is a back end
     Called on the control thread.
     """
 
@@ -85,8 +85,8 @@ class ExternalSums:
 
     def _check_ended(self, round: Round, again: bool) -> None:
         """Fail the rank if the back end is still inside a round that was given up, because a call that hangs
-        in a device driver cannot be interrupted. Two timers are needed: the first is also due at once after
-        the whole process has been stopped."""
+        in a device driver cannot be interrupted. With ``again``, wait once more first: if the whole process
+        was suspended, the first timer fires as soon as it resumes."""
         stuck_in = self._busy_with
         if not 0 < stuck_in <= round:
             return
@@ -164,8 +164,8 @@ class ExternalSums:
         return Summed(wanted.round, True)
 
     def _meet(self, me: MemberId, back_end: AllReduce, wanted: Summing) -> None:
-        """Introduce the round's members to the back end. Waiting is rare: they publish their cards when they
-        register, long before a plan names them."""
+        """Pass the cards of the round's members to the back end, waiting for any that is missing. That is
+        rare: members publish their cards when they register, long before a plan names them."""
         until = time.monotonic() + self._patience
         self._met = {peer: card for peer, card in self._met.items() if peer in wanted.members}
         for peer in (member for member in wanted.members if member != me):
@@ -181,7 +181,8 @@ class ExternalSums:
                 self._met[peer] = card
 
     def _named(self, report: ErrorReport, wanted: Summing) -> ErrorReport:
-        """Return ``report`` with the lost members as accused, for a back end that cannot detect deaths."""
+        """Return ``report``, changed to blame the round's members whose processes are gone if it blames
+        nobody. Some back ends cannot detect deaths themselves."""
         lost = tuple(member.replica for member in wanted.members if member in self._lost)
         if report.accused or not lost or report.error_class in FATAL:
             return report

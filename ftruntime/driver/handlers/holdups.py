@@ -30,9 +30,9 @@ class Holdups:
     ``tick``, so that a rank that was itself frozen does not take its neighbours for silent.
 
     found:     why the replica's own ranks make no progress, if that is known
-    late:      it has lasted long enough to be reported
-    workload:  that of this rank, if it is measured
-    busiest:   the highest workloads of its subtree
+    late:      whether the lack of progress has lasted long enough to be reported
+    workload:  the share of each step in which this rank works, if it is measured
+    busiest:   the highest workloads among this rank and those below it in the tree
     """
 
     def __init__(self, parts: DriverParts, store: StoreRequests, watchdog: Watchdog) -> None:

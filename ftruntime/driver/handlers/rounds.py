@@ -79,7 +79,8 @@ class Rounds:
         self._tell_ready(work.round, buckets)
 
     def _tell_ready(self, round: Round, buckets: range) -> None:
-        """Queue the events, so that new buckets follow the pending reports of reused ones (!)."""
+        """Queue a ``BucketReady`` event for each of ``buckets``. They are not delivered at once, because they
+        must follow the events of reused buckets, which may still be queued (!)."""
         for bucket in buckets:
             self._parts.soon(e.BucketReady(round, bucket, self._gradients.is_finite(bucket)))
 
@@ -107,7 +108,7 @@ class Rounds:
         self._external.sum(wanted._replace(patience_s=task.patience_s), connected, opened)
 
     def hold(self, effect: f.Hold) -> None:
-        """Allocate memory for the sums of a round that this rank holds while it catches up."""
+        """Open a round at a catcher, which computes no gradients but keeps the sums to apply them later."""
         plan = effect.plan
         task = effect.task
         if task.part is Part.ZEROS:

@@ -1,4 +1,5 @@
-"""Transfers a rank's whole state: to and from other replicas, and to and from checkpoints."""
+"""Transfers a rank's whole state: to and from other replicas, and to and from checkpoints. A state travels in
+pieces called *ranges*, and is *staged* (kept aside) until it is installed as the rank's state."""
 
 from __future__ import annotations
 
@@ -106,7 +107,7 @@ class StateTransfers:
     # -- checkpoints ---------------------------------------------------------------------------
 
     def restore(self, effect: f.Restore) -> None:
-        """Stage a shard from a checkpoint."""
+        """Read this rank's shard of a checkpoint, stage it, and report the result to the protocol."""
 
         def read(state: Bytes | None, reason: str) -> None:
             target = self._parts.rank.member.staging

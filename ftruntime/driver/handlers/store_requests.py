@@ -145,9 +145,9 @@ class StoreRequests:
         self._parts.handle(e.StoreAnswer(call, answer))
 
     def _watched(self, change: s.Change) -> None:
-        """Pass a change in the store to the protocol, unless it is a head that an answer has brought already.
-        Before the replica is assembled all changes are skipped, because the current values are read
-        afterwards."""
+        """Pass a change in the store to the protocol, unless it is a head that the leader knows already.
+        Changes are skipped until all ranks of the replica have started, since the store is read afresh
+        then."""
         if isinstance(change, s.HeadChanged):
             self._checkpoint_writer.seen(change.head)
         leader = self._parts.rank.leader
@@ -163,9 +163,9 @@ class StoreRequests:
         self.children.update_endpoints(endpoints)
 
     def _adopt(self, endpoints: tuple[RankEndpoint, ...]) -> None:
-        """Announce the endpoints of this life's other ranks, so that the leader can restore them to a store
-        that loses them; those ranks disconnect from it. Each is announced only once, because a store may
-        report every announcement as a change."""
+        """Have the leader's store client announce the endpoints of this life's other ranks. Those ranks
+        disconnect from the store, so the leader must restore their endpoints if the store loses them. Each is
+        announced only once, because a store may report every announcement as a change."""
         assert self._client is not None
         life = (self._replica, self._parts.settings.life)
         for endpoint in endpoints:

@@ -147,7 +147,8 @@ class WaitReports:
         return min(self._late_ticks() * TICK_S if timed else round_s / 2, round_s, self._limit_s / 2)
 
     def _ranks_wait(self) -> str:
-        """Name the ranks that hold the replica up. The leader does so, or rank 1 if the leader is silent."""
+        """Return a line that names the ranks which hold the replica up, or "", and record a lasting hang for
+        the launcher. The leader does so, or rank 1 if the leader is silent."""
         position = self._parts.settings.position
         found = self.holdups.found if self.holdups.late and position <= 1 else None
         # The life may end without a last word: NCCL aborts a rank whose wait times out, and the launcher
@@ -161,7 +162,8 @@ class WaitReports:
         return "" if found is None else found.line
 
     def explained(self, effects: list[f.Effect]) -> list[f.Effect]:
-        """Return ``effects`` with the hung rank named in each Exit that restarts, and record the hang."""
+        """Return ``effects``, adding the hung rank, if any, to the reason of each Exit that asks for a
+        restart. The hang is also recorded for the launcher."""
         return [
             msgspec.structs.replace(effect, reason=self.record_hang(effect.reason))
             if isinstance(effect, f.Exit) and effect.restart

@@ -35,9 +35,9 @@ WAITING: Final = 4096  # frames kept for a connection that is being made
 
 
 class Registration(msgspec.Struct, frozen=True, array_like=True, tag="Named"):
-    """The message in which an accepting rank gives its incarnation, and the contact ``card`` of its
-    all-reduce back end. ``joined`` says that it takes several chunks in one frame, as earlier releases do
-    not."""
+    """The message in which a rank that has accepted a connection gives its incarnation, and the ``card`` of
+    its all-reduce back end. ``joined`` says that it accepts several chunks in one frame, which earlier
+    releases do not."""
 
     incarnation: Incarnation
     card: bytes = b""
@@ -101,8 +101,8 @@ class KnownLives:
 
 
 class Link:
-    """Keeps one outgoing connection to the rank at ``address``. ``turn`` and ``room`` are passed to the
-    ``Connection``: the bytes that it sends in one turn of the loop, and the bytes that may wait."""
+    """Keeps one outgoing connection to the rank at ``address``. The connection sends at most ``turn`` bytes
+    in one iteration of the event loop, and queues at most ``room`` bytes."""
 
     def __init__(
         self,
@@ -249,12 +249,12 @@ class Link:
         self.takes_joined = said.joined
 
     def _ended(self, connection: Connection, reason: str) -> None:
-        """Handle the end of ``connection``, unless it has been replaced already."""
+        """Treat the link as broken because ``connection`` has ended, unless that was replaced already."""
         if connection is self._connection:
             self._broke(reason)
 
     def _broke(self, reason: str) -> None:
-        """Redial to find out whether the process is still alive."""
+        """Redial to find out whether the peer still lives. A peer in the same replica is lost at once."""
         self._connection = None
         if self.mate:
             return self._away(reason)

@@ -60,11 +60,12 @@ Heard = Callable[[Address, Any, memoryview | None], object]
 class Links:
     """Sends and receives the messages of the rank ``who()``, which listens at ``host`` and dials from there.
 
-    landing, heard:  as of a connection, with the address of the sender
-    lost, reconnected: of a peer: the process is gone; or it lives, and frames in flight are lost
+    landing, heard:  both get the sender's address and a message. ``landing`` returns the memory for the
+                     payload, and ``heard`` is called when that has arrived
+    lost, reconnected: are called when a peer's process is gone, or lives but has lost frames in flight
     on_guest:        gets each connection that is not from a rank, with the peer's identity
-    room:            bytes that may wait for one peer in one lane, of connections yet to be made
-    card:            how an external all-reduce reaches this rank; empty: not yet, or never
+    room:            the most bytes that may be queued for one peer in one lane; applies to later connections
+    card:            the card of this rank's external all-reduce; empty while there is none
     Raises OSError if ``host`` cannot be listened at.
     """
 
@@ -115,7 +116,7 @@ class Links:
         self._link(to, "bulk" if bulk else "ring").send(frame)
 
     def connect(self, peers: Iterable[Address]) -> None:
-        """Make connections ahead of need, in both lanes."""
+        """Connect to ``peers`` in both lanes, before there is anything to send."""
         for peer in peers:
             for lane in ("ring", "bulk"):
                 self._link(peer, lane)

@@ -33,10 +33,10 @@ Lookup = Callable[[StoreCallbacks, Address], Client]  # a client of the store th
 class Inquiry(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The message that a rank sends to its children once a second, to find a rank that hangs.
 
-    host:    the sender's
-    late:    a rank is late, so all must say what they are doing
-    groups:  the process groups whose counts the leader needs
-    found:   the leader's verdict
+    host:    the name of the sender's host
+    late:    whether some rank has been busy or silent for too long, so all must say what they are doing
+    groups:  the process groups for which the leader needs to know how far their members have got
+    found:   the leader's verdict on which ranks hold the replica up
     """
 
     host: str
@@ -137,7 +137,7 @@ class ParentLink:
         self._callbacks.seats(message.seats)
 
     def _lost(self, reason: str) -> None:
-        """Redial. A live parent accepts at once; a dead one ends the replica, as the links report."""
+        """Redial the parent after a delay. If it has died, ``Links`` reports that, and the replica ends."""
         self._connection = None
         self.up = False
         self.reason = reason

@@ -49,8 +49,8 @@ class ReplicaAssembly:
         self._begin()
 
     def update_endpoints(self, endpoints: Iterable[RankEndpoint]) -> None:
-        """Record new endpoints. If a later life has announced any, the store accepts none of this life, so
-        the wait ends: registration then detects the later life and ends this one (!)."""
+        """Record new endpoints. Stop waiting if one belongs to a later life of this replica: the store then
+        accepts no endpoint of this life. Registration detects the later life and ends this one (!)."""
         lives = [(s.life, s.position) for s in endpoints if s.replica == self._replica]
         here = {position for life, position in lives if life == self._life}
         if any(life > self._life for life, _ in lives):

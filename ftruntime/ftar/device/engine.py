@@ -42,10 +42,10 @@ class Engine:
     """Owns the slots and launches the kernels of one rank. It is made once and serves every round.
 
     slots, chunk_bytes:  the number C and the size S of slots; S is a multiple of 16 bytes
-    first:               the number of each bucket's first operation in this round, then the end
-    sent, received:      the slots, bytes [C, S] on the device, which the wire reads and writes
+    first:               the number of each bucket's first operation in this round, and one past the last
+    sent, received:      the send and receive slots that the wire uses, as [C, S] byte tensors on the device
     checker:             a stream that verifies received chunks; without one, chunks have no checksums
-    wire_dtype:          "bfloat16" halves what float32 gradients send; empty: the type of the gradients
+    wire_dtype:          the type in which chunks are sent, as "bfloat16" for float32; empty: the gradients'
     flush:               makes received chunks visible to the kernel, on GPUs that need it
     on_host:             a CPU does the kernel's work, and no call can block on a device
     Raises ConfigError for sizes and types that the kernels cannot do.

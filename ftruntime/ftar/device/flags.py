@@ -107,7 +107,7 @@ class Flags:
 
     @property
     def done(self) -> int:
-        """The number of leading operations that all blocks have done, or whose kernels were aborted."""
+        """Return n such that operations 0 to n-1 are over: done by all thread blocks, or aborted."""
         return max(self._over, min(self._heads))
 
     def publish(self, fields: tuple[int, ...]) -> int:

@@ -41,7 +41,7 @@ class KernelLauncher:
             threading.Thread(target=self._run, name="ftar-launch", daemon=True).start()
 
     def begin(self, wanted: Summing, launch: Callable[[int], object]) -> None:
-        """Have ``launch`` called for each bucket, in order, when the device has passed its event."""
+        """Have ``launch`` called for each bucket, in order, once the device has computed its gradient."""
         self._round = (wanted, launch)
         self.launched = 0
         if not self._engine.on_host:

@@ -137,7 +137,7 @@ def converted(values, TO: tl.constexpr):
 
 @device
 def mixed(result, at, WORD: tl.constexpr):
-    """Mix each element with its index, as in ``checksum.py``."""
+    """Hash each element of ``result`` with its index ``at``, for the checksum of ``checksum.py``."""
     word = result.to(WORD, bitcast=True).to(tl.uint32)
     word = (word ^ (at.to(tl.uint32) * MIX_INDEX)) * MIX_WORD
     return word ^ (word >> 15)

@@ -212,7 +212,8 @@ class Collective:
             self._targets = []  # their memory may be used again
 
     def _begin(self, wanted: Summing, alone: bool) -> list[Any]:
-        """Start a collective for each gradient as it becomes ready, or else once all are."""
+        """Start a collective for each bucket, and return their work handles. With ``overlaps`` each starts as
+        soon as its gradient is ready, and otherwise only once all gradients are."""
         works = []
         buckets = as_they_come(wanted)
         for bucket in buckets if self._overlaps else list(buckets):

@@ -90,8 +90,8 @@ class Rendezvous:
         patience: float,
         given_up: Callable[[], bool],
     ) -> bool:
-        """Wait up to ``patience`` seconds for all ``members`` of ``round``. Returns whether all have the
-        group created in round ``group``. Raises Failure, which accuses absent members."""
+        """Wait up to ``patience`` seconds for all ``members`` of ``round``. Returns whether all still have
+        the process group created in round ``group``. Raises a Failure that accuses absent members."""
         if members[0] == self._me:
             self._delete_old_keys(round, group)
         keys = [f"{round}/{member}" for member in members]

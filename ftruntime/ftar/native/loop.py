@@ -170,8 +170,8 @@ class NativeLoop:
         _call("begin", self._handle, _packed(setup), chunks, _packed(buckets), left_card, len(left_card))
 
     def add_bucket(self, round: Round, own: torch.Tensor, kept: torch.Tensor) -> None:
-        """Tell the loop that the next bucket's kernel is launched. Any thread may call it; it has no effect
-        once ``round`` has ended."""
+        """Tell the loop that the next bucket's kernel is launched, with the gradient ``own`` and the sums
+        ``kept``. Any thread may call it; it has no effect once ``round`` has ended."""
         _call("add_bucket", self._handle, round, own.data_ptr(), kept.data_ptr())
 
     def wait(self, timeout_s: float) -> Progress:

@@ -52,7 +52,7 @@ def check(replicas: int) -> None:
 
 @functools.cache
 def guard() -> ctypes.CDLL:
-    """Compile and load the guard, which must come before nixl's plug-in. Raises ConfigError."""
+    """Compile and load ``libfabric_guard.cpp``; call this before nixl's plug-in loads. Raises ConfigError."""
     flags = [f"-DLIMIT_MS={int(1000 * LIMIT_S)}", "-ldl"]
     try:
         ctypes.CDLL("libfabric.so.1")
@@ -64,7 +64,7 @@ def guard() -> ctypes.CDLL:
 
 
 def require_guarded(has_agent: bool) -> None:
-    """Raise ConfigError unless an agent could be made, and its endpoints are guarded."""
+    """Raise ConfigError unless a nixl agent was created, and ``libfabric_guard.cpp`` covers its endpoints."""
     if not (has_agent and guard().ftar_guarded_endpoints()):
         raise ConfigError(
             "nixl's libfabric plug-in has not started, or another library has loaded libfabric for the whole "

@@ -20,7 +20,8 @@ BITS: Final = 32  # the low bits of a cell, which count chunks
 
 
 class _Link:
-    """The reusable write of credits to one peer. ``wanted`` is the latest value that the peer must get."""
+    """Holds the reusable nixl transfer that writes credits to one peer. ``wanted`` is the latest value that
+    the peer must get."""
 
     __slots__ = ("busy", "posted", "wanted", "write")
 

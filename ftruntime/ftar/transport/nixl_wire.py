@@ -309,7 +309,8 @@ class NixlWire:
         return number
 
     def _send_placeholder(self, peer: MemberId, place: bytes) -> None:
-        """Send an empty message in place of a failed write's, so that later ones are not blocked."""
+        """Send an empty message with the sequence number ``place`` of a failed write. The peer delivers
+        messages in order, and would otherwise hold back all later ones."""
         known = self._peers.get(peer)
         if known is not None:
             with suppress(Exception):
@@ -440,7 +441,8 @@ def ucx_library() -> Path:
 
 
 def _shipped(pattern: str, otherwise: str) -> Path:
-    """Find a library in nixl's wheel. If nixl was built from source, the loader finds ``otherwise``."""
+    """Return the library in nixl's wheel that matches ``pattern``. If there is none, as when nixl was built
+    from source, return the name ``otherwise`` for the dynamic loader to look up."""
     package = Path(_nixl()._bindings.__file__).parent
     return next(package.parent.glob(f"*{package.name}*.libs/{pattern}"), Path(otherwise))
 

@@ -47,8 +47,8 @@ class Transport(NamedTuple):
 
 
 def configure() -> None:
-    """Set the variables that the user has not set, and raise the limit of locked memory as far as allowed.
-    UCX reads them when it is loaded, and RDMA NICs only reach locked memory."""
+    """Set defaults for the environment variables that UCX reads when it is loaded. Also raise the limit of
+    locked memory as far as allowed, since RDMA NICs only reach such memory."""
     for name, value in DEFAULTS.items():
         os.environ.setdefault(name, value)
     hard_limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1]

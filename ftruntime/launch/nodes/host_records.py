@@ -44,9 +44,9 @@ RETURNS: Final = {
 class HostRecord(msgspec.Struct, frozen=True):
     """The failures that were charged to one host, and whether it is used.
 
-    node:       the node that ran there at the last change
+    node:       the name of the ``fthsdp node`` process that ran on the host when the record last changed
     failed_at:  the Unix time of the last failure, which ``cause`` describes
-    suspect:    it has hung or computed wrongly, so it is the last choice
+    suspect:    whether a rank has hung or computed wrongly there, so that the host is chosen last
     reason:     why it is excluded
     """
 

@@ -108,7 +108,8 @@ class Node:
         self._heartbeat()
 
     def give_notice(self, insists: bool = False) -> None:
-        """Let the replica leave in good order, then exit. If the sender ``insists``, exit at once."""
+        """Send SIGTERM to the ranks so that their replica leaves the job in good order, then exit. If the
+        sender of the signal ``insists``, exit at once."""
         if insists or not self._alive:
             self._loop.stop()
             return
@@ -208,7 +209,8 @@ class Node:
     # -- the ranks -----------------------------------------------------------------------------
 
     def _follow(self, order: NodeOrder) -> None:
-        """Carry out ``order``. A spare warms up too, so that it is ready when it is needed."""
+        """Start or signal ranks as the launcher's ``order`` says. A spare node starts the warm process from
+        which ranks are forked too, so that it is ready when it is needed."""
         if not self._alive:
             variables = job_variables(self._job_here(order), self._token, self._address)
             prepare = partial(self._warm.prepare, variables, order.job.ranks, self._take_assignment)

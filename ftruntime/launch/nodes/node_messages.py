@@ -45,7 +45,7 @@ class Assignment(msgspec.Struct, frozen=True):
 
 
 class RankExit(msgspec.Struct, frozen=True):
-    """The exit status of a rank, with what it has left (``blame.RankEnd``)."""
+    """A rank's exit status, last error, failure record and note on a slow start (``blame.RankEnd``)."""
 
     position: Position
     status: int

@@ -70,7 +70,8 @@ class _Part:
     """The ranks of one life of a replica that run on one node.
 
     node:     the node's name; in an adopted life it is "" until that node has reported
-    seat:     that node for ``place_replica``, without its name once a failure is charged to it
+    seat:     the node as ``place_replica`` sees it. A failure that is charged to the node removes its name
+              here, so that a spare can take its place
     noticed:  whether its ranks were asked to leave, after which no failure is charged
     """
 
@@ -212,7 +213,7 @@ class NodePool:
         return any(node.report.computes for node in self._running(replica))
 
     def sweep(self, replica: Replica, then: Callable[[], object]) -> None:
-        """Call ``then`` at once, because each node sweeps before it starts ranks."""
+        """Call ``then`` at once, because each node ends leftover processes itself before it starts ranks."""
         then()
 
     def last_error(self, replica: Replica, position: Position) -> str:
@@ -417,7 +418,7 @@ class NodePool:
             say(f"host {host} is excluded until {RETURNS[by]}: {reason}")
 
     def _review(self, node: _Node) -> None:
-        """Exclude or admit a node's host as its newest report demands."""
+        """Exclude a node's host if its check has failed, or readmit it if the exclusion has lapsed."""
         report = node.report
         record = self._records[node.host]
         is_restarted = record.node != report.name  # each start of a node has a new name

@@ -21,7 +21,7 @@ Outcome = Head | ConfigError | Unreachable
 
 
 class HeadChange:
-    """Replaces the head with ``order(head)`` by compare-and-set, and starts over whenever a commit was first.
+    """Replaces the head with ``order(head)`` by compare-and-set, and retries if the head changed meanwhile.
 
     ``done`` is called once, with the new head or with the reason why there is none. It waits at most
     ``seconds`` for the store.
@@ -59,7 +59,8 @@ class HeadChange:
             self._write(answer.head)
 
     def _write(self, head: Head | None) -> None:
-        """Send the write once for each head. It is never repeated blindly, because it may have been taken."""
+        """Send one compare-and-set that replaces ``head``. It is never repeated blindly, because the store
+        may have accepted it already."""
         try:
             changed = self._order(_existing(head))
         except ConfigError as error:

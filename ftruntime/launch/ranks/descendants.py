@@ -27,14 +27,15 @@ JANITOR_PAUSE_S: Final = 0.05
 
 
 def mark(pid: int, number: int) -> None:
-    """Tag a process and its future children with ``number``. If that fails, only its session finds them."""
+    """Tag a process and its future children with ``number``. If that fails, ``find`` can find them only by
+    their session id."""
     with contextlib.suppress(OSError, ValueError):
         resource.prlimit(pid, RLIMIT_LOCKS, (number, resource.RLIM_INFINITY))
 
 
 def find(marks: range, sessions: Collection[int] = ()) -> dict[int, float]:
-    """Return the CPU seconds of each living process that has one of ``marks``, or is in one of
-    ``sessions``. Nothing is read that a process which hangs in a driver could have locked."""
+    """Return, by pid, the CPU seconds of each living process that has one of ``marks`` or is in one of
+    ``sessions``. It reads nothing that a process which hangs in a device driver could have locked."""
     found = {}
     for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
         with contextlib.suppress(OSError):

@@ -115,7 +115,7 @@ class ErrorOutput:
                 sys.stderr.flush()
 
     def _unless_repeated(self, refusal: re.Match[str]) -> str:
-        """Return the line ``refusal``, or "" if it repeats the last one. All ranks print the same one."""
+        """Return the matched ConfigError line, or "" if it repeats the last one: all ranks print the same."""
         repeated = refusal[0] == self._refusal
         self._refusal = refusal[0]
         return "" if repeated else refusal[0]

@@ -54,7 +54,7 @@ class Families:
         return used_s > WORKING_SHARE * (now - then)
 
     def sweep(self, replica: Replica, then: Callable[[], object]) -> None:
-        """End what is left of a life whose ranks are gone, and call ``then`` once nothing is."""
+        """End the processes that the exited ranks of ``replica`` left; call ``then`` when all are gone."""
         ranks = self._sessions.get(replica)
         began = self._loop.now()
 

@@ -19,7 +19,8 @@ SMI_S: Final = 8.0  # nvidia-smi hangs if a GPU does
 
 
 def own_place(given: str, variables: Mapping[str, str] = os.environ) -> Place:
-    """Return the place that is ``given``, or else that from Slurm and NVLink. Raises ConfigError."""
+    """Return this host's place in the network: ``given``, as in "building-1.rack-7", or else its switches
+    according to Slurm and its NVLink domain. Raises ConfigError."""
     if given:
         if not all(place := tuple(given.split("."))):
             raise ConfigError(f"--place {given!r} has an empty part: write it as building-1.rack-7")

@@ -62,12 +62,12 @@ def library_of(statement: str) -> str:
 
 
 class LibraryImports:
-    """Searches ``command`` and the modules of its own that it imports, without running any of them. Installed
+    """Finds the library imports of ``command`` and of its own modules, without running any of them. Installed
     packages are searched only for changes of the environment, outside their functions.
 
     statements:  the imports of ``libraries`` that may be run ahead of the program, in its order
     complete:    whether the program was searched to its end, so that later imports may be run ahead too
-    obstacle:    the file and line at which it changes its environment, or ""
+    obstacle:    the file and line at which the program changes its environment, or ""
     """
 
     def __init__(self, command: Sequence[str], libraries: Collection[str] = LIBRARIES) -> None:

@@ -1,4 +1,4 @@
-"""Decides whom a failed life is charged to, from what its ranks have left behind. It does no I/O.
+"""Decides which ranks and hosts are *charged* with (blamed for) a failed life. It does no I/O.
 
 The rank that exits first has often only waited for another, so the order of exits is the weakest evidence:
 
@@ -42,7 +42,8 @@ class RankEnd(NamedTuple):
 
 
 class Charge(NamedTuple):
-    """The ``positions`` that caused a failure. ``reason`` is "" if the first exit describes it well."""
+    """Names the ``positions`` that caused a failure. ``reason`` describes the failure, and is "" if the exit
+    of the first rank that failed describes it well."""
 
     positions: tuple[Position, ...] = ()
     cause: Cause = "crash"

@@ -108,7 +108,7 @@ class GpuLoss:
         """Return the positions that get no process in the life that is about to start.
 
         first:  it is the first life under this launcher, so a missing node may still join and is not reported
-        veto:   the supervisor's reason why this life must be whole, or ""
+        veto:   the supervisor's reason why this life must start with all its ranks, or ""
         """
         self._on_trial.pop(replica, None)
         unusable = self._unusable(replica)
@@ -122,7 +122,7 @@ class GpuLoss:
         return missing
 
     def can_grow(self, replica: Replica, missing: int, veto: str = "") -> bool:
-        """Whether the next life would lack fewer positions than ``missing``."""
+        """Whether the next life of ``replica`` would lack fewer ranks than the ``missing`` it lacks now."""
         try:
             return len(self._left_out(self._unusable(replica), veto)) < missing
         except ValueError:

@@ -11,7 +11,7 @@ MOST_DOUBLINGS: Final = 30  # without a limit, days of failures would overflow a
 class RestartPolicy:
     """Counts short lives in a row, and immediate failures in a row.
 
-    tries:      immediate failures after which the process is given up; 0 means never
+    tries:      the number of immediate failures after which the process is given up; 0 means never
     proved:     whether one life has worked. Later failures may then be temporary, and are not counted
     immediate:  the number of immediate failures in a row so far
     """

@@ -93,9 +93,9 @@ class Verdict(NamedTuple):
 
 
 class Backoff(NamedTuple):
-    """The delays before restarts: ``rest_s`` after a life that lasted ``short_s``, and otherwise ``first_s``,
-    doubled for each further short life in a row up to ``longest_s``. With ``first_is_free`` there is none,
-    and the delays begin with the second short life in a row."""
+    """Holds the delays before restarts. After a life of at least ``short_s`` the delay is ``rest_s``. After a
+    shorter one it is ``first_s``, doubled for each further short life in a row up to ``longest_s``. With
+    ``first_is_free``, there is no delay until the second short life in a row."""
 
     rest_s: float
     first_s: float
@@ -161,7 +161,7 @@ class Supervisor:
         self[number].registered = True
 
     def placed(self, number: Replica) -> None:
-        """Record that the next life has its hosts or has found too few. It then takes no further spare."""
+        """Record that the next life has got its hosts or found too few, and so will take no more spares."""
         self[number].placed = True
 
     def stop_waiting(self, number: Replica) -> Verdict | None:
@@ -286,8 +286,8 @@ class Supervisor:
 
     def _count_shrunk_life(self, replica: ReplicaStatus, by_error: bool) -> None:
         """Count a shrunk life that failed ``by_error``, or else reset the count. An error does not count
-        while all whole replicas are still starting: until one has joined, shrunk lives read the layout of an
-        earlier launch, whose settings may differ."""
+        while all replicas that have every rank are still starting: until one has joined, shrunk lives read
+        the layout of an earlier launch, whose settings may differ."""
         whole = [r for r in self._replicas.values() if r.state is ProcessState.RUNNING and not r.missing]
         if not by_error:
             replica.shrunk_failures = 0

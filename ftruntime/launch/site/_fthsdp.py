@@ -1,4 +1,4 @@
-"""A package of private names for fthsdp's own packages, and the call of the hook (``hook.py``) through them.
+"""Loads fthsdp's own packages under private names, and calls the hook (``hook.py``) under such a name.
 
 In a script's process, ``emulator``, ``faultinject`` and ``conformance`` are the script's to use. So ours are
 loaded there as ``_fthsdp.emulator`` and so on, and their import statements are redirected. A script that has
@@ -29,7 +29,7 @@ _REDIRECTED: Final = FREED if importlib.util.find_spec("ftruntime") else (*FREED
 
 
 def _import(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
-    """Carry out an import statement of a private module."""
+    """Replace ``__import__`` in privately loaded modules, so that they import our packages privately too."""
     top = name.partition(".")[0]
     if level or top not in _REDIRECTED:
         return builtins.__import__(name, globals, locals, fromlist, level)

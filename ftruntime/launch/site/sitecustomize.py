@@ -1,6 +1,7 @@
-"""Runs in each rank that a launcher starts as a new process, and in every Python below a hook (``hook.py``).
+"""Prepares each rank that a launcher starts as a new process, and calls the hook (``hook.py``) if one is set.
 
-The launcher adds this folder to PYTHONPATH for the rank alone. Whoever sets a hook has added it once more.
+Python runs this file at start-up if its folder is on PYTHONPATH. The launcher's entry there is removed, so
+that it affects only the rank. Whoever sets a hook adds a second entry, which child processes inherit.
 """
 
 import importlib.util
