@@ -235,7 +235,8 @@ class Emulation:
         return positions | self._injector.careful
 
     def tie(self) -> float:
-        """Return the time up to which lanes may run ahead, as a leader's vote may trigger a waiting fault."""
+        """Return the time up to which lanes may run ahead. There is a limit only while a fault waits for the
+        vote phase, because a leader's vote may then trigger it."""
         waits = self.hub is not None and self.hub.agenda.waits_for(Phase.VOTE)
         return self.lanes[0].next_time + COMMAND_S if waits else math.inf
 
@@ -306,8 +307,8 @@ class Emulation:
         }
 
     def _stated(self, t: Timeouts) -> dict[str, float]:
-        """Return the checker's time bounds that apply only in virtual time. In real time, a stalled machine
-        would exceed them."""
+        """Return the checker's time limits for ending a hung replica and for an undisturbed step. They apply
+        only in virtual time, because in real time a stalled machine would exceed them."""
         return {"hang_bound_s": 2 * (t.lease + LOOKS_EVERY_S) + t.round, "calm_bound_s": 3 * t.chunk}
 
     # -- faults ------------------------------------------------------------------------------------
@@ -361,8 +362,8 @@ class Emulation:
             self.crossing.report(report, now)
 
     def due(self, time: float, message: Command | Report) -> None:
-        """Deliver ``message`` at ``time``. A launcher acts on the first report of a life, so simultaneous
-        reports are ordered by sender, independently of the split over workers."""
+        """Deliver a hub's command or a host's report at ``time``. Simultaneous reports are ordered by sender,
+        whichever workers they come from, because a launcher acts on the first report about a life."""
         if isinstance(message, Died | Left):
             self.kernel.afar(time, (message.life[0], message.position, message.life[1]), self.hear, message)
         else:
@@ -410,7 +411,7 @@ class Emulation:
         return self._injector
 
     def _read(self, ranges: tuple[SampleRange, ...]) -> Samples:
-        """Return the samples of ``ranges``. ``read`` caches them for all ranks of a replica."""
+        """Return the samples of ``ranges``. The attribute ``read`` is this method with a shared cache."""
         corpus = self._corpus
         # A folded run has synthetic states, so a digest of sample ids is enough.
         named = self.folds is not None and isinstance(corpus, FakerCorpus)
@@ -426,7 +427,7 @@ class Emulation:
         )
 
     def stored_state(self, name: str, position: Position, device: FingerprintDevice) -> tuple[Any, str]:
-        """Return a shard of the checkpoint ``name`` or of the initial state, and what is wrong with it."""
+        """Read a shard of the checkpoint ``name``, or of "initial". Return (state, "") or (None, problem)."""
         if name == "initial":
             return device.initial_state(), ""
         return self.storage.read(name, position, device)
@@ -494,7 +495,8 @@ def _shared(settings: RunSettings, compute: ComputeConfig) -> Shared:
 
 
 def _proving(config: JobConfig, schedule: Schedule) -> JobConfig:
-    """Turn ``prove`` on if the schedule starts a different program and the settings leave it unset."""
+    """Turn on the check of a new life's results (``prove``, design 3.13) if the schedule starts a different
+    program and the settings leave it unset."""
     is_needed = config.prove is None and any(isinstance(fault, OtherProgram) for fault in schedule.faults)
     return msgspec.structs.replace(config, prove=True) if is_needed else config
 

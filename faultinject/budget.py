@@ -43,7 +43,7 @@ class Outage(NamedTuple):
 
 
 def fits_budget(faults: Iterable[AnyFault], shape: JobShape) -> bool:
-    """Whether ``min_replicas`` replicas are sure to be healthy whenever anything happens.
+    """Whether at least ``min_replicas`` replicas are sure to be healthy at every moment under ``faults``.
 
     A store that lost its head is rebuilt from the records of all replicas (design 3.2), so no replica
     may be out then, and none may be gone for ever.
@@ -84,7 +84,8 @@ def _put_out(fault: AnyFault, shape: JobShape) -> frozenset[int]:
 
 
 def _cut_off(groups: tuple[Group, ...]) -> frozenset[int]:
-    """Return the replicas that a partition cuts off from the store's group, or else from the largest one."""
+    """Return the replicas that a partition cuts off: those outside the group that has the store, or outside
+    the largest group if none has it."""
     core = next((group for group in groups if "store" in group), None)
     if core is None:
         core = max(groups, key=len)

@@ -39,9 +39,9 @@ def typed(raw: dict[str, Any], cls: type[Kind], place: str) -> Kind:
 
 
 def check_fault(fault: Fault, place: str, shape: JobShape | None) -> None:
-    """Raises ScheduleError for the first thing wrong with a fault; ``place`` is ``faults[3]``, say.
+    """Raise ScheduleError for a fault's first mistake. ``place`` names the fault, as in ``faults[3]``.
 
-    Without a shape the targets are only known to be 0 or more.
+    Without a ``shape``, the numbers of its targets are only checked to be 0 or more.
     """
     typed(msgspec.to_builtins(fault, enc_hook=repr), type(fault), place)  # a program may put in anything
     _check_ranges(fault, place)

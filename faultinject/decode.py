@@ -54,7 +54,8 @@ def decode_job(raw: Any) -> JobShape:
 
 
 def refuse_unknown(names: Iterable[str], known: Iterable[str], before: str, what: str) -> None:
-    """Raises ScheduleError for the first name that is none of those known."""
+    """Raise ScheduleError for the first of ``names`` that is not ``known``. The message puts ``before`` in
+    front of the name, and says that it is not ``what``."""
     known = list(known)
     for name in names:
         if name not in known:

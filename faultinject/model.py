@@ -38,7 +38,8 @@ class Patterns(msgspec.Struct, frozen=True, kw_only=True):
     offenders:       the number of hosts, drawn by the seed, that fail again and again
     offender_share:  share of interruptions that hits one of those hosts
     per_component:   each part fails by itself (``components.py``); else times are drawn for the whole job
-    weibull_shape:   of times between failures; None: 1 for the whole job, or each component's default
+    weibull_shape:   the shape of the distribution of times between failures; None: 1 for the whole job, or
+                     each component's default
     """
 
     bursts: float = 0.0

@@ -52,7 +52,7 @@ CHANCE_DEVIATIONS = (
 
 
 class HotSpot(NamedTuple):
-    """The window with most failures. ``start``: where it begins, as a share of the cluster."""
+    """Holds the window of hosts with most failures. ``start`` is its offset, as a share of the cluster."""
 
     start: float
     failures: int
@@ -125,7 +125,8 @@ def _speed(scale: float) -> float:
 
 
 def _window_starts(events: Sequence[Event], width: float) -> list[float]:
-    """Return where each window begins, as a share of the cluster. If they do not tile it, they overlap."""
+    """Return where each window of hosts begins, as a share of the cluster. Windows overlap unless ``width``
+    divides the cluster evenly."""
     count = math.ceil(1 / width - ROUNDING)
     starts = [window / count for window in range(count)]
     if count > 1 and (hot := hot_spot(tuple(events), width)):
@@ -175,7 +176,7 @@ def _site_wide(events: Sequence[Event], cluster_hosts: float) -> set[Event]:
 def placed(
     events: Sequence[Event], replicas: int, hosts_per_replica: int, *, seed: int, begin: float, scale: float
 ) -> Iterator[tuple[float, Host, Event]]:
-    """Yield each failure with its seconds since ``begin`` and the job's host that it strikes, for ever."""
+    """Replay the log for ever, and yield (seconds since ``begin``, the job's failing host, the failure)."""
     rng = Random(f"faultinject/recorded/{seed}")
     hosts = replicas * hosts_per_replica
     logged = max(event.host for event in events) + 1
@@ -234,7 +235,7 @@ def replayed(
 def _turns(
     strikes: Sequence[_Strike], period: float, begin: float, copy: int
 ) -> Iterator[tuple[float, int, _Strike]]:
-    """Yield (seconds since ``begin``, copy, strike), and repeat the strikes in every ``period``."""
+    """Repeat ``strikes`` every ``period`` for ever, and yield (seconds since ``begin``, ``copy``, strike)."""
     turn = math.floor(begin / period)
     first = bisect_left(strikes, begin - turn * period, key=lambda strike: strike.seconds)
     while strikes:

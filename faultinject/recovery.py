@@ -67,13 +67,13 @@ def synchronous_share(
     checkpoint_seconds: float = CHECKPOINT_S,
     interval_seconds: float | None = None,
 ) -> float:
-    """Effective training time of a job that goes back to its last checkpoint at every failure.
+    """Return the effective training time of a job that goes back to its last checkpoint at every failure.
 
-    Daly's formula (Future Generation Computer Systems 22, 2006): failures come by chance, also in a recovery
-    or while a checkpoint is written, and what was computed since the last one is lost.
+    It uses Daly's formula (Future Generation Computer Systems 22, 2006): failures come at random, also in a
+    recovery or while a checkpoint is written, and what was computed since the last checkpoint is lost.
 
-    checkpoint_seconds: for which training stands still while one is written
-    interval_seconds:   of training between two checkpoints; None: the best
+    checkpoint_seconds: how long training stands still while a checkpoint is written
+    interval_seconds:   the training time between two checkpoints; None: the best interval
     """
     gap = mtbf_seconds
     interval = interval_seconds or best_interval(gap, checkpoint_seconds)
@@ -98,7 +98,7 @@ def best_interval(mtbf_seconds: float, checkpoint_seconds: float) -> float:
 
 
 def published_share(mtbf_seconds: float, recovery_seconds: float, replicas: int) -> float:
-    """Return FT-HSDP's effective training time by its published model. All replicas stall for ``STALL_S``, or
-    a shorter recovery, and one is missing for the rest of it, as in (8 + 7 x 11/12) / 18."""
+    """Return FT-HSDP's effective training time by its published model. In each recovery, all replicas stall
+    for at most ``STALL_S``, and one is missing for the rest of it, as in (8 + 7 x 11/12) / 18."""
     stall = min(STALL_S, recovery_seconds)
     return max(0.0, 1.0 - (stall + (recovery_seconds - stall) / replicas) / mtbf_seconds)

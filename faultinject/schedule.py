@@ -22,9 +22,9 @@ MAX_BYTES = 64 * 2**20
 
 
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
-    """Lists the faults of a run. Those due together strike in this order (``docs/schedules.md``).
+    """Lists the faults of a run. Those due together strike in the listed order (``docs/schedules.md``).
 
-    ``job`` is the shape for which it was written. It is optional: a run checks the targets against its own.
+    The optional ``job`` is the shape of the job that it was written for. A run checks against its own shape.
     """
 
     schema: int = SCHEMA
@@ -79,7 +79,8 @@ def dumps(schedule: Schedule) -> str:
 
 
 def check(schedule: Schedule, shape: JobShape | None = None) -> None:
-    """Raise ScheduleError at a schedule's first mistake. Targets must exist in ``shape``, or else its job."""
+    """Raise ScheduleError at the first mistake. Targets must exist in ``shape``, by default
+    ``schedule.job``."""
     _check_schema(schedule.schema)
     _check_number(schedule.faults)
     for index, fault in enumerate(schedule.faults):

@@ -24,8 +24,8 @@ class JobShape(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Lays out ``replicas`` replicas of ``ranks_per_replica`` ranks, 8 to a host and two hosts to a rack, in
     position order. The launcher's rule deals the replicas to the ``buildings``, in turn.
 
-    ``min_replicas`` is the number without which the job does not train; the budget of a
-    recoverable schedule is what lies above it. Raises ScheduleError for sizes that no job has.
+    The job trains only with at least ``min_replicas`` replicas, so a recoverable schedule may take out only
+    the rest. Raises ScheduleError for sizes that no job has.
     """
 
     replicas: int

@@ -13,7 +13,7 @@ IN_ONE_REPLICA = ("rank", "host", "rack")
 
 
 class Target(NamedTuple):
-    """Holds what a fault hits: the ``name`` and ``value`` of its target field. "" names the store."""
+    """Holds the ``name`` and ``value`` of the field that says what a fault hits. No name means the store."""
 
     name: str
     value: Any
@@ -26,8 +26,8 @@ class Target(NamedTuple):
 
     @property
     def replica(self) -> int | None:
-        """The one replica that is hit first, or None for the store, a building, or the network between
-        replicas."""
+        """The replica that is hit, or for a link that of its first rank. It is None for the store, a
+        building, or the network between replicas."""
         if self.name in IN_ONE_REPLICA:
             return int(self.value[0])
         if self.name == "link":

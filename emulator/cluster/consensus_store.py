@@ -38,7 +38,7 @@ class StoreConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     latency_s: float = 0.002
 
     def check(self) -> None:
-        """Raise ConfigError for a bad latency. One of zero would break the order of simultaneous events."""
+        """Raise ConfigError for a bad latency, such as 0, which breaks the order of simultaneous events."""
         if not 0.0 < self.latency_s < 3600.0:
             raise ConfigError(f"store.latency_s is {self.latency_s}; it must be above 0 and below an hour")
 
@@ -69,11 +69,11 @@ class LostAnswers(msgspec.Struct):
 
 
 class EmulatedStore:
-    """Serves the requests of ``ftruntime.protocol.store`` on the kernel's time.
+    """Serves the requests of ``ftruntime.protocol.store`` in virtual time.
 
     log:          called with the entries ``head``, ``register`` and ``fenced`` of the event log
     lists_checkpoints:  whether the log also gets the entries ``listed``
-    leases_lost:  since when members must take their leases anew, if they lost them with the store
+    leases_lost:  if a fault of the store has lost the leases, the time since which they must be taken anew
     """
 
     def __init__(
@@ -98,7 +98,7 @@ class EmulatedStore:
 
     @property
     def head(self) -> Head | None:
-        """The current head, for reports; members send requests."""
+        """The current head, read directly for reports. Replicas must send a request instead."""
         return self._register.head
 
     @property
@@ -255,8 +255,8 @@ class EmulatedStore:
         return False
 
     def change_leader(self, down_s: float, stale_s: float) -> None:
-        """Make the store unavailable for ``down_s``, as an election does. For ``stale_s``, reads that are not
-        linearizable then get the present content from a lagging server."""
+        """Make the store unavailable for ``down_s``, as an election does. For ``stale_s``, a lagging server
+        answers the reads that are not linearizable, with the content that the store has at this call."""
         until = self._kernel.now + stale_s
         if self._stale is None or until >= self._stale[1]:
             self._stale = (self._register.view(), until)

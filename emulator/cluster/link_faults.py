@@ -64,7 +64,7 @@ class LinkFault(NamedTuple):
     seed: int = 0
 
     def check(self) -> None:
-        """Raises ConfigError naming the invalid value."""
+        """Raise ConfigError if a field is invalid, and name its value."""
         if not 0.0 <= self.start < self.end:
             raise ConfigError(
                 f"a {self.kind} fault from {self.start} s to {self.end} s must end after it starts"
@@ -145,7 +145,7 @@ class LinkFaults:
         return now >= self._quiet
 
     def clear(self) -> None:
-        """Forget all faults. Call it only when they are ``over``."""
+        """Forget all faults. Call it only when ``over`` says that they have ended."""
         for left in (self._faults, self._broken, self._latest, self._sent, self._drawn, self._until):
             left.clear()
 
@@ -168,7 +168,7 @@ class LinkFaults:
         )
 
     def begin(self, source: Address, target: Address, now: float) -> float:
-        """Return when a message that is sent at ``now`` departs, or infinity if it fails (``failure``)."""
+        """Return when a message that is sent at ``now`` departs, or infinity if it will never arrive."""
         link = (source, target)
         broken = self._broken.get(link)
         if broken is not None and now < broken.time:
@@ -188,7 +188,7 @@ class LinkFaults:
         return math.inf
 
     def _lasts(self, source: Address, time: float) -> None:
-        """Record that a fault's after-effects last for ``source`` until ``time``."""
+        """Record that a fault's after-effects may touch the messages of ``source`` until ``time``."""
         self._quiet = max(self._quiet, time)
         self._until[source] = max(self._until.get(source, 0.0), time)
 

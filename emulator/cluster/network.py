@@ -65,17 +65,17 @@ class Topology:
         return Tier.ZONE if first // self._zone == second // self._zone else Tier.BUILDING
 
     def across(self, position: Position) -> tuple[Tier, ...]:
-        """Return the distance between the ranks at ``position`` for each pair of replicas in the first
-        building. The others are laid out alike, so positions with equal results have equal rings."""
+        """Return the network tier between the ranks at ``position``, for each pair of replicas in the first
+        building. Other buildings are laid out alike, so positions with equal results have equal rings."""
         first = self.first_building
         return tuple([self.tier((a, position), (b, position)) for a in first for b in first if a < b])
 
 
 class Network:
-    """Computes arrival times. Keeps one number for each rank: when its NIC is free again.
+    """Computes when messages arrive. It keeps one number for each rank: when its NIC is free again.
 
-    faulty:  whether any fault may matter now; all else is the fast path
-    doubled: while ``faulty``: whether the last message whose ``arrival`` was asked for arrives twice
+    faulty:  whether any fault may matter now; if not, messages take the fast path
+    doubled: whether the message of the last call of ``arrival`` arrives twice; valid only while ``faulty``
     rings_per_nic: by replica, the most positions that one GPU owns. All its ranks send that much slower: a
              step waits for its slowest ring anyway, and positions stay alike, so they can be folded
     """

@@ -53,44 +53,44 @@ Faults = Schedule | Iterator[tuple[AnyFault, ...]]
 
 
 class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An emulation. Equal settings (and faults) give equal traces.
+    """Holds the settings of an emulation. Equal settings (and faults) give equal traces.
 
     Fields that ``JobConfig`` has too are defined there. Only ``min_replicas`` has another default here.
 
     steps:              the run ends when this step is committed
-    agreed_end:         replicas are asked for ``steps``: the run ends when each has ended well, or is down
+    agreed_end:         the replicas stop at ``steps`` themselves; the run ends when each is done or down
     faults:             "none", "table" (drawn from the table of causes), or the path of a schedule
     mtbf_minutes:       for "table": virtual minutes between failures; None: the published figure, scaled
     min_replicas:       None becomes half of the replicas, whereas a real job trains on with one
-    buckets, bucket_mib, chunk_mib, slots:  FTAR: gradient buckets of a rank, chunks, chunks in flight
-    step_seconds:       forward and backward of ``samples_per_step`` samples, virtual
+    buckets, bucket_mib, chunk_mib, slots:  a rank's buckets, their size, chunk size, chunks in flight
+    step_seconds:       virtual seconds for the forward and backward pass of ``samples_per_step`` samples
     jitter:             share by which a replica's step may be longer or shorter
-    corpus:             text files; none: documents made by faker in ``locales`` (none: several)
-    max_virtual_hours:  safety stop; None: far beyond what ``steps`` need
-    restart_seconds:    a replica's restart until it is warm; None: drawn from the published parts
+    corpus:             text files; without any, faker makes documents in ``locales`` (by default, several)
+    max_virtual_hours:  stops a run that does not end; None: far beyond what ``steps`` need
+    restart_seconds:    how long a replica takes to restart and warm up; None: drawn from published figures
     restart_backoff:    a life of under two minutes delays the next restart by 10 s or more
-    delays_overlap:     the delays of one restart pass side by side, as the boots of its hosts do
-    restart_ranks:      GPUs of the replica that the ranks stand for; 0: ranks_per_replica
+    delays_overlap:     the delays of one restart overlap, as the boots of its hosts do, and do not add up
+    restart_ranks:      how many GPUs a replica's emulated ranks stand for; 0: ranks_per_replica
     on_gpu_loss:        what a replica does that has a broken GPU and no spare host (``job/gpu_pool.py``)
-    shrink_by:          it leaves out the GPU's whole domain, or the GPU alone
-    domain_gpus:        GPUs of a tensor-parallel group
+    shrink_by:          whether a shrinking replica leaves out the GPU's whole domain, or the GPU alone
+    domain_gpus:        the number of GPUs in a domain, which is a tensor-parallel group
     extra_power:        share of their rated power that the other GPUs of that domain may draw on top
-    spare_hosts:        that replace hosts with broken GPUs
-    repair_hours:       for "table": until a broken GPU works again; None: 24. Without this, ``spare_hosts``
-                        and shrinking, the table breaks no GPU for longer than a restart
-    reshard_seconds:    a restart into another layout; None: as any restart
+    spare_hosts:        the number of hosts that stand by to replace those with broken GPUs
+    repair_hours:       for "table": how long a GPU stays broken; None: 24. But if neither this, nor
+                        ``spare_hosts``, nor shrinking is set, no GPU stays broken beyond a restart
+    reshard_seconds:    how long a restart into another layout takes; None: as long as any restart
     grow_gain:          share of a whole replica that growing must gain; None: what pays for the restart
-    state_gib:          of a rank: parameters and optimizer, which a replica on its way back fetches
-    host_gbps:          of the link over which a rank fetches them
+    state_gib:          the size of a rank's parameters and optimizer, which a returning replica fetches
+    host_gbps:          the speed of the link over which a rank fetches them
     hbm_gib:            memory of a mock GPU
     buildings:          replica r lies in building r mod buildings
-    fold:               run positions that behave alike once, and count them (fingerprint only)
+    fold:               run only one of the positions that behave alike (fingerprint fidelity only)
     workers:            processes that run the job together; any number gives the same trace
-    port:               on which workers of one machine meet; 0: one that is free
+    port:               the port on which the workers of one machine meet; 0: any free one
     worker_timeout:     seconds that workers wait for each other at most
     clock:              "virtual", or "wall": workers are hosts that can be killed, each with whole replicas
     speed:              virtual seconds in a second of the wall clock
-    revision:           of the protocol's rules; a run that an earlier release has stored replays with its own
+    revision:           the version of the protocol's rules; a run stored by an earlier release keeps its own
     overrides:          any other key of JobConfig, nested as there; they win over the fields above
     """
 
@@ -193,8 +193,8 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return load(merge(own, self.overrides))
 
     def _timeouts(self) -> dict[str, float]:
-        """Return timeouts that fit the step's time. The others wait for a joining replica's whole step, so
-        two chunk timeouts must be longer than that, or it would count as stalled."""
+        """Return timeouts that fit the step's time. Replicas wait a whole step for one that joins, so two
+        chunk timeouts must be longer than a step, or the joining replica would count as stalled."""
         default = Timeouts()
         patient = PATIENCE * self.step_seconds * (1 + self.jitter)
         chunk = max(default.chunk, patient, self._delay)
@@ -205,7 +205,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     @property
     def _delay(self) -> float:
-        """Virtual seconds that pass while an answer is under way between processes."""
+        """The virtual seconds to allow for an answer from another process; 0 unless the clock is "wall"."""
         return HURRY_S * self.speed if self.clock == "wall" else 0.0
 
     def shape(self) -> JobShape:
@@ -420,7 +420,7 @@ def _check_memory(settings: RunSettings, available: int) -> None:
 
 
 def memory_available() -> int:
-    """Bytes that this process may still take, of the machine or of its container."""
+    """Return how many more bytes this process may allocate, within the machine's or its container's limit."""
     available = int(psutil.virtual_memory().available)
     try:
         return min(available, int(CGROUP_LIMIT.read_text()))
@@ -429,6 +429,6 @@ def memory_available() -> int:
 
 
 def _gib(size: int) -> str:
-    """GiB with one decimal, for integers of any size."""
+    """Format ``size`` bytes as GiB with one decimal. It works for integers of any size."""
     tenths = size * 10 >> 30
     return f"{tenths // 10:,}.{tenths % 10}"

@@ -77,7 +77,7 @@ def _misfit(values: Any, message: str) -> str:
 
 
 def _choices(place: str) -> tuple[str, ...]:
-    """The allowed values at ``place``, if it is a Literal."""
+    """Return the allowed values of the setting with the dotted name ``place``, or () if it is no Literal."""
     table, _, key = place.rpartition(".")
     hints = get_type_hints(TABLES.get(table, RunSettings))
     hint = hints.get(key)

@@ -12,7 +12,7 @@ Shard = tuple[Any, int]  # (state, or None when it cannot be read whole; its che
 
 
 class Storage(dict[str, dict[Position, Shard]]):
-    """Checkpoints by name, the oldest first."""
+    """Maps each checkpoint's name to its shards, with the oldest checkpoint first."""
 
     def __init__(self) -> None:
         super().__init__()

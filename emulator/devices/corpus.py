@@ -41,9 +41,9 @@ class Samples(NamedTuple):
 
 
 class FakerCorpus:
-    """Documents of a person, an address, a company and a few sentences, as UTF-8 bytes.
+    """Generates documents of a person, an address, a company and a few sentences, as UTF-8 bytes.
 
-    locales:  faker's names of them; each document is in one, drawn by its seed
+    locales:  faker's names of locales; each document's seed chooses one of them
     streams:  how many streams the job has
     cached:   how many documents, and how many digests, to keep in memory
     Raises ConfigError for a locale that faker does not have.

@@ -33,12 +33,12 @@ State = Any  # an int here; tensors in tensor fidelity. Never changed in place o
 
 
 class Shared(NamedTuple):
-    """What all devices of a job have in common.
+    """Holds the settings that all devices of a job have in common.
 
-    bucket_bytes:  of each gradient bucket of a rank
+    bucket_bytes:  the size of each gradient bucket of a rank
     ranges:        into how many checksummed ranges a state is cut
     retention:     where gradients stay after a step, for a retry: "device", "host" or "none"
-    samples_per_step:  for which ``compute`` has the time; 0: any number of samples takes that time
+    samples_per_step:  the samples that take the time of one step in ``compute``; 0: any number does
     """
 
     seed: int
@@ -53,7 +53,7 @@ class Shared(NamedTuple):
 
 
 class FingerprintDevice:
-    """One rank's device. ``state`` is its content; (step, lineage) identifies it."""
+    """Emulates one rank's GPU. ``state`` is its shard, which ``step`` and ``lineage`` identify."""
 
     __slots__ = (
         "replica", "position", "shared", "step", "lineage", "state", "hbm", "host",
@@ -122,7 +122,7 @@ class FingerprintDevice:
         grads[0] = INFINITE
 
     def digest_of(self, state: State) -> int:
-        """Return the 64-bit hash of another ``state``."""
+        """Return the 64-bit hash of ``state``, which need not be this device's."""
         digest: int = state
         return digest
 
@@ -229,34 +229,36 @@ class FingerprintDevice:
         return Launched(self._ready, False, finite)
 
     def recompute(self, ranges: Ranges, corpus: Corpus, now: float) -> tuple[bytes, float]:
-        """Compute gradients without retaining them. Return 8 bytes of checksum a bucket, and the time."""
+        """Compute and discard gradients. Return their checksums, 8 bytes a bucket, and the end time."""
         grads = self._gradients(corpus)
         self._miscompute(grads, ranges)
         sums = b"".join(self.chunk_sum(bucket).to_bytes(8, "little") for bucket in self._by_bucket(grads))
         return sums, self._compute(ranges, now)[-1]
 
     def first_pass(self, ranges: Ranges, corpus: Corpus, adds: bool, now: float) -> tuple[list[int], float]:
-        """Run a duplicated step's first pass. Return the checksums for the second, and when it may begin."""
+        """Run the first of the two passes of a step that is computed twice. Return each bucket's checksum,
+        and when the second pass may begin. With ``adds``, the retained gradients are added first."""
         grads = self._gradients(corpus)
         grads = self._added(self._grads, grads) if adds else grads
         self._miscompute(grads, ranges, salt=GOLDEN)
         return [self.chunk_sum(bucket) for bucket in self._by_bucket(grads)], self._compute(ranges, now)[-1]
 
     def differing_bucket(self, expected: list[int]) -> int:
-        """Return the last launch's first bucket with an unexpected checksum; -1 if none, or on overflow."""
+        """Return the first gradient bucket whose checksum is not the ``expected`` one. Return -1 if there is
+        none, or if the gradients are not finite."""
         for index, bucket in enumerate(self._by_bucket(self._grads)):
             if self.chunk_sum(bucket) != expected[index] and not self.not_finite:
                 return index
         return -1
 
     def _miscompute(self, grads: Any, ranges: Ranges, salt: int = 0) -> None:
-        """Corrupt ``grads`` with the probability that a lasting fault of the device has."""
+        """Corrupt ``grads`` with the chance ``flip_probability``, which a lasting fault has set."""
         draw = mix(mix(self.shared.seed * GOLDEN + self.step) + ranges[0].count * ODD + self.replica + salt)
         if draw < self.flip_probability * (MASK + 1):
             self._corrupt(grads)
 
     def _still_wanted(self, now: float) -> tuple[float, ...]:
-        """Return when each bucket of the last launch is available on the device, at the earliest now."""
+        """Return the time, not before ``now``, at which each retained gradient bucket is on the device."""
         if self._computing:
             return tuple(max(now, ready) for ready in self._ready)
         return (self._fetch_retained(now),) * len(self.shared.bucket_bytes)
@@ -325,8 +327,8 @@ class FingerprintDevice:
     def exchange(
         self, round: Round, geometry: Geometry, index: int, tapped: bool = False, zeros: bool = False
     ) -> Any:
-        """Allocate the buffers with which ring member ``index`` sums in ``round``. With ``zeros`` it is a
-        catcher, which contributes nothing. Raises OutOfMemory."""
+        """Allocate the buffers with which this rank, as ring member ``index``, sums gradients in ``round``.
+        With ``zeros`` the rank is a catcher, which contributes nothing. Raises OutOfMemory."""
         assert zeros or self._grads is not None, "FTAR sums gradients that were launched"
         grads = None if zeros else self._grads
         exchange = self._exchange(geometry, index, grads, tapped)
@@ -334,7 +336,8 @@ class FingerprintDevice:
         return exchange
 
     def hold(self, round: Round, geometry: Geometry, index: int) -> Any:
-        """Allocate a buffer for the sums that member ``index`` forwards in ``round``. Raises OutOfMemory."""
+        """Allocate a learner's buffer for the sums that ring member ``index`` forwards to it in ``round``.
+        Raises OutOfMemory."""
         held = self._held(geometry, index)
         self._open(round, "held", held)
         return held
@@ -442,7 +445,7 @@ class FingerprintDevice:
         return self._copied(now, self.shared.memory.state)
 
     def twin(self, position: Position, state: State) -> FingerprintDevice:
-        """Copy this device for ``position``, with ``state``. The original must hold nothing but its state."""
+        """Clone this device for ``position``, with ``state`` as its shard. It must hold no other buffers."""
         other = FingerprintDevice(self.replica, position, self.shared, self.lineage)
         other.step, other.state, other.slow, other.speed = self.step, state, self.slow, self.speed
         for own, its in ((self.hbm, other.hbm), (self.host, other.host)):
@@ -452,7 +455,7 @@ class FingerprintDevice:
 
     @property
     def has_gradients(self) -> bool:
-        """Whether gradients, or a buffer that was applied, are still kept here."""
+        """Whether the device still holds gradients, or the sums of a round that it has applied."""
         return self._grads is not None or self._served is not None
 
     def unstage(self, lineage: Lineage) -> None:
@@ -460,7 +463,7 @@ class FingerprintDevice:
             self.host.give(self.shared.memory.state)
 
     def install(self, step: Step, lineage: Lineage, now: float) -> float:
-        """Make the staged state of ``lineage`` the state. Returns when it is done."""
+        """Replace the state by the fetched or restored one of ``lineage``, and return when that is done."""
         parts = self._staged[lineage]
         assert len(parts) == self.shared.ranges, "a state is installed when all of its ranges are staged"
         self.state = self._join(parts)

@@ -26,14 +26,15 @@ _WEIGHT = (1 << 30) - 1
 
 
 class Layout(NamedTuple):
-    """Lookup tables that say what one ring member does with each chunk, by the chunk's number.
+    """Lookup tables that say what one ring member does with each chunk. w and v are the chunk's weights, and
+    a chunk is *finished* when it holds the sum of all members.
 
-    own:       number -> (bucket, w) of a first share, else (-1, 0)
-    sent:      number -> (bucket, w, members whose shares are in it: this one and those before it)
-    received:  number -> (bucket, w, whether it is finished by this); w is 0 when it came finished
-    finished:  in the order of finishing -> (bucket, w)
-    finishers: bucket -> v of its finished chunks, in the order of finishing
-    inverse:   bucket -> what the weighted sum of finished chunks is multiplied by
+    own:       by chunk number: (bucket, w) if the chunk begins at this member, else (-1, 0)
+    sent:      by chunk number: (bucket, w, how many members it sums: this one and those before it)
+    received:  by chunk number: (bucket, w, whether it is now finished); w is 0 if it arrived finished
+    finished:  (bucket, w) of each finished chunk, in the order of finishing
+    finishers: by bucket: the v of its finished chunks, in the order of finishing
+    inverse:   by bucket: the factor that turns the weighted sum of finished chunks into the bucket's sum
     """
 
     own: list[tuple[int, int]]
@@ -128,11 +129,11 @@ class RingShares:
 
 
 class Exchange:
-    """One round of FTAR at one rank: its own gradients go in, the sums come out.
+    """Runs one round of FTAR at one rank: it takes the rank's gradients, and collects the ring's sums.
 
-    The own gradients are only read; the sums lie in a buffer of their own (design 3.3). Finished chunks that
-    were computed directly (``finish``) are stored as a count and the bucket totals. tapped: learners will ask
-    for finished chunks, also after the round was applied
+    The gradients are only read; the sums have a buffer of their own (design 3.3). Fully summed chunks that
+    ``finish`` supplies are stored as a count and the bucket totals. ``tapped`` says that learners will ask
+    for fully summed chunks, even after the round was applied.
     """
 
     __slots__ = (
@@ -173,8 +174,8 @@ class Exchange:
         return self._grads[bucket] * w & MASK
 
     def take(self, number: int, data: int) -> int:
-        """Add this rank's share to the received chunk ``number`` unless that is finished, and return the
-        result for the next member. Chunks must come in order."""
+        """Add this rank's gradient to the received chunk ``number``, unless it is fully summed, and return
+        the result for the next member. Chunks must come in order."""
         bucket, w, finished = self._received[number]
         if w:
             data = data + self._grads[bucket] * w & MASK
@@ -189,18 +190,18 @@ class Exchange:
 
     @property
     def done(self) -> int:
-        """How many finished chunks there are."""
+        """The number of chunks that are fully summed at this rank."""
         return self._known + len(self._done)
 
     def finish(self, count: int, totals: Sequence[int]) -> None:
-        """Advance to ``count`` finished chunks of buckets that sum to ``totals``, as ``take`` would."""
+        """Skip ahead until ``count`` chunks are fully summed, computing them from the bucket ``totals``."""
         if self._done:
             self._done += self._chunks(totals, self.done, count)
         else:
             self._known, self._totals = count, totals
 
     def _chunks(self, totals: Sequence[int], first: int, end: int) -> list[int]:
-        """Finished chunks ``first`` .. ``end - 1`` of buckets that sum to ``totals``."""
+        """Compute the fully summed chunks ``first`` to ``end - 1`` from the buckets' sums, ``totals``."""
         return [totals[bucket] * w & MASK for bucket, w in self._layout.finished[first:end]]
 
     def finished(self, index: int) -> int:
@@ -233,7 +234,7 @@ class HeldRound:
         self._done: list[int] = []
 
     def store(self, index: int, data: int) -> None:
-        """Keep finished chunk ``index``, in the tapped member's order of finishing."""
+        """Keep a fully summed chunk, which is the ``index``-th that its sender has completed."""
         assert index == len(self._done), "finished chunks come in order, each once"
         self._done.append(data)
 

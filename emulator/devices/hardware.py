@@ -14,12 +14,12 @@ from ftruntime.protocol.errors import ConfigError
 class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Shape and speed of the network. ``replicas`` and ``ranks_per_replica`` come from the job.
 
-    hosts_per_rack, racks_per_zone:  with 8 ranks a host, 3,072 ranks a zone by default
-    latency_s:         of two ranks in one rack
-    latency_factors:   by tier, for the latency of the others
-    nic_gbps:          of one rank, each way
-    oversubscription:  of the layer that joins zones, and again of the one that joins buildings
-    reset_after_s:     how long a connection tries before it is reset (link_faults.py)
+    hosts_per_rack, racks_per_zone:  with 8 ranks a host, the defaults give 3,072 ranks a zone
+    latency_s:         the latency between two ranks in one rack
+    latency_factors:   multiply ``latency_s`` within a rack, a zone, a building and the region
+    nic_gbps:          the bandwidth of one rank, in each direction
+    oversubscription:  divides the bandwidth between zones, and again between buildings
+    reset_after_s:     how long a connection retries before it is reset (link_faults.py)
     """
 
     buildings: int = 12
@@ -48,9 +48,9 @@ class ComputeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Times and speeds of an emulated GPU. The defaults give the published step of about 20 s.
 
     jitter:        a replica's step takes up to this share more or less, drawn by (seed, replica, step)
-    first_step_s:  a throw-away step of a fresh process (warm-up): allocator, compilation, loader
-    reduce_bps:    of the fused reduce-and-forward of a chunk, or of its copy
-    copy_bps:      between device and host
+    first_step_s:  the time of a new process's throw-away step, which warms up allocator, compiler and loader
+    reduce_bps:    the speed at which a chunk is reduced and forwarded, or copied
+    copy_bps:      the speed of copies between device and host
     """
 
     forward_s: float = 6.0
@@ -76,8 +76,8 @@ class ComputeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class MemoryConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Memory sizes of one rank, in bytes. Each buffer of gradients or sums is as large as all buckets.
 
-    hbm, host:    limits: of the device, and of this rank's share of its host
-    params, optimizer, activations:  on the device; activations only while a step is computed
+    hbm, host:    the capacity of the device, and this rank's share of its host's memory
+    params, optimizer, activations:  what each takes on the device; activations only while a step is computed
     """
 
     hbm: int = 80 << 30
@@ -104,7 +104,8 @@ def slots_bytes(ftar: Ftar) -> int:
 
 
 class TensorConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The model of tensor fidelity. Each bucket has ``elements``, and a ``max_norm`` of 0 clips nothing."""
+    """Configures the small model that tensor fidelity trains. Each bucket has ``elements`` numbers, and a
+    ``max_norm`` of 0 turns clipping off."""
 
     elements: int = 64
     dtype: Literal["float64", "float32"] = "float64"

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 
 class OutOfMemory(Exception):
-    """An allocation beyond the limit: as on the device, it fails and changes nothing.
+    """Raised for an allocation beyond the limit. As on a real device, the allocation changes nothing.
 
-    where: "hbm" or "host"; name, wanted: what was asked for and its bytes; used, limit: bytes
+    ``where`` is "hbm" or "host", and ``name`` the buffer. ``wanted``, ``used`` and ``limit`` are bytes.
     """
 
     def __init__(self, where: str, name: str, wanted: int, used: int, limit: int) -> None:
@@ -31,7 +31,7 @@ class Memory:
         self.used = self.peak = 0
 
     def take(self, name: str, size: int) -> None:
-        """Raises OutOfMemory when ``size`` bytes are not left."""
+        """Allocate ``size`` bytes for the buffer ``name``. Raises OutOfMemory if fewer are left."""
         used = self.used + size
         if used > self.limit:
             raise OutOfMemory(self.where, name, size, self.used, self.limit)

@@ -134,7 +134,7 @@ class TensorDevice(FingerprintDevice):
 
 
 def mean(config: TensorConfig, sums: Tensor, divisor: int, scalars: Sequence[float]) -> Tensor:
-    """The mean gradient from the sums of a round, clipped to ``max_norm``; ``scalars``: square norms."""
+    """Return a round's mean gradient, clipped to ``max_norm``. ``scalars[0]`` is the sums' squared norm."""
     grads = sums / divisor
     if config.max_norm > 0.0 and scalars:
         grads *= min(1.0, config.max_norm * divisor / max(math.sqrt(scalars[0]), 1e-300))
@@ -183,7 +183,7 @@ def skipped(scalars: Sequence[float]) -> bool:
 
 
 def cut(state: Tensor, index: int, ranges: int) -> tuple[Tensor, bytes]:
-    """Range ``index`` of a state, with its checksum."""
+    """Cut ``state`` into ``ranges`` parts, and return part ``index`` with its checksum."""
     size = -(-len(state) // ranges)
     content = state[index * size : (index + 1) * size].clone()
     return content, checksum(content)

@@ -20,7 +20,8 @@ Tensor = torch.Tensor
 
 
 class Bucket(NamedTuple):
-    """The range of a bucket's pieces. ``turns[k, e]`` is the member that is added k-th to element e."""
+    """Describes a bucket, which consists of the pieces ``first`` to ``end - 1``. ``turns[k, e]`` is the ring
+    member whose gradient is the k-th to be added to element e."""
 
     first: int
     end: int
@@ -28,14 +29,15 @@ class Bucket(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """Lookup tables that say what one ring member does with each chunk. A *place* is a piece's index.
+    """Lookup tables that say what one ring member does with each chunk. A *place* is a piece's index, and a
+    chunk is *finished* when it holds the sum of all members.
 
-    own:       number -> place of a first share, else -1
-    sent:      number -> (place, members whose shares are in it: this one and those before it)
-    received:  number -> (place, whether the own share is added, whether it is finished by this)
-    finished:  in the order of finishing -> place
-    sizes:     place -> elements of the piece; pieces of all buckets, in the order of elements
-    buckets:   what all ring members share
+    own:       by chunk number: its place if the chunk begins at this member, else -1
+    sent:      by chunk number: (place, how many members it sums: this one and those before it)
+    received:  by chunk number: (place, whether this member adds to it, whether it is then finished)
+    finished:  the place of each finished chunk, in the order of finishing
+    sizes:     by place: the number of elements in the piece; it covers all buckets, in the order of elements
+    buckets:   the description of each bucket, which is the same for all members
     """
 
     own: list[int]
@@ -66,7 +68,8 @@ def layout(geometry: Geometry, index: int, elements: int) -> Layout:
 
 
 def _places(geometry: Geometry, elements: int) -> tuple[dict[tuple[int, int, int], int], list[int]]:
-    """Cut the buckets into pieces, as their bytes are cut. Return each chunk's place, and their sizes."""
+    """Cut each bucket's ``elements`` into pieces, in the proportions of its chunks. Return each chunk's piece
+    index, and each piece's size."""
     places: dict[tuple[int, int, int], int] = {}
     sizes: list[int] = []
     for bucket, length in enumerate(geometry.buckets):
@@ -195,11 +198,11 @@ class TensorExchange:
 
     @property
     def done(self) -> int:
-        """How many finished chunks there are."""
+        """The number of chunks that are fully summed at this rank."""
         return self._sums.count
 
     def finish(self, count: int, totals: Sequence[Tensor]) -> None:
-        """Advance to ``count`` finished chunks, as ``take`` would. ``totals``: the sums by place."""
+        """Skip ahead until ``count`` chunks are fully summed, by taking each piece's sum from ``totals``."""
         if self.done == 0 and count == len(totals):
             self._sums.fill(totals)
             return
@@ -234,7 +237,7 @@ class TensorHeld:
 
 
 class Sums:
-    """The finished pieces of a gradient. Missing ones read as NaN."""
+    """Collects the fully summed pieces of a gradient. Missing ones read as NaN."""
 
     __slots__ = ("pieces", "_left", "_like", "_sizes", "_whole")
 

@@ -1,16 +1,18 @@
 """The event kernel: virtual time, and handlers called in the order of time (design section 2).
 
-Order. Events run by time; events of one time run in *generations*: first those that were
-scheduled before the time was reached, in the order of scheduling, then those that they scheduled
-for the same time, and so on. Two events of one rank therefore keep their order (per-rank FIFO).
-Nothing may rely on the order of events of *different* ranks at one time: it is the order in which
-other ranks happened to run, and changes with the partition of ranks over workers. Code that merges messages
-of several ranks (the store, a report) sorts them by (replica, position) first.
+Order. Events run by time; events of one time run in *generations*: first those that were scheduled before the
+time was reached, in the order of scheduling, then those that they scheduled for the same time, and so on. Two
+events of one rank therefore keep their order (per-rank FIFO). Nothing may rely on the order of events of
+*different* ranks at one time: it is the order in which other ranks happened to run, and changes with the
+partition of ranks over workers. Code that merges messages of several ranks (the store, a report) sorts them
+by (replica, position) first.
 
-Speed. All events of one time lie in one flat list [handler, event, handler, event, ...], so a wave
-of 98,304 equal arrivals costs one heap operation, and an event costs no tuple: 0.11 us here against
-0.19 us with a tuple for each. Handlers should be bound methods made once
-per rank and kept, not made anew for each event.
+Lanes. A ring's events have a queue of their own, a *lane*; all others are *outside* events. Votes go up a
+tree of a replica's positions: an *inner* lane is that of a position with children, and a *leaf* has none.
+
+Speed. All events of one time lie in one flat list [handler, event, handler, event, ...], so a wave of 98,304
+equal arrivals costs one heap operation, and an event costs no tuple: 0.11 us here against 0.19 us with a
+tuple for each. Handlers should be bound methods made once per rank and kept, not made anew for each event.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ OBJECTS_A_RANK = 100  # allocations between garbage collections
 
 
 class KernelError(Exception):
-    """An event in the past, or an instant that never ends: a fault of the driver, not of the job."""
+    """Raised for an event in the past or an instant that never ends. The driver is at fault, not the job."""
 
 
 class Lane:
@@ -88,7 +90,7 @@ class Lane:
         return sorted(self._due.items(), key=operator.itemgetter(0))
 
     def defer(self, time: float) -> None:
-        """Drop the queue, which ``Kernel.settle`` rebuilds on demand. Nothing is due before ``time``."""
+        """Drop the queue, which ``Kernel.settle`` rebuilds on demand. Its first event is due at ``time``."""
         self._due, self._times = {}, [] if time == math.inf else [time]
 
     def replace(self, due: list[tuple[float, list[Any]]]) -> None:
@@ -120,23 +122,23 @@ class Lane:
 
 
 class Kernel:
-    """A clock in virtual seconds and the events that are still to come. Nothing is ever cancelled:
-    the state machine that set a timer ignores it if it is obsolete.
+    """A clock in virtual seconds and the events that are still to come. Nothing is ever cancelled: the state
+    machine that set a timer ignores it if it is obsolete.
 
-    now:        time of the event that runs, or of the last one that ran
+    now:        the time of the event that is running, or of the last one that ran
     events:     how many events have run
     lookahead:  the least seconds that a message from one lane to another takes
-    careful:    numbers of lanes that must not run ahead, as a fault may make them differ; None: all
-    tie:        the latest time to which lanes may run ahead
-    settle:     applies a lane's deferred recordings to its ranks
+    careful:    returns the lanes that must not run ahead, as a fault may make them differ; None means all
+    tie:        returns the latest time to which lanes may run ahead
+    settle:     updates a lane's ranks with the results that ``lockstep.py`` has not yet copied to them
     runner:     runs the lanes that may run ahead, and returns the number of events (``lockstep.py``)
-    horizon:    least seconds from a vote to its effect
-    until:      all events before this time may run now; *leaves*, lanes that receive no votes, may go further
+    horizon:    the least seconds from a vote to its effect
+    until:      all events before this time may run now; leaf lanes may go further
     limit:      lanes may run up to this time, voting ones to ``voting_limit``, the current to ``lane_limit``
-    heavy:      an instant with more entries is left to the next run, so other workers get results first
-    inner_lanes: lanes of lower numbers receive votes from other lanes
-    border:     only lanes of lower numbers receive votes from other processes
-    outside_events: how often something was scheduled outside lanes that may affect them before ``horizon``
+    heavy:      an instant with longer queues is left to the next ``run``, so other workers get results first
+    inner_lanes: the lanes below this number are the inner ones
+    border:     only the lanes below this number receive votes from other processes
+    outside_events: counts the scheduled outside events that may affect a lane sooner than ``horizon``
     """
 
     __slots__ = (
@@ -147,7 +149,7 @@ class Kernel:
     )  # fmt: skip
 
     def __init__(self, lookahead: float = 0.0, levels: tuple[int, ...] = (0,)) -> None:
-        """``levels``: the first lane of each level of the vote tree, from the root, then the first leaf."""
+        """``levels`` has the first lane of each tree level, from the root down, and then the first leaf."""
         self.now = 0.0
         self.events = 0
         self.lookahead = lookahead
@@ -200,8 +202,8 @@ class Kernel:
         self.outside_events += 1
 
     def vote(self, time: float, handler: Handler, event: object) -> None:
-        """Schedule a yes vote. It runs after the plain events of its time and before those ``in_order``. It
-        has no effect before ``horizon``, so lanes may run past it."""
+        """Schedule a yes vote. At its time it runs after the events of ``at`` and before those of
+        ``in_order``. It has no effect for ``horizon`` seconds, so lanes may run past it."""
         due = self._votes.get(time)
         if due is None:
             self._check(time)
@@ -211,14 +213,14 @@ class Kernel:
         due.append(event)
 
     def in_order(self, time: float, key: Any, handler: Handler, event: object) -> None:
-        """Schedule an event that runs after the plain ones of its time, in the order of ``key``."""
+        """Schedule an event that runs after those of ``at`` at its time. Such events run in ``key`` order."""
         if time not in self._due:
             self._open(time)
         self._ordered.setdefault(time, []).append((key, handler, event))
         self.outside_events += 1
 
     def afar(self, time: float, key: Any, handler: Handler, event: object) -> None:
-        """Schedule an event that runs last at its time and affects no rank before ``horizon`` has passed."""
+        """Schedule an event that runs last at ``time``, and affects no rank before ``time + horizon``."""
         far = self._far.get(time)
         if far is None:
             self._check(time)
@@ -285,7 +287,7 @@ class Kernel:
         return self._far.pop(heapq.heappop(self._far_times))
 
     def _entries(self, time: float) -> int:
-        """Return the length of the queues outside lanes at ``time``, which is twice their events."""
+        """Return the length of the outside queues at ``time``. Each event takes two entries in them."""
         return len(self._due.get(time, ())) + len(self._votes.get(time, ()))
 
     def _run_lanes(self) -> bool:
@@ -417,7 +419,7 @@ class Kernel:
 
     @property
     def felt_from_afar(self) -> float:
-        """The earliest time at which an ``afar`` event can affect a rank."""
+        """The earliest time at which an event that was scheduled with ``afar`` can affect a rank."""
         return self._far_times[0] + self.horizon if self._far_times else math.inf
 
     def next_of(self, entries: int) -> float:
@@ -436,8 +438,8 @@ class Kernel:
         return self._first[0], self._first[1]
 
     def coming(self) -> Iterator[tuple[float, list[Any], list[Handler]]]:
-        """Yield the events outside lanes in order of time, without yes votes. Each item has the time, the
-        list [handler, event, handler, ...], and the handlers that run last."""
+        """Yield the outside events in order of time, without yes votes. Each item has the time, the list
+        [handler, event, handler, ...], and the handlers that were scheduled with ``in_order``."""
         times = self._times.copy()
         while times:
             time = heapq.heappop(times)
@@ -464,7 +466,7 @@ def _parted(lanes: list[Lane], numbers: Container[int]) -> tuple[list[Lane], lis
 
 @contextmanager
 def settled_heap(ranks: int = 0) -> Iterator[None]:
-    """Run the body, an emulation of ``ranks``, with existing objects excluded from garbage collection.
+    """Keep the garbage collector away from existing objects while a job of ``ranks`` ranks is emulated.
 
     A job of 98,304 ranks is some ten million long-lived objects without a cycle that dies; walking
     them costs more than the run. One collection moves them to the oldest generation, which these thresholds

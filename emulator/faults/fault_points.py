@@ -66,8 +66,8 @@ class Points:
             self.reached[name] += 1
 
     def reach(self, name: str, address: Address, now: float) -> tuple[AnyFault, ...]:
-        """The rank at ``address`` has reached a point. Returns the triggered faults of that rank alone; the
-        others are injected through a hub command."""
+        """Count that the rank at ``address`` has reached the point ``name``. Of the faults that this
+        triggers, return those that hit only that rank, and inject the others through a hub command."""
         self.reached[name] += 1
         process = self._job.processes.get(address)
         step = 0 if process is None else process.rank.member.step

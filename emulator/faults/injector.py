@@ -20,12 +20,12 @@ MANY = ("building", "link")  # targets for which the log also lists the replicas
 
 
 class Injector:
-    """Carries faults out and notes them.
+    """Carries out faults in an emulated job, and records them.
 
     happened:    every fault that took effect, as the schedule has it
     lasting:     those that have not ended yet; some never do
-    last_ended:  when the last of them had ended, seconds
-    careful:     positions at which a ring's messages may cause a no vote, although no link fails
+    last_ended:  the virtual time at which a fault last ended
+    careful:     positions whose lanes must not run ahead, as a message may cause a no vote on healthy links
     """
 
     def __init__(self, job: EmulatedJob, hub: Hub | None, effects: Effects, of_the_hub: Effects) -> None:

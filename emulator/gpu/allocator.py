@@ -32,7 +32,7 @@ Pool: TypeAlias = tuple[Stream, int, bool]  # stream, pool of a CUDA graph or 0,
 
 @dataclass(slots=True, eq=False)
 class Use:
-    """Holds the size and purpose of one allocation, which the record of the peak needs after it is freed."""
+    """Holds one allocation's size and purpose. It outlives the allocation, to explain the peak of memory."""
 
     size: int
     purpose: str

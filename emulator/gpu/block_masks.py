@@ -50,7 +50,8 @@ class BlockMasks:
         *more: Any,
         **options: Any,
     ) -> Any:
-        """Return a block mask as ``create_block_mask`` does. A ``compiled`` call skips the full mask."""
+        """Return a block mask as ``create_block_mask`` does. A very large one is also built at full size, as
+        on a GPU, unless the call is ``compiled``."""
         small = (B or 1) * (H or 1) * Q_LEN * KV_LEN <= self._limit
         exact = small or torch.device(device or "cuda").type != "cuda"
         if exact or not (compiled or _compile):

@@ -42,7 +42,8 @@ def store(target: Tensor | None, content: bytes | None) -> None:
 
 
 class Collective(NamedTuple):
-    """Carries out a collective at member ``own``. Tensors are CPU views, or None if they have no values."""
+    """Carries out a collective at the group's member number ``own``. Its tensors are CPU views, or None for
+    those that have no values."""
 
     exchange: Exchange
     own: int

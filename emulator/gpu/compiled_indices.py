@@ -51,7 +51,7 @@ def lookups(graph: GraphModule) -> Iterator[Lookup]:
 
 
 def count_tokens(machine: Machine, found: Sequence[Lookup]) -> None:
-    """Count the tokens of the largest embedding."""
+    """Record how many tokens the graph looks up in the embedding that has the largest vocabulary."""
     sizes = [(each.size, _example(each.indices).numel()) for each in found if each.name == "embedding"]
     if sizes:
         vocabulary, tokens = max((optimization_hint(rows), optimization_hint(count)) for rows, count in sizes)
@@ -71,7 +71,7 @@ def check_lookups(machine: Machine, found: Sequence[Lookup], inputs: dict[Node, 
 
 
 def _known_indices(machine: Machine, node: Node, inputs: dict[Node, Any]) -> Tensor | None:
-    """Return a CPU tensor with the values of ``node`` in any shape, or None if a kernel would make them."""
+    """Return the values of ``node`` as a CPU tensor of any shape, or None if only a kernel can tell them."""
     if any(writes(user, node) for user in node.users):
         return None
     if node in inputs:

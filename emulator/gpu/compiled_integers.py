@@ -20,7 +20,8 @@ from .placeholders import is_inexact
 
 
 class Prelude:
-    """Splits off the part of a graph that needs only integer tensors for which ``has_values`` holds."""
+    """Splits off the part of a graph that can be computed in advance, because it needs only integer tensors
+    with real values. ``has_values`` says whether a tensor has them."""
 
     def __init__(self, graph: GraphModule, has_values: Callable[[Tensor], bool]) -> None:
         self._graph = graph

@@ -55,9 +55,10 @@ def _duplicate_gpu(first: int, second: int, message: Message) -> str:
 
 
 class Exchange:
-    """Carries one group's messages. ``ranks`` are its global ranks, and ``own`` is an index into them.
+    """Carries one group's messages. ``ranks`` are its global ranks, and ``own`` is this rank's index in them.
 
-    process_of:  for each member, the process that acts for it; for a folded rank, the last real one before
+    process_of:  for each member, the process that acts for it. A folded rank has no process of its own, and
+                 uses that of the nearest lower rank that has one
     weights:     for each process, how many members it acts for
     """
 
@@ -77,7 +78,8 @@ class Exchange:
         combine: Callable[[list[Parts]], list[Parts]] = list,
         timeout: timedelta | None = None,
     ) -> list[Parts]:
-        """Return ``combine`` of the parts of all processes. Raises DistBackendError."""
+        """Gather the data of all processes, starting with ``own``, and return what ``combine`` makes of it.
+        Raises DistBackendError."""
         if self._own:
             self.send(0, own, COLLECTIVE)
             answer = self.receive(0, own, COLLECTIVE, timeout)

@@ -37,7 +37,8 @@ MOST_EXPERTS = 1024  # A wider choice is one among words or classes.
 
 
 class Shapes(NamedTuple):
-    """Holds a call's result and written arguments as meta tensors, its work, and its operations for MFU."""
+    """Holds what a call's shapes determine: its result and written arguments as meta tensors, the work from
+    which its time is predicted, and the FLOPs that MFU counts for it."""
 
     result: Any
     written: list[Tensor]
@@ -157,7 +158,7 @@ class Kernel:
         return inputs + [self._machine.access(t, True, exact and t.numel() <= most) for t in written]
 
     def _index_checks(self, named: dict[str, Any]) -> Iterator[Action]:
-        """Yield a check for each argument whose indices are the program's own, and not placeholders."""
+        """Yield a range check for each argument that holds indices, unless those are placeholders."""
         for allowed in refusals.index_ranges(self._op, named):
             access = self._machine.access(allowed.indices)
             if access.block is None or not access.block.invented:
@@ -291,8 +292,8 @@ class Kernel:
         return host_view(tensor) if access.has_values else placeholders.uniform(access)
 
     def _stand_in(self, tensor: Tensor) -> Tensor:
-        """Return a CPU tensor for an input. Linear algebra may need a full rank, so it gets the identity for
-        a matrix without values."""
+        """Return a CPU tensor for an input. In linear algebra, a matrix without values becomes the identity,
+        because the operator may need a matrix of full rank."""
         if "linalg" in self._name and tensor.ndim > 1 and not self._machine.access(tensor).has_values:
             return torch.eye(*tensor.shape[-2:], dtype=tensor.dtype, device="cpu").expand(tensor.shape)
         return self._readable(tensor)
@@ -353,7 +354,7 @@ class Kernel:
         return (lambda: [fill() for fill in fills]) if fills else None
 
     def _expected_value(self, named: dict[str, Any]) -> float:
-        """Return the placeholder of a floating-point result: the mean of random numbers, and else 1.
+        """Return the placeholder of a floating-point result: the mean for a random operator, and else 1.
 
         Rejection sampling, as in ``trunc_normal_``, would never accept a 1.
         """
@@ -362,7 +363,8 @@ class Kernel:
         return float(named.get("mean", 0)) if self._name == "normal_" else 1
 
     def _constant(self, call: Call, output: Tensor) -> float:
-        """Return the placeholder of an integer or boolean result, by running on one element of each input.
+        """Return an integer or boolean result's placeholder: the operator applied to one element of each
+        input.
 
         So ``isfinite(x).all()`` holds for skipped values, and ``isnan(x).any()`` does not.
         """

@@ -74,7 +74,7 @@ class Access(NamedTuple):
 
     @property
     def exact(self) -> bool:
-        """Whether it has values, and none of them stems from a skipped operation."""
+        """Whether the tensor has values, and none of them stems from a skipped operation."""
         return self.block is None or bool(self.block.has_values and not self.block.invented)
 
 
@@ -91,13 +91,13 @@ class Capture:
 
 
 class Machine:
-    """Holds the memory and streams of one process's mock GPUs, and what was found on them.
+    """Holds the memory and streams of one process's mock GPUs, and the mistakes that were found on them.
 
-    races:       one for each pair of source lines, and one for each line whose memory is freed too early
-    ignores:     says whether the race with this line is left out
+    races:       one data race for each pair of source lines, and for each line that frees memory too early
+    ignores:     given the description of a race, returns whether to leave it out
     on_finding:  called with a line about each race
     on_folded_peer: called with the ranks that a send or recv needs unfolded, before it is refused
-    flops:       of matrix products and convolutions, whether computed or skipped
+    flops:       the FLOPs of matrix products and convolutions, whether computed or skipped
     recorder:    lists the operations of the first steps, to predict their time
     communicators: the groups of NCCL that have been used
     in_flight:   the asynchronous collectives of each group
@@ -141,7 +141,7 @@ class Machine:
         self.backend = Backend(count, handlers)
 
     def visible(self) -> list[int]:
-        """Return the host's GPUs that this process sees. CUDA reads its variable at the first use."""
+        """Return the host's GPUs that this process sees. ``CUDA_VISIBLE_DEVICES`` counts as at first use."""
         return self._visible if self.user_pid else visible_gpus(self.count)
 
     def use(self, device: int = 0) -> None:
@@ -205,7 +205,7 @@ class Machine:
             use.purpose = purpose
 
     def collect(self) -> None:
-        """Free what torch has released. Call it with the lock."""
+        """Free the memory and the events that torch has released. Call it with the lock."""
         for address in self.backend.released():
             if address < 0:
                 self._events.pop(-address, None)
@@ -244,9 +244,9 @@ class Machine:
                 block.recorded_streams += (stream,)
 
     def access(self, tensor: Tensor, writes: bool = False, exact: bool = False) -> Access:
-        """Return ``tensor`` with its block. Raises RuntimeError if its storage has been freed.
+        """Return an ``Access`` to ``tensor`` and its memory block. Raises RuntimeError if that is freed.
 
-        ``exact``: it gets real values, not placeholders. An index tensor then keeps them up to a larger size.
+        ``exact`` says that it gets real values. An index tensor then keeps its values up to a larger size.
         """
         if not tensor.numel():
             return Access(tensor, None, writes)
@@ -266,9 +266,9 @@ class Machine:
     def enqueue(
         self, name: str, stream: Stream, accesses: Sequence[Access], work: Work | None = None
     ) -> None:
-        """Number an operation, record it and check it for races. Call it with the lock.
+        """Give an operation its number on ``stream``, record it, and check it for races. Hold the lock.
 
-        Without ``work``, it takes the time of moving its tensors once.
+        Without ``work``, its predicted time is that of moving its tensors once.
         """
         if self.fault is not None:
             self.fault()
@@ -295,7 +295,7 @@ class Machine:
                 self._checks_races = True
 
     def count_flops(self, flops: int) -> None:
-        """Count operations of the model, for MFU."""
+        """Add ``flops`` to the model's floating-point operations, from which MFU is computed."""
         if (backward := in_backward()) or flops:
             self.recorder.count_flops(flops, backward)
 
@@ -378,7 +378,7 @@ class Machine:
 
 
 def spread_invented(accesses: Sequence[Access]) -> None:
-    """Mark what an operation writes as invented, if the operation is skipped or reads invented values."""
+    """Mark an operation's outputs as holding placeholders, if it is skipped or reads placeholders."""
     blocks = [(block, writes) for _, block, writes in accesses if block is not None]
     if any(block.invented or not block.has_values for block, _ in blocks):
         for block, writes in blocks:

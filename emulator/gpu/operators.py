@@ -67,7 +67,7 @@ def register(machine: Machine) -> torch.library.Library:
 
 
 def _for_each(machine: Machine, name: str, /, *args: Any, **kwargs: Any) -> Any:
-    """Run the CPU's loop over the tensors, and time it as the one kernel that CUDA launches for them."""
+    """Run a foreach operator tensor by tensor, as the CPU does, but time it as CUDA's single kernel."""
     with machine.lock, PlainTorch(), machine.recorder.as_one_kernel(name):
         return operator_named("aten", name).redispatch(CPU, *args, **kwargs)
 

@@ -23,10 +23,10 @@ _CALL = torch.nn.Module._wrapped_call_impl
 
 
 def origin(size: int) -> str:
-    """Return what the running code would allocate memory for.
+    """Return a label that says what the running code allocates ``size`` bytes for.
 
-    That is the innermost of these: a part of torch that keeps buffers, and a module of the program's own.
-    Parameters, gradients and the optimizer's state are named later, when an optimizer steps.
+    It names the innermost caller that is a module of the program, or a part of torch that keeps buffers.
+    Parameters, gradients and the optimizer's state are labelled later, when an optimizer steps.
     """
     if size < MIB:
         return SMALL

@@ -22,7 +22,7 @@ def _pattern() -> Tensor:
 
 
 def fill(target: Tensor, constant: float = 0) -> None:
-    """Write placeholders to a CPU tensor: ``constant`` if it has integers or booleans."""
+    """Fill a CPU tensor with placeholders: ``constant`` for integers and booleans, else numbers near 1."""
     count = target.numel()
     if not is_inexact(target):
         target.fill_(constant)

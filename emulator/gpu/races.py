@@ -71,7 +71,7 @@ class Race(NamedTuple):
 
 
 class History:
-    """The accesses to one block of memory: by its tensor, and by tensors that had it before."""
+    """Records the accesses to one block of memory, by its present tensor and by earlier ones."""
 
     __slots__ = ("_live", "_freed")
 

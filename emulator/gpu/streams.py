@@ -61,7 +61,7 @@ class Streams:
             self.execute(queue[0][0])
 
     def execute(self, clock: Clock) -> None:
-        """Run what is queued up to ``clock``, and perhaps more. This orders nothing for the race check."""
+        """Run the work queued up to ``clock``, and perhaps more. The race check does not see it as a wait."""
         while self._random is not None and self._unfinished(clock):
             stream = self._random.choice([stream for stream in self._queues if self._can_run(stream)])
             for _ in range(self._random.choice((1, MAX_QUEUED))):

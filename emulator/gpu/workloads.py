@@ -137,7 +137,7 @@ def foreign_work(
 
 
 def attention_kind(kernel: str, query: Tensor, backward: bool) -> str:
-    """Return the kind of work of an attention kernel. In float32 one kernel serves for all."""
+    """Return the ``Work.kind`` of an attention kernel. In float32 all kernels count as the same kind."""
     return ("attention_32" if query.itemsize > 2 else kernel) + ("_backward" if backward else "")
 
 

@@ -1,8 +1,8 @@
 """Messages between the hub of a job and the hosts of its ranks.
 
 The hub has the consensus store, the launchers and the faults that wait for a phase; hosts have the processes.
-Workers need a latency on every message. It also applies within one process, so that the trace does not depend
-on the number of workers.
+Every message has a latency, which workers need in order to run ahead of each other. It also applies within
+one process, so that the trace does not depend on the number of workers.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class HubMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Start(HubMessage, frozen=True, array_like=True, tag=True):
-    """Start the processes of ``life``. ``warm_up_s``: how long its throw-away step takes.
+    """Start the processes of ``life``. Their throw-away first step takes ``warm_up_s``.
 
     hang:           positions whose processes hang as soon as they have started
     misconfigured:  whether it starts with another configuration than the job's
@@ -44,7 +44,7 @@ class Start(HubMessage, frozen=True, array_like=True, tag=True):
 
 
 class End(HubMessage, frozen=True, array_like=True, tag=True):
-    """End what is left of ``life``."""
+    """End those processes of ``life`` that still run."""
 
     life: Life
 
@@ -68,7 +68,7 @@ class AskToLeave(HubMessage, frozen=True, array_like=True, tag=True):
 
 
 class AskToGrow(HubMessage, frozen=True, array_like=True, tag=True):
-    """The shrunk ``life`` is to restart with more GPUs."""
+    """Ask the shrunk replica of ``life`` to restart with more GPUs."""
 
     life: Life
 

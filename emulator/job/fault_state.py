@@ -35,17 +35,17 @@ class Clock:
 
 
 class ProcessFaults:
-    """What is wrong with one process. Times in seconds.
+    """Holds the active faults of one process. Times are in seconds.
 
     clock:        its wrong clock, or None if it has the true time
     doom:         the error with which the next kernel fails
     chunks, ranges: how many of the next chunks and state ranges that it sends are corrupted in transit
-    asks:         how many of its next range requests kill their donor
-    host_slow:    how many times slower it hands out ranges
-    late:         (until, seconds): a step that begins before ``until`` waits so long for its samples
+    asks:         how many of its next requests for a range of a state kill the donor that they go to
+    host_slow:    how many times slower than usual it serves the ranges of its state
+    late:         pairs (until, seconds): a step that begins before ``until`` waits ``seconds`` for samples
     samples_at:   the time before which the loader delivers no samples
     full_until:   the time until which the disk is full
-    other_program: of a leader: its replica's results differ from the job's
+    other_program: set only at a leader: whether its replica's results differ from the job's
     """
 
     __slots__ = (

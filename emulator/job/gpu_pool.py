@@ -54,7 +54,7 @@ class GpuPool:
         self._broken[replica].clear()
 
     def allocate(self, replica: Replica, now: float) -> ShrunkLayout | None:
-        """Return the ``layout`` of the next life, and take the spares for it, unless it cannot start."""
+        """Take spares for the replica's next life and return its layout, or None if it must wait."""
         layout = self.layout(replica, now)
         if layout is None or not self.spares.count(now):
             return layout
@@ -73,7 +73,7 @@ class GpuPool:
         return self._shrunk(tuple(broken)) if self._settings.on_gpu_loss == "shrink" else None
 
     def should_grow(self, replica: Replica, running: ShrunkLayout, now: float) -> bool:
-        """Whether a restart with the GPUs that work now gains enough."""
+        """Whether the GPUs that work now would beat the ``running`` layout by enough to justify a restart."""
         needed = self._throughput(running) + self._least_gain
         possible = self.layout(replica, now) if needed < 1.0 else None
         return possible is not None and self._throughput(possible) > needed
@@ -84,8 +84,8 @@ class GpuPool:
         return min(layout.speed, layout.samples(self._config) / self._config.samples_per_step)
 
     def _replaceable(self, replica: Replica, now: float) -> dict[int, float]:
-        """Return when each broken host that can get a spare is repaired. The longest repairs get spares
-        first."""
+        """Map each broken host of ``replica`` that can get a spare to the time of its repair. The hosts that
+        are repaired last get spares first."""
         spares = self.spares.count(now)
         broken = self._broken[replica] = {gpu: at for gpu, at in self._broken[replica].items() if at > now}
         hosts: dict[int, float] = {}
@@ -115,8 +115,8 @@ class GpuPool:
 
 
 def break_even_gain(settings: RunSettings) -> float:
-    """The share of a replica that growing must gain. It costs one restart, and gains only until the next
-    failure of the replica, after which the repaired GPUs are used anyway."""
+    """Return the gain, as a share of a whole replica, at which growing pays for its restart. The gain lasts
+    only until the replica's next failure, after which the repaired GPUs are used anyway."""
     seconds = settings.reshard_seconds or settings.restart_seconds
     restart = draw_restart(settings.gpus_per_replica, seed=0, replica=0, life=0, seconds=seconds)
     return restart.seconds / (settings.replicas * settings.mtbf_seconds())

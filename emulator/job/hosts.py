@@ -25,7 +25,7 @@ Team = dict[Position, Process]  # the processes of one life of a replica
 
 
 class Hosts:
-    """The processes of the positions that are run here.
+    """Starts and ends the processes of the positions that this worker runs.
 
     teams:    the processes of each life that has not been ended
     warm_up:  how long the throw-away step of the present life takes, by replica
@@ -86,8 +86,8 @@ class Hosts:
             self._job.elsewhere.ended(command.life, now)
 
     def _attach_older(self, address: Address) -> None:
-        """Route ``address`` to its older process again. This is for a successor that was started too early
-        and ended before registering, so that it never fenced the older process."""
+        """Send the messages for ``address`` to its previous process again, if that is alive. This is needed
+        when a successor was started too early and ended before it registered, and so never fenced it."""
         replica, position = address
         for life in sorted((life for life in self.teams if life[0] == replica), reverse=True):
             older = self.teams[life].get(position)

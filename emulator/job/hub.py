@@ -111,7 +111,7 @@ class Hub:
     # -- reports from leaders -----------------------------------------------------------------------------
 
     def noted(self, leader: AnyLeader, note: f.Note, now: float) -> None:
-        """Handle a leader's report: update spans and states, and trigger faults that wait for its phase."""
+        """Update the trace and the replica's state from a leader's note, and inject the faults now due."""
         if note.what == "registered":
             self._log_start(leader, now)
         elif note.what == "growing":
@@ -160,7 +160,7 @@ class Hub:
             self._spans.begin(replica, "catch-up", now)
 
     def _state(self, replica: Replica, state: str) -> None:
-        """Set the replica's state, unless it is being ended."""
+        """Set the state that is shown for the replica, such as "up", unless the replica is being ended."""
         if self.launcher.runs(replica):
             self.launcher.states[replica] = state
 
@@ -207,7 +207,7 @@ class Hub:
         self._spans.begin(replica, "restart", now)
 
     def all_down(self, now: float) -> None:
-        """End a run that waits for its replicas to exit (``agreed_end``), as none runs or will run again."""
+        """Note that no replica runs or will run again. With the setting ``agreed_end``, this ends the run."""
         if self.settings.agreed_end:
             self.over = min(self.over, now + 2 * COMMAND_S)
             self.kernel.end_by(self.over)

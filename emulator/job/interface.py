@@ -43,7 +43,7 @@ class FoldsOfJob(FoldedReplica, Protocol):
 
 
 class PointsOfJob(PointsOfProcess, Protocol):
-    """Faults that wait for a fault point."""
+    """Watches processes for fault points, and injects the faults that wait for them."""
 
     def watch(self, process: Process) -> None: ...
 
@@ -59,10 +59,10 @@ class FaultsOfJob(Protocol):
 class Crossing(OtherWorkers, Protocol):
     """The link to the other processes of an emulation.
 
-    positions:   whose ranks are run here
-    is_hub:      whether the hub is here
-    over:        when the run is over, as far as is known, virtual seconds
-    interrupted: the run is to end before the next window
+    positions:   the positions whose ranks this process runs
+    is_hub:      whether this process runs the hub
+    over:        the virtual time at which the run is over, as far as it is known
+    interrupted: whether the run is to end before the next window
     """
 
     is_hub: bool
@@ -78,14 +78,14 @@ class Crossing(OtherWorkers, Protocol):
 
 
 class WorkersWithHub(OtherReplicas, Protocol):
-    """The other processes of a run, including the hub's, as a worker that runs replicas sees them."""
+    """A real-time worker's link to the other workers and to the hub's process."""
 
     @property
     def hub(self) -> HubOfLeaders: ...
 
 
 class WorkersOfHub(Protocol):
-    """The processes that run all replicas, seen from the hub. ``final_states``: one for each leader."""
+    """The hub's link to the workers of a real-time run. ``final_states`` has a row for each leader."""
 
     final_states: list[list[Any]]
 
@@ -94,7 +94,7 @@ class WorkersOfHub(Protocol):
 
 
 class EmulatedJob(JobOfProcess, Protocol):
-    """One job, as hosts, hub, faults and shortcuts see it.
+    """The interface of an emulated job that its hosts, hub, faults and shortcuts use.
 
     positions:  the positions that this worker runs
     zombies:    leaders that were taken for dead

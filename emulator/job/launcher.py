@@ -224,7 +224,7 @@ class Launcher:
             self._hub.kernel.afar(now + 2.0 * COMMAND_S, life, self.ended, life)
 
     def host_lost(self, replica: Replica, now: float) -> None:
-        """Handle the loss of the machine that runs all processes of the replica."""
+        """Treat all processes of the replica as dead and gone, because the machine that ran them is lost."""
         self._died(Died((replica, self.lives[replica] - 1), 0), now)
         for life in [life for life in self._ending if life[0] == replica]:
             self.ended(life, now)
@@ -253,7 +253,8 @@ class Launcher:
         self._restart_later(replica, now)
 
     def _look(self, replica: Replica, now: float) -> None:
-        """Restart a hung leader: one that has no lease although the store is reachable."""
+        """Check periodically for a hung leader, which has no lease although the store is reachable, and
+        restart its replica."""
         hub = self._hub
         hub.kernel.at(now + LOOKS_EVERY_S, self._look, replica)
         incarnation = self._registered.get((replica, self.lives[replica] - 1), 0)

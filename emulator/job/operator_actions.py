@@ -100,8 +100,8 @@ class OperatedLauncher(Launcher):
         super().lose(replica, now)
 
     def reconfigure(self, replica: Replica, now: float, program: bool = False) -> bool:
-        """Restart ``replica`` with another configuration or ``program``. Return False, and do nothing, if it
-        is not running or is misconfigured already."""
+        """Restart ``replica`` with another configuration or, if ``program`` is true, another program. Return
+        False, and do nothing, if it is not running or is misconfigured already."""
         if not self.runs(replica) or replica in self._misconfigured:
             return False
         self._misconfigured[replica] = program

@@ -107,12 +107,12 @@ class Process(ProcessState):
         self.handle(event, now)
 
     def on_clock(self, event: e.TimerFired, now: float) -> None:
-        """Handle a ring's chunk timer, or drop it if its round is over, as it usually is."""
+        """Pass a ring's chunk timer to the protocol, or drop it if its round is over, as it usually is."""
         if event.tag in self.rank.member.shares:
             self.handle(event, now)
 
     def on_last_bucket(self, event: e.BucketReady, now: float) -> None:
-        """Handle the end of the backward pass."""
+        """Free the activations at the end of the backward pass, and tell the hub and the protocol of it."""
         if self.job.alike.deferred_lanes:
             self.job.alike.settle(self.lane)
         if self.deaf:
@@ -176,7 +176,7 @@ class Process(ProcessState):
     # -- messages --------------------------------------------------------------------------------
 
     def post(self, effect: f.Post, now: float) -> None:
-        """The hot path: reduce and forward one chunk."""
+        """Reduce one chunk and forward it to the next rank of the ring. This is the emulator's hot path."""
         buffers = self.rings[effect.round]
         give, take = effect.give, effect.take
         if take >= 0:
@@ -210,7 +210,8 @@ class Process(ProcessState):
                 buffers.at(arrival, buffers.right, chunk)
 
     def _deliver_chunk(self, buffers: RingBuffers, chunk: m.Chunk, arrival: float, now: float) -> None:
-        """Deliver a chunk on the slow path: for a remote or dead neighbour, a fault, or a ``Sent`` event."""
+        """Deliver a chunk on the slow path, which is taken if the neighbour is remote or dead, a fault is
+        active, or the sender needs a ``Sent`` event."""
         if buffers.right is None and self.job.elsewhere is None:
             broken_links.refused(self, buffers.target, now, now)
             return
@@ -252,8 +253,7 @@ class Process(ProcessState):
         self.tell_mate(to, found[1], message, now + found[0])
 
     def tell_mate(self, to: Address, hearer: Handler | None, message: m.Message, arrival: float) -> None:
-        """Schedule ``message`` for a rank of the own replica. ``hearer`` is None if another worker runs
-        it."""
+        """Schedule ``message`` for the handler ``hearer`` of a rank in this replica; None if it is remote."""
         job, kernel, kind = self.job, self.job.kernel, type(message)
         ordered = False
         if kind is m.Vote:
@@ -276,8 +276,8 @@ class Process(ProcessState):
             job.lanes[to[1]].voting = True  # what it answers may end the round without any vote
 
     def _note_vote(self, yes: bool, arrival: float) -> bool:
-        """Note a vote, and return whether it needs ordered delivery. Only the first "no" is forwarded, so
-        simultaneous "no" votes, and the votes after them at that instant, are ordered by sender."""
+        """Note a vote, and return whether it must be delivered in the order of senders. That holds for a "no"
+        and for later votes of the same instant, because only the first "no" is forwarded."""
         if not yes:
             self.no_at = arrival
         return self.no_at == arrival
@@ -387,7 +387,7 @@ class Process(ProcessState):
             self.job.kernel.at(launched.ready[-1] + STALL_AFTER_S, self._stick, None)
 
     def hears_ready(self, last: bool) -> Handler:
-        """The handler for BucketReady."""
+        """Return the handler for a ``BucketReady`` event. The ``last`` bucket has a handler of its own."""
         return self.on_last_bucket if last else self.handler
 
     def _note_computed(self, plan: Plan, samples: Samples, reused: bool, now: float) -> None:

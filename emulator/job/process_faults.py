@@ -60,7 +60,7 @@ def fail(process: ProcessState, reason: str, now: float) -> None:
 
 
 def kernel_fails(process: ProcessState, now: float) -> bool:
-    """Whether the kernel that is to run now ends the process."""
+    """If a fault makes the next kernel fail, end the process with that error and return True."""
     faults = process.faults
     if faults is None or not faults.doom:
         return False
@@ -74,7 +74,7 @@ def samples_at(process: ProcessState, reuse: bool, now: float) -> float:
 
 
 def save_fails(process: ProcessState, effect: f.SaveShard, now: float) -> bool:
-    """Whether a shard cannot be written, for the disk is full."""
+    """If a fault has filled the disk, tell the protocol that the shard was not saved, and return True."""
     if process.faults is None or now >= process.faults.full_until:
         return False
     failed = e.Saved(effect.name, False, "no space is left on the disk")

@@ -34,12 +34,13 @@ from .ring_buffers import RingBuffers
 
 
 class ProcessState(abc.ABC):
-    """A rank's process. ``alive`` until it crashes or is ended; ``stuck``: it hangs, and handles no event.
+    """Holds the state of a rank's process. It is ``alive`` until it crashes or is ended.
 
-    leads: it is its replica's leader: at position 0, and not presumed dead
-    mates: the processes of its life of the replica, by position
-    faults:   its fault state; None while it is healthy
-    sent:  messages sent, for the report; weight: for how many positions (``folding.py``)
+    stuck:  whether it hangs, and so handles no event
+    leads:  whether it is its replica's leader: at position 0, and not presumed dead
+    mates:  the processes of the same life of its replica, by position
+    faults: its fault state; None while it is healthy
+    sent, weight: how many messages it has sent, and how many positions it stands for (``folding.py``)
     """
 
     __slots__ = (
@@ -104,8 +105,7 @@ class ProcessState(abc.ABC):
 
     @abc.abstractmethod
     def tell_mate(self, to: Address, hearer: Handler | None, message: m.Message, arrival: float) -> None:
-        """Schedule ``message`` for a rank of the own replica. ``hearer`` is None if another worker runs
-        it."""
+        """Schedule ``message`` for the handler ``hearer`` of a rank in this replica; None if it is remote."""
 
     @abc.abstractmethod
     def on_changed(self, event: Any, now: float) -> None:
@@ -186,7 +186,7 @@ class PointsOfProcess(Protocol):
 
 
 class JobOfProcess(Protocol):
-    """What a process needs from its job. ``votes``: ranks that voted yes, while lockstep records."""
+    """What a process needs from its job. While lockstep records a lane, ``votes`` collects the yes voters."""
 
     config: JobConfig
     kernel: Kernel

@@ -1,4 +1,4 @@
-"""Links inside a replica that fail: what was lost is sent again, in order, until the connection is reset."""
+"""Resends the messages that a failing link inside a replica has lost, in order, until it is reset."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def send_again(process: ProcessState, to: Address, now: float) -> deque[m.Messag
 
 
 class _Resending:
-    """Retries the unsent messages to one mate. ``_since``: time of the last successful send."""
+    """Retries the unsent messages to one rank of this replica. ``_since`` is when one last got through."""
 
     def __init__(self, process: ProcessState, to: Address, now: float) -> None:
         self._process, self._to, self._since = process, to, now

@@ -25,14 +25,14 @@ def transfer_sizes(shape: Geometry, index: int) -> tuple[int, ...]:
 
 
 class RingLink(NamedTuple):
-    """How a rank sends chunks to the next one of its ring.
+    """Holds what a rank needs to send chunks to the next rank of its ring.
 
-    incarnation: the sender's
-    at:          schedules an event of its position's ring
-    reduce_s:    the seconds that its device needs to reduce a byte
-    target:      the next rank; ``hears``: its handler of chunks, None where it is not run here
-    nic, free:   the rank's own NIC, and until when each NIC is busy
-    latency_s, byte_s: of the link, while the network has no fault
+    incarnation:   the sender's incarnation
+    at:            schedules an event in the lane of this ring
+    reduce_s:      the seconds that the sender's device needs to reduce a byte
+    target, hears: the next rank, and its handler of chunks, which is None if it is not run here
+    nic, free:     the index of the sender's NIC, and the time until which each NIC is busy
+    latency_s, byte_s: the link's latency and seconds for each byte, while the network has no fault
     """
 
     incarnation: Incarnation
@@ -48,12 +48,12 @@ class RingLink(NamedTuple):
 
 
 class RingBuffers:
-    """Holds one rank's slots for a round, beside the fields of its ``RingLink``.
+    """Holds one rank's slots for a round, and a copy of the fields of its ``RingLink``.
 
-    take, produce:  of the device's exchange
+    take, produce:  the device's methods that add to a received chunk, and that make a first one
     incoming:       receive slots: a chunk that comes before its slot is free overwrites what is there
     slots:          what each send slot holds, for a chunk that is sent again
-    slow:           chunks take the slow path, ``Process._deliver_chunk``
+    slow:           whether chunks take the slow path, ``Process._deliver_chunk``
     """
 
     __slots__ = (

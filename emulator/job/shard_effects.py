@@ -14,7 +14,7 @@ MEMORY_BPS = 2e12  # bytes a second that a device reads of its own memory, besid
 
 
 def restore(process: ProcessState, effect: f.Restore, now: float) -> None:
-    """Stage a shard from storage; one that storage does not have fails at once."""
+    """Load a shard from storage, ready to be installed. A missing or damaged shard fails at once."""
     state, wrong = process.job.stored_state(effect.name, process.address[1], process.device)
     if wrong:
         failed = e.Restored(effect.lineage, False, f"checkpoint {effect.name} {wrong}")
@@ -48,8 +48,8 @@ def recompute(process: ProcessState, effect: f.Recompute, now: float) -> None:
 
 
 def prove(process: ProcessState, effect: f.Try, now: float) -> None:
-    """Recompute the samples of a proof on the leader's device, whose result stands for the replica's. Other
-    ranks are left out, or they would begin the first round with the trial still in their queues."""
+    """Compute the trial gradient by which a new life shows that it runs the job's program (design 3.13). Only
+    the leader's device does, or the other ranks would begin the first round with the trial still queued."""
     if process.address[1] == 0:
         ranges = effect.ranges
         _, done = process.device.recompute(ranges, process.job.read(ranges).corpus, max(now, process.warm_at))
@@ -57,8 +57,8 @@ def prove(process: ProcessState, effect: f.Try, now: float) -> None:
 
 
 def attest(process: ProcessState, ranges: Ranges, done: float, tried: bool) -> None:
-    """Tell a leader its replica's result at the time ``done``. Emulated gradients have no rounding, so the
-    sketch only needs to tell the programs apart."""
+    """At the time ``done``, give a leader the sketch by which its replica's gradient is compared with others.
+    Emulated gradients have no rounding, so the sketch only needs to tell different programs apart."""
     if process.address[1] == 0:
         device = process.device
         is_other = process.faults is not None and process.faults.other_program

@@ -10,7 +10,8 @@ OnSpan = Callable[[Replica, str, float, float, dict[str, object]], None]
 
 
 class Spans:
-    """Open spans of each replica; ``on_span(replica, name, start, end, args)`` gets each at its end."""
+    """Tracks each replica's open spans. At a span's end it calls
+    ``on_span(replica, name, start, end, args)``."""
 
     def __init__(self, on_span: OnSpan | None) -> None:
         self._on_span = on_span

@@ -1,7 +1,7 @@
 """Where the spare hosts of an emulated job stand, and which of them a replica gets.
 
-The launcher's rule decides (``ftruntime/placement.py``). It leaves no seat empty while any building has a
-spare, so a replica can come to span buildings. That does not slow the replica here, because the network
+The launcher's rule decides (``ftruntime/placement.py``). It replaces every broken host while any building has
+a spare, so a replica can come to span buildings. That does not slow the replica here, because the network
 within a replica is not modelled.
 """
 
@@ -15,9 +15,9 @@ from ftruntime.protocol.ids import Replica
 
 
 class SpareHosts:
-    """``spares`` hosts, dealt evenly to the buildings of ``replicas`` replicas of ``seats`` hosts each.
+    """Tracks ``spares`` spare hosts, which begin evenly spread over the buildings that the job uses.
 
-    Times must not go back.
+    Each replica needs ``seats`` hosts. The time ``now`` must never decrease from call to call.
 
     spanning:  the replicas whose hosts stand in several buildings
     """

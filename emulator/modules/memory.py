@@ -16,12 +16,12 @@ from .model import mocked
 class Footprint(NamedTuple):
     """Holds a mocked model's number of parameters, and the bytes that this rank's GPU would need.
 
-    numbers:     parameters of the model, of all ranks of a replica
-    parameters:  this rank's shard
-    gradients:   of its shard
-    optimizer:   the optimizer's tensors; 0 before it has any
-    gathered:    parameters of two FSDP modules at once: the one that computes, and the next
-    kept:        the activations that modules saved for backward in the last forward pass
+    numbers:     the number of parameters in the whole model
+    parameters:  the bytes of this rank's shard
+    gradients:   the bytes of that shard's gradients
+    optimizer:   the bytes of the optimizer's tensors; 0 before it has any
+    gathered:    the bytes of two unsharded FSDP modules: the one that computes, and the next
+    kept:        the bytes of the activations that modules saved for backward in the last forward pass
     """
 
     numbers: int
@@ -57,7 +57,7 @@ def footprint(model: nn.Module, optimizer: torch.optim.Optimizer | None = None) 
 
 
 def _optimizer(model: nn.Module, shards: dict[str, Tensor], optimizer: torch.optim.Optimizer) -> int:
-    """Return the optimizer's bytes at full size, by counting its tensors for each small parameter."""
+    """Return the optimizer's bytes for the real model, from the tensors that it keeps for each stand-in."""
     size = 0
     for name, value in mocked(model).values.items():
         kept = [t for t in optimizer.state.get(value, {}).values() if isinstance(t, Tensor)]

@@ -17,9 +17,9 @@ MARK = "_fthsdp_mocked"
 class Mocked:
     """The state attached to a mocked ``model``.
 
-    common:   what its mocks have in common, as the bytes kept for the backward pass
+    common:   the state that its mocks share, such as the bytes kept for the backward pass
     buckets:  one for each FSDP module, in the order in which a backward pass finishes them; none without FSDP
-    values:   name of a trained parameter -> this rank's small one that stands for it, in the model's order
+    values:   this rank's small stand-in for each trained parameter, by name and in the model's order
     """
 
     def __init__(self, model: nn.Module) -> None:

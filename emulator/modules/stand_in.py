@@ -9,7 +9,8 @@ from . import weightless
 
 
 class Emulated:
-    """Mocks the Trainer's model. ``begin`` puts new modules on meta; ``train`` returns the small stand-in."""
+    """Mocks the Trainer's model. ``begin`` puts new modules on the meta device, and ``train`` returns the
+    small model that is trained in its place."""
 
     def begin(self) -> None:
         weightless.begin()

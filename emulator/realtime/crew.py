@@ -91,8 +91,8 @@ class HostCrew:
         return worker
 
     def _bury(self, worker: HostProcess) -> None:
-        """Reap the worker and truncate its partial log block, whose effects no other process has seen. Raises
-        WorkersError if it failed by itself."""
+        """Reap the worker, and cut an incomplete last block off its log; no other process has seen the
+        effects of that block. Raises WorkersError if the worker failed by itself."""
         worker.process.join(REAPED_S)
         worker.end()
         del self._workers[worker.number]
@@ -111,8 +111,8 @@ class HostCrew:
         write_atomic(self._log.with_name(PIDS), msgspec.json.encode(found) + b"\n")
 
     def gently(self) -> contextlib.AbstractContextManager[None]:
-        """Defer Ctrl-C to the end of a turn. Within a turn it could break the shutdown of the workers, and
-        the resulting error would hide the Ctrl-C (!)."""
+        """Defer Ctrl-C to the end of a turn of the event loop. Within a turn it could break the shutdown of
+        the workers, and the resulting error would hide the Ctrl-C (!)."""
         return gently(self.crossing)
 
     def finish(self) -> None:

@@ -92,7 +92,8 @@ class StoreWatch(Envelope, frozen=True, array_like=True, tag=True):
 
 
 class LeaderStatus(msgspec.Struct, frozen=True, array_like=True):
-    """Describes a leader. It ``leads`` unless it is presumed dead, and ``trains`` in a training round."""
+    """Describes a leader. ``leads`` is false if it is presumed dead, and ``trains`` is true while its replica
+    trains in the current round."""
 
     life: Life
     incarnation: Incarnation
@@ -102,7 +103,8 @@ class LeaderStatus(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LeaderNote(Envelope, frozen=True, array_like=True, tag=True):
-    """Reports a leader's progress. ``what`` is a protocol note if ``note``, else a method of the hub."""
+    """Reports a leader's progress. ``what`` names a note of the protocol if ``note`` is true, and otherwise
+    the method of the hub to call."""
 
     leader: LeaderStatus
     what: str

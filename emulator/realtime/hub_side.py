@@ -62,9 +62,9 @@ class HubSide(Side):
     """The hub's links to its workers.
 
     start:     starts a worker, given its number, its replicas, and the clock's reading at virtual time 0
-    final_states:  of all leaders, once workers have been shut down
+    final_states:  a row for each leader, once the workers have been shut down
     gone:      the numbers of the workers that sent Farewell
-    farewells: of workers that ended by themselves
+    farewells: the Farewell messages of the workers that ended by themselves
     """
 
     is_hub = True
@@ -106,7 +106,8 @@ class HubSide(Side):
     # -- turns -------------------------------------------------------------------------------------------
 
     def next(self, stop: float) -> tuple[float] | None:
-        """Take a turn, and return the virtual time to run up to, or None at the end. Raises WorkersError."""
+        """Run one turn of the event loop. Return the virtual time up to which events may run, or None if the
+        run is over. Raises WorkersError."""
         self.turn()
         self._look_at_workers()
         # Unlike workers, the hub postpones no events: lateness at the store is not a fault.
@@ -115,7 +116,7 @@ class HubSide(Side):
         return None if over else (self.until,)
 
     def _gather(self) -> None:
-        """Start all workers, and the clock when they are connected. Raises WorkersError."""
+        """Start all workers, wait until they are connected, and then start the clock. Raises WorkersError."""
         for replicas in self._shares:
             self._engage(next(self._numbers), replicas)
         limit = time.monotonic() + self._seconds
@@ -160,7 +161,7 @@ class HubSide(Side):
                 self._listen(worker)
 
     def _listen(self, worker: Worker) -> None:
-        """Detect the start and end of a partition. Workers send at least two messages a second."""
+        """Note when ``worker`` falls silent or is heard again. Workers send at least twice a second."""
         heard = self.heard.get(worker.number)
         silent = heard is not None and time.monotonic() - heard > CUT_OFF_S
         if silent and worker.number not in self._cut and not worker.stopped:

@@ -30,11 +30,11 @@ STOPPED_S = 0.5  # a process that is this late was paused: its overdue events ar
 class Side(abc.ABC):
     """Holds the clock, links and event loop of one process of a real-time run: the hub or a worker.
 
-    number: of this process; 0 is the hub, and no number is given twice
-    port:   at which it listens; 0: any free one. Raises OSError if it is taken
+    number: identifies this process; 0 is the hub, and no number is given twice
+    port:   the port at which it listens; 0: any free one. Raises OSError if it is taken
     token:  the secret of the run, without which no connection is accepted
-    until:  virtual seconds before which everything has run
-    interrupted: the run is to end before the next turn
+    until:  the virtual time before which all events have run
+    interrupted: whether the run is to end before the next turn
     """
 
     def __init__(self, number: int, port: int, token: bytes, speed: float) -> None:
@@ -145,12 +145,12 @@ class Side(abc.ABC):
 
     @abc.abstractmethod
     def hear(self, other: int, envelope: AnyEnvelope) -> None:
-        """Handle a message from process ``other``."""
+        """Called for each message that arrives from process ``other``."""
 
     @abc.abstractmethod
     def connected(self, other: int) -> None:
-        """Handle a new link with process ``other``."""
+        """Called when a link with process ``other`` has been made."""
 
     @abc.abstractmethod
     def lost(self, other: int) -> None:
-        """Handle the loss of the link with process ``other``."""
+        """Called when the link with process ``other`` has been lost."""

@@ -66,7 +66,7 @@ class WorkerSide(Side):
         self._beat()
 
     def next(self, stop: float) -> tuple[float] | None:
-        """Take a turn, and return the virtual time to run up to, or None when the run is over."""
+        """Run one turn of the event loop. Return the virtual time to run up to, or None at the end."""
         self.turn()
         # Possibly before any link was up (!).
         orphaned = self._parent is not None and not self._parent.is_alive()

@@ -152,8 +152,8 @@ class RehearsedExecution(Execution):
             substitute(f"straggler handling ({asked.stragglers})", "turned off")
 
     def works(self, ordered: Iterator[Work]) -> Iterator[Work]:
-        """Yield each work at the model's full size. Raises ConfigError if the first one shows that no step
-        can end within the round's timeout."""
+        """Yield each ``Work`` with buckets of the model's full size, and inject the faults that are due.
+        Raises ConfigError if the first one shows that no step can end within the round's timeout."""
         for work in steps(self._injector, ordered):
             for byte in bytes_to_spoil(self._injector, self.trainee):
                 self.machine.as_hardware(partial(byte.bitwise_xor_, FLIPPED_BIT))

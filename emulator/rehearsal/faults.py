@@ -39,7 +39,7 @@ def is_shared(fault: AnyFault) -> bool:
 
 
 def victims(fault: AnyFault, shape: JobShape) -> dict[int, int]:
-    """Map each replica that the fault hits to the position at which it begins.
+    """Map each replica that the fault hits to the position of the rank at which the fault begins.
 
     The replica's other ranks stop or end with that rank. A fault without a target begins at any leader.
     """

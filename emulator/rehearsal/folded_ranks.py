@@ -1,9 +1,9 @@
-"""Runs the protocol of the ranks of a replica that do not run the program.
+"""Runs the protocol for a replica's folded ranks, which are those that do not run the program.
 
-One rank of each class (``Rehearsal.seating``) has the runtime's driver, connections and a journal, and
-trains a ``SmallShard``. They are threads of one process without torch, a child of the replica's rank 0.
-Over a pipe it gets the settings, then the digest of the samples whenever the program has a gradient, and
-None when the program has left its loop.
+One rank of each class (``Rehearsal.seating``) has the runtime's driver, connections and a journal, and trains
+a ``SmallShard``. These ranks are threads of one process without torch, a child of the replica's rank 0. Over
+a pipe, that process gets the settings, then the digest of the samples whenever the program has a gradient,
+and None when the program has left its loop.
 """
 
 from __future__ import annotations
@@ -84,8 +84,8 @@ class FoldedLeader(RehearsedDriver):
 class FoldedRank(RehearsedDriver):
     """The driver of a rank that runs the protocol but not the program.
 
-    ``digests`` receives one item for each work of the program, since all ranks of a replica get the same
-    works.
+    ``digests`` receives the hash of the samples each time that the program computes a ``Work``. All ranks of
+    a replica get the same works, so this rank needs exactly one hash for each of its own.
     """
 
     def __init__(self, rehearsal: Rehearsal, leader: Settings, position: int) -> None:
@@ -113,7 +113,7 @@ class FoldedRank(RehearsedDriver):
 
 
 class FoldedInjector(RehearsalInjector):
-    """Strikes a rank that is one thread of the process."""
+    """Injects faults into a folded rank, which is only one thread of its process."""
 
     def __init__(self, rehearsal: Rehearsal, driver: FoldedRank) -> None:
         super().__init__(rehearsal, driver.address)

@@ -81,7 +81,7 @@ def _adapt_transformers(machine: Machine) -> None:
 
 
 def _resolve_locally(resolve: Callable[..., Any], **options: Any) -> Any:
-    """Return the checkpoint's files if they are all on this host, and else one file that stands for them."""
+    """Return the checkpoint's files if they are all on this host, and else one tiny placeholder file."""
     if options.get("gguf_file") or options["pretrained_model_name_or_path"] is None:
         return resolve(**options)
     local = {**(options.get("download_kwargs") or {}), "local_files_only": True, "force_download": False}

@@ -71,7 +71,8 @@ class Launch:
         return status
 
     def _adapt(self, environment: dict[str, str]) -> dict[str, str]:
-        """Give a process its rank in the unfolded replica, and report a restart that no fault explains."""
+        """Return ``environment`` with the rank that the process would have if no rank were folded. Also
+        report a restart that no fault explains."""
         rehearsal = self.rehearsal
         if not rehearsal.replicas:
             return environment

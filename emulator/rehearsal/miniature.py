@@ -30,10 +30,10 @@ CHUNK_BYTES = 16 << 10
 
 
 class Miniature(SmallShard):
-    """A small ``Trainee`` that stands in for ``trainee`` towards the driver.
+    """A small ``Trainee`` that the driver sees in place of ``trainee``.
 
-    ``ftar`` has the sizes of the real buckets and slots. ``bucket_bytes`` are those of the miniature's
-    buckets, which lie in ``place``.
+    ``ftar`` has the sizes of the real buckets and slots. ``bucket_bytes`` has the sizes of the miniature's
+    buckets, and ``place`` is the memory that holds them.
     """
 
     def __init__(self, trainee: TorchTrainee, ftar: Ftar, place: ComputeMemory) -> None:

@@ -48,7 +48,7 @@ class MockPlatform(Platform):
         return super().stream(device) if device == "cpu" else (MockStream(self._machine, device), 1)
 
     def flush(self, device: str) -> None:
-        """Return no flush, since no NIC writes to a mock GPU."""
+        """Return None, since no NIC writes to a mock GPU, and so no writes need to be flushed."""
 
     def wire(self, me: MemberId, engine: Engine) -> Wire:
         return MockWire(me, engine, self._delay_s or (lambda replica: 0.0))

@@ -1,6 +1,6 @@
 """Forks the launcher's warm processes from one that has imported torch, which saves seconds for each job.
 
-From there on they run as under ``fthsdp launch``: they import the script's libraries, and fork its ranks.
+As under ``fthsdp launch``, a *warm process* then imports the script's libraries, and forks its ranks.
 """
 
 from __future__ import annotations

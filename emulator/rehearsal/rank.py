@@ -46,7 +46,7 @@ def prepare() -> None:
 
 
 def enter(is_fork: bool) -> None:
-    """Begin a rank, which is a fork of the warm process, or a Python that the program has started."""
+    """Set up a rank: a fork of the launcher's warm process if ``is_fork``, else a child of the program."""
     rehearsal = _settings()
     machine = installed()
     assert machine is not None
@@ -70,7 +70,7 @@ def enter(is_fork: bool) -> None:
 
 
 class _PrivateUnpickler(pickle.Unpickler):
-    """Makes objects of the classes of this process, which have private names (``ftruntime.launch.hook``)."""
+    """Unpickles objects whose classes this process has imported under private names (``launch.hook``)."""
 
     def find_class(self, module: str, name: str) -> Any:
         return getattr(__import__(module, fromlist=[name]), name)

@@ -1,4 +1,7 @@
-"""Rehearses a command for several values of its placeholders, and ranks those that fit by their speed."""
+"""Rehearses a command for several values of its placeholders, and ranks those that fit by their speed.
+
+An *axis* is a placeholder with the list or range of values that ``--vary`` gives it.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,7 @@ def label_of(values: Values) -> str:
 
 
 def parse_axes(texts: Sequence[str], words: Sequence[str]) -> Axes:
-    """Return the values of each ``--vary``, whose placeholder must be in ``words``. Raises ConfigError."""
+    """Parse the ``--vary`` options, whose placeholders must occur in ``words``. Raises ConfigError."""
     axes: Axes = {}
     for text in texts:
         if not (found := AXIS.fullmatch(text)) or found[1] in axes:
@@ -87,7 +90,7 @@ def filled(word: str, values: Mapping[str, str]) -> str:
 
 
 def listed(axes: Axes) -> list[Values]:
-    """Return each combination of the listed values. A range has its first value in all of them."""
+    """Return every combination of the axes' values, in which a range contributes only its first value."""
     choices = [[str(each[0])] if isinstance(each, range) else each for each in axes.values()]
     return [dict(zip(axes, values, strict=True)) for values in itertools.product(*choices)]
 
@@ -174,7 +177,7 @@ def lines(axes: Axes, found: Sequence[Trial], tokens_given: bool = False) -> Ite
 
 
 def _findings(trial: Trial, faster: Sequence[Trial]) -> Iterator[str]:
-    """Yield the figures of a trial that fits, and then what limits the trust in them."""
+    """Yield the memory and speed of a trial that fits, and then any reasons to doubt them."""
     figures = f"{format_bytes(trial.summary['memory']['spare_bytes'])} to spare"
     if (step := trial.step) is None:
         yield f"{figures}, but no optimizer has stepped twice, and training may need more"

@@ -21,7 +21,7 @@ from .settings import Rehearsal
 
 
 class RehearsalInjector(Injector):
-    """Strikes the rank ``address``. A fault begins at one rank of a replica, and the others stop with it."""
+    """Injects faults into the rank ``address``. A fault begins at one rank, and its replica stops with it."""
 
     def __init__(self, rehearsal: Rehearsal, address: Address) -> None:
         faults = msgspec.to_builtins(rehearsal.faults)
@@ -39,7 +39,8 @@ class RehearsalInjector(Injector):
         return self.address()[0] if self.faults[index].kind in RANK_KINDS else None
 
     def claim(self, index: int, point: str, step: int, part: object = None) -> bool:
-        """Claim a fault and log it. Its end is logged in advance, as this process may not live to see it."""
+        """Mark a fault as struck, unless another process was first, and log it. Its end is logged in advance,
+        as this process may not live to see it."""
         if not super().claim(index, point, step, part):
             return False
         fault = self.faults[index]
@@ -63,7 +64,7 @@ _injectors: dict[Address, RehearsalInjector] = {}
 
 
 def injector_of(rehearsal: Rehearsal, address: Address) -> RehearsalInjector:
-    """Return the one injector of a rank that runs the program in this process."""
+    """Return this process's injector for the rank ``address``, and create it on first use."""
     if address not in _injectors:
         _injectors[address] = RehearsalInjector(rehearsal, address)
     return _injectors[address]

@@ -40,7 +40,8 @@ class Fit(NamedTuple):
 
 
 def fit(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
-    """Judge whether the program fits. ``trained`` says that two steps ran, so a peak held optimizer state."""
+    """Judge whether the program fits into its GPUs. ``trained`` says that two steps have run, so that the
+    peak of memory includes the optimizer's state."""
     usages = _usages(reports)
     if failed and (refused := max(usages, key=lambda usage: usage.refused_bytes, default=None)):
         needed, capacity = format_bytes(refused.refused_bytes), format_bytes(refused.capacity_bytes)

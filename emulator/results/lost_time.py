@@ -132,7 +132,7 @@ class Timeline:
             self._gap.quiet = False
 
     def _on_dropped(self, entry: Entry) -> None:
-        """Mark a contributor's drop of the open round. Drops by catchers or of old rounds delay nothing."""
+        """Treat the open round as closed once a contributor drops it. Other drops delay nothing."""
         if entry[5] == self._round and (entry[2], entry[3]) in self._plan and self._given_up < self._round:
             self._given_up = self._round
             self._mark("close", self._round)
@@ -198,7 +198,8 @@ class Timeline:
                 self._weigh(self._gap, plan["ranges"])
 
     def _weigh(self, gap: Gap, ranges: list[list[list[int]]]) -> None:
-        """Derive the open round's expected duration and trained shares from its unequal sample counts."""
+        """From each contributor's samples, compute how much longer than usual the open round should take, and
+        how many replicas' worth of samples it trains."""
         samples = [sum(count for _, _, count in owned) for owned in ranges]
         speeds = [self._speeds.get(member, 1.0) for member in self._plan]
         longest = max(round(count / speed, 6) for count, speed in zip(samples, speeds, strict=True))

@@ -142,6 +142,6 @@ def _us(seconds: float) -> float:
 
 
 def _track_of(fault: Mapping[str, Any]) -> int:
-    """The replica whose track shows a fault, as a schedule writes it."""
+    """Return the replica on whose track a fault is drawn, or JOB. ``fault`` has the fields of a schedule."""
     replica = Target.of(fault).replica
     return JOB if replica is None else replica

@@ -50,17 +50,18 @@ class Measured(msgspec.Struct, frozen=True):
 def summary(
     settings: RunSettings, counts: Counts, stalls: Stalls, invariants: Mapping[str, Any], measured: Measured
 ) -> dict[str, Any]:
-    """The object of summary.json. Times in seconds; ``invariants``: name -> {checked, violated}.
+    """Return the content of summary.json. Times are in seconds. These keys need an explanation:
 
+    invariants:              for each invariant's name, how often it was "checked" and "violated"
     effective_training_time: share of the virtual time, as ``lost_time.py`` defines it
     faults_injected:         how many faults took effect; ``faults_by_kind`` and ``causes`` split them up
     causes:                  all rows of the table of causes when faults are drawn from it, else those seen
-    mtbf_seconds:            what they were drawn with
-    folded:                  null, or of a run that folds: "positions" run at the end of each replica's
-                             ranks_per_replica, and at most; "refolds": how often others began to be run;
-                             "window": faults unfolded ahead; "seats": what a replay needs
-    step_reached:            of the job's state; ``steps_committed`` also counts steps that were rolled back
-    complete:                whether it reached the step that was asked for
+    mtbf_seconds:            the mean time between failures with which the faults were drawn
+    folded:                  null unless the run folds. "positions" and "most_positions": how many were run at
+                             the end and at most; "refolds": how often they were chosen anew; "window": how
+                             many faults were unfolded in advance; "seats": those choices, for a replay
+    step_reached:            the step of the job's state; ``steps_committed`` also counts rolled-back steps
+    complete:                whether the job reached the step that was asked for
     trace_sums:              replica (or "job") -> [log entries, sum of their hashes]: shows where runs differ
     """
     faults = counts.faults_injected
@@ -99,7 +100,7 @@ def summary(
 
 
 def track(replica: int) -> str:
-    """Return the key of ``replica`` in the summary's ``trace_sums``; a negative one means the job."""
+    """Return the key of ``replica`` in the summary's ``trace_sums``: its number, or "job" if negative."""
     return "job" if replica < 0 else str(replica)
 
 

@@ -19,7 +19,7 @@ STATES = ("up", "catching up", "restarting", "down")
 
 
 class Running(Protocol):
-    """What an emulation shows of itself while it runs."""
+    """The figures that the progress display reads from a running emulation."""
 
     now: float
     step_reached: int
@@ -51,7 +51,7 @@ class Progress:
         """Show the run's current state. Called a few times a second."""
 
     def widening(self, window: int) -> None:
-        """Show that a folded run begins again, with ``window`` faults known ahead."""
+        """Show that a folded run restarts, and now unfolds the targets of the next ``window`` faults."""
 
     def checking(self, done: int, total: int) -> None:
         """Show that the checker has read ``done`` of ``total`` entries."""

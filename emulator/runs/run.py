@@ -53,7 +53,7 @@ class RunOutcome:
 
 @dataclass
 class Checked:
-    """The verdicts and lost time from the log. ``error``: traceback if the check failed."""
+    """Holds the verdicts and lost time found in the log. ``error`` is the traceback if checking failed."""
 
     result: Result
     stalls: Stalls
@@ -62,7 +62,7 @@ class Checked:
 
 
 class Ended(NamedTuple):
-    """How the emulation ended. ``error``: traceback of its failure, or "". Wall seconds."""
+    """Holds how an emulation ended, and how long it took in real time. ``error`` is a traceback, or ""."""
 
     interrupted: bool
     error: str
@@ -209,7 +209,7 @@ def drive(emulation: Any, log: EventLog, progress: Progress, team: Crew | None =
 
 
 def check(path: Path, entries: int, steps: int, trace: TraceWriter, progress: Progress) -> Checked:
-    """One pass over the log for the invariants, the lost time, and the instants of the trace.
+    """Read the log once to check the invariants, attribute lost time, and mark faults in ``trace``.
 
     Ctrl-C, or a log that cannot be read on, ends the pass; the results so far are kept.
     """

@@ -39,8 +39,8 @@ class Widen(Exception):
 class Folds:
     """Decides which positions are run, and when that changes.
 
-    window:  how many faults are unfolded ahead
-    seats:   (round, positions that were unfolded on purpose) of each seating
+    window:  the number of upcoming faults whose targets are unfolded in advance
+    seats:   for each seating, its round and the positions that were unfolded for faults
     """
 
     def __init__(self, job: EmulatedJob, faults: Schedule | DrawnFaults) -> None:
@@ -58,7 +58,7 @@ class Folds:
         self.seating = Seating(classes(self._links, self._fan_out), self._fan_out)
 
     def repeat(self, seats: list[tuple[Round, list[Position]]]) -> None:
-        """Reuse an earlier run's seatings, which may depend on faults drawn for after its end."""
+        """Replay the seatings of an earlier run. They may depend on faults that were due after its end."""
         self._repeated = dict(seats)
 
     def begin(self) -> None:
@@ -88,7 +88,7 @@ class Folds:
         process.rank.member.hear_only(self.seating.family(position))
 
     def tell(self, process: ProcessState, to: Address, message: m.Message, now: float) -> None:
-        """Send to a parent or child over a healthy link."""
+        """Send ``message`` to the process's parent or child in the replica's tree, over a healthy link."""
         latency = self._latency.get((process.address, to))
         if latency is None:
             latency = self._job.network.link(process.address, to)[0]
@@ -96,7 +96,7 @@ class Folds:
         self.deliver(process, to, message, now + latency)
 
     def deliver(self, process: ProcessState, to: Address, message: m.Message, arrival: float) -> None:
-        """Deliver to the representative of ``to``, once for its whole class."""
+        """Deliver ``message`` to the representative of ``to``, once for that whole class of positions."""
         replica, at = process.address
         speaker, hearer, times = self.seating.route(at, to[1])
         process.sent += times
@@ -111,7 +111,7 @@ class Folds:
     # -- faults --------------------------------------------------------------------------------------
 
     def happens(self, fault: AnyFault) -> None:
-        """``fault`` is about to take effect. Raises Widen if it hits a folded position."""
+        """Note that ``fault`` is about to take effect. Raises Widen if it hits a folded position."""
         self._coming.happened(fault)
         self._planned = [other for other in self._planned if other is not fault]
         shape, target = self._job.shape, fault.target()
@@ -130,7 +130,7 @@ class Folds:
     # -- seating -------------------------------------------------------------------------------------
 
     def committed(self, round: Round) -> None:
-        """After a commit, try to refold halfway through the update, if that is due."""
+        """If a new seating is due, schedule an attempt at it for the middle of the update of ``round``."""
         if self._due(round):
             self._job.kernel.at(self._job.now + LOOK_AFTER_S, self._look, round)
 
@@ -164,7 +164,8 @@ class Folds:
         return sorted({p for fault in self._planned for p in fault.target().positions(self._job.shape)})
 
     def _sit(self, round: Round, touched: list[Position], keys: list[tuple[object, ...]]) -> None:
-        """Choose representatives: ``touched`` run individually, and different ``keys`` separate classes."""
+        """Choose the representatives. Each position in ``touched`` is run individually, and positions whose
+        states differ, as ``keys`` gives them, get different classes."""
         job, ranks = self._job, self.seating.ranks
         alone: dict[Position, Hashable] = {position: position for position in touched}
         colours = combined(ranks, self._links, alone, *([keys] if keys else []))

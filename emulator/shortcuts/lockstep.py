@@ -50,7 +50,8 @@ class LaneRank(NamedTuple):
         return -1 if self.share is None else self.share.plan.round
 
     def image(self, free: float) -> object:
-        """Return all of this rank's state that affects its lane, except for its position and its data."""
+        """Return a snapshot of all of this rank's state that affects its lane, without its position and data.
+        ``free`` is the time at which its NIC is free."""
         if self.share is None:
             return self.process.member
         assert self.share.ring is not None
@@ -63,8 +64,8 @@ Party = list[LaneRank]  # the ranks of one position, by replica
 class RecordedRank(NamedTuple):
     """The state of one rank after its lane ran.
 
-    ring, share: snapshots (``image``); if the rank has voted, that of the share is from before the vote
-    sent, stale: messages sent, beside the vote, and messages ignored
+    ring, share: snapshots of its ring and its part in the round; the latter is from before any vote
+    sent, stale: how many messages it has sent, not counting its vote, and how many it has ignored
     free:        the time at which its NIC is free
     computed:    whether its backward pass ended while the lane ran
     """
@@ -80,10 +81,10 @@ class RecordedRank(NamedTuple):
 class Recording(NamedTuple):
     """The result of running a lane, which equal lanes copy.
 
-    number: identifies the recording, and the state of lanes that are at its end
-    marks: the resulting state of each rank of the lane
-    ready: (time, number) of each rank that may vote, or has voted, in order of time
-    due:   the events that are still queued
+    number: identifies the recording, and so the state in which it leaves a lane
+    marks:  the resulting state of each rank of the lane
+    ready:  (time, index in the lane) of each rank that may vote, or has voted, in order of time
+    due:    the events that are still queued
     voting: whether a rank may have voted
     """
 
@@ -96,10 +97,10 @@ class Recording(NamedTuple):
 
 
 class _Recordings:
-    """Recordings by initial lane state. There are few, and the last used one usually matches: comparing is
-    quicker than hashing a key of some hundred numbers.
+    """Maps the state in which a lane began to the recording of its run. It is a list, because there are few
+    and the last used one usually matches: comparing is quicker than hashing a key of some hundred numbers.
 
-    recording: of the key that ``has`` found
+    recording: the one that the last successful call of ``has`` found
     """
 
     def __init__(self) -> None:
@@ -181,14 +182,14 @@ class LockStep:
         return lane.voting, self._links_of(lane.number), images, moving
 
     def _links_of(self, position: Position) -> tuple[Tier, ...]:
-        """Return the ring's link tiers, by which the key tells apart rings with no message in flight."""
+        """Return the network tiers of a ring's links. Only they tell apart rings with nothing in flight."""
         links = self._links.get(position)
         if links is None:
             links = self._links[position] = self._job.network.topology.across(position)
         return links
 
     def _party(self, position: Position) -> Party | None:
-        """Return the ranks of a lane if each is only reducing one round or idle, and otherwise None."""
+        """Return a lane's ranks if each is idle or is reducing just one round. Otherwise return None."""
         party: Party = []
         for replica in self._replicas:
             process = self._job.processes.get((replica, position))
@@ -212,7 +213,7 @@ class LockStep:
     # -- run one ---------------------------------------------------------------------------------
 
     def _record(self, lane: Lane) -> Recording | None:
-        """Run the lane and record the result; None if other lanes cannot copy it."""
+        """Run the lane, and return a recording of the result, or None if other lanes cannot copy it."""
         self.settle(lane)
         job, party = self._job, self._party(lane.number)
         assert party is not None, "a lane that stands somewhere has ranks that do"
@@ -241,7 +242,7 @@ class LockStep:
     # -- let others follow ---------------------------------------------------------------------------
 
     def _follow(self, lane: Lane, recording: Recording) -> int:
-        """Apply ``recording`` to the lane, deferred if possible."""
+        """Copy ``recording`` to the lane, at a later time if possible, and return its number of events."""
         self.folded += 1
         lane.behind.append(recording)
         lane.voting = recording.voting
@@ -261,7 +262,7 @@ class LockStep:
         lane.stands = recording
 
     def settle(self, lane: Lane) -> None:
-        """Bring the ranks of ``lane`` up to date. Call it before touching one."""
+        """Copy any deferred results to the ranks of ``lane``. Call it before using one of those ranks."""
         if lane.behind:
             self._catch_up(lane)
         elif lane.stands is not None:
@@ -269,7 +270,7 @@ class LockStep:
             self.deferred_lanes -= 1
 
     def settle_all(self) -> None:
-        """Settle all lanes."""
+        """Copy all deferred results to the ranks of their lanes."""
         if self.deferred_lanes:
             for lane in self._job.lanes:
                 self.settle(lane)
@@ -302,7 +303,7 @@ class LockStep:
             self._fill(process, share)
 
     def _fill(self, process: Process, share: Share) -> None:
-        """Give a rank the data that its counters imply: finished chunks, and the content of its slots."""
+        """Give a rank the data that its copied counters imply: its fully summed chunks and its slots."""
         ring, round, i = share.ring, share.plan.round, share.task.index
         assert ring is not None
         shares = self._shares[process.address[1]][round]
@@ -343,7 +344,7 @@ class LockStep:
         return found
 
     def _chunk_data(self, part: LaneRank, chunk: m.Chunk) -> Any:
-        """Return the data of a chunk on its way to ``part``, or None if its round is over there."""
+        """Return the data of a chunk in flight to the rank ``part``, or None if that rank left the round."""
         process, share = part
         if share is None or share.plan.round != chunk.round:
             return None
@@ -372,7 +373,7 @@ class _Before:
         self._voted = part.share is not None and part.share.state >= ShareState.VOTED
 
     def mark(self, votes: list[ProcessState], free: float) -> RecordedRank:
-        """The rank's state now, without its vote, which each rank casts itself."""
+        """Return the rank's present state, leaving out its vote, because each rank casts its own."""
         process, share = self.part
         sent = process.sent - self._sent - votes.count(process)
         stale = process.rank.member.stale - self._stale
@@ -389,7 +390,7 @@ class _Before:
 class _Ready:
     """Records when each rank of a lane has its norm and its last acknowledgement, and so may vote.
 
-    strangers: whether a process outside the party, a zombie, handled an event
+    strangers: whether a process that is none of the lane's ranks, a zombie, has handled an event
     """
 
     def __init__(self, party: Party) -> None:
@@ -445,7 +446,7 @@ def _plain(due: Due, party: Party) -> Plain | None:
 
 
 def _ready_in_ring(event: e.BucketReady, process: Process, share: Share | None) -> bool:
-    """Whether a finished bucket only feeds the rank's open ring, or belongs to work that is stopped."""
+    """Whether a bucket that is ready is for the round that the rank is reducing, or for stopped work."""
     return process.computing != event.round or (share is not None and share.plan.round == event.round)
 
 

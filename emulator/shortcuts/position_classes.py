@@ -19,7 +19,8 @@ from ..cluster.network import Topology
 
 
 class Route(NamedTuple):
-    """Where a message goes in a folded job: to ``hearer``, as if from ``speaker``, counted ``times``."""
+    """Routes a message in a folded job: ``hearer`` gets it as if from ``speaker``. It stands for ``times``
+    messages of the unfolded job."""
 
     speaker: Position
     hearer: Position
@@ -94,7 +95,7 @@ class Seating:
 
     @cached_property
     def sizes(self) -> list[int]:
-        """``counts`` in the order of ``positions``."""
+        """The class size of each representative, in the order of ``positions``."""
         return [self.counts[position] for position in self.positions]
 
     def alone(self, position: Position) -> bool:
@@ -102,7 +103,7 @@ class Seating:
         return self.counts[self.stands_in[position]] == 1
 
     def family(self, position: Position) -> tuple[Position, ...]:
-        """The children with which representative ``position`` communicates: the first of each class."""
+        """Return the children that the representative ``position`` talks to: the first of each class."""
         first: dict[Position, Position] = {}
         for child in self._children(position):
             first.setdefault(self.stands_in[child], child)

@@ -28,8 +28,8 @@ def state_of(position: Position, state: int) -> int:
 
 
 def quiet(job: EmulatedJob, round: Round, now: float) -> bool:
-    """Whether the job can be folded anew: every process is applying ``round``, and no fault of the network or
-    zombie is active."""
+    """Whether it is safe to change the positions that are run: every process is applying ``round``, no
+    network fault is active, and no zombie is alive."""
     if job.network.faulty or any(process.alive for process in job.zombies):
         return False
     return all(_applies(process, round, now) for process in job.processes.values())
@@ -58,7 +58,7 @@ def _bare(device: FingerprintDevice, now: float) -> bool:
 
 
 def position_key(job: EmulatedJob, position: Position, now: float) -> tuple[object, ...]:
-    """The state of ``position`` in all replicas. Positions with equal keys behave alike from here on."""
+    """Return a key for the state of ``position`` in all replicas. Positions with equal keys behave alike."""
     found: list[object] = []
     for replica in range(job.config.replicas):
         process = job.processes.get((replica, position))
@@ -73,7 +73,7 @@ def position_key(job: EmulatedJob, position: Position, now: float) -> tuple[obje
 
 
 def reseat(job: EmulatedJob, old: Seating, new: Seating) -> list[list[Any]]:
-    """Switch to the positions of ``new``. Returns the log fields of the newly run ones."""
+    """Run the positions of ``new`` in place of those of ``old``. Return log fields for the added ones."""
     for process in job.processes.values():
         job.messages_of_the_dead += process.sent * process.weight
         process.sent = 0
@@ -90,7 +90,7 @@ def reseat(job: EmulatedJob, old: Seating, new: Seating) -> list[list[Any]]:
 
 
 def _share_out(job: EmulatedJob, old: Seating, fresh: list[Position]) -> None:
-    """Add shards for the ``fresh`` positions to all checkpoints, keeping any that exist."""
+    """Give every checkpoint a shard for each newly run position in ``fresh``, unless it has one."""
     for shards in job.storage.values():
         for position in fresh:
             if position not in shards:
@@ -99,7 +99,7 @@ def _share_out(job: EmulatedJob, old: Seating, fresh: list[Position]) -> None:
 
 
 def _seat(job: EmulatedJob, replica: Replica, old: Seating, fresh: list[Position]) -> list[Any]:
-    """Create processes for ``fresh`` in ``replica``, and return their log fields."""
+    """Create the processes of ``replica`` at the newly run positions ``fresh``. Return their log fields."""
     mates = job.hosts.teams[job.processes[replica, 0].life]
     said: list[list[int]] = []
     for position in fresh:
@@ -111,7 +111,7 @@ def _seat(job: EmulatedJob, replica: Replica, old: Seating, fresh: list[Position
 
 
 def _double(job: EmulatedJob, model: Process, position: Position) -> Process:
-    """Clone ``model`` for ``position`` in mid-update, and schedule its Applied event."""
+    """Clone the process ``model`` for ``position`` during its update, and schedule that update's end."""
     address = (model.address[0], position)
     device = model.device.twin(position, state_of(position, model.device.state))
     process = Process(job, twin(model.rank, position), device, address, model.life)

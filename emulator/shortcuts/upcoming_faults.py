@@ -12,9 +12,9 @@ MOST_DRAWN = 8  # interruptions drawn ahead for each fault that is looked for: n
 
 
 class DrawnFaults(Iterator[Interruption]):
-    """An endless iterator of interruptions with look-ahead and restart.
+    """Wraps an endless iterator of interruptions (tuples of faults), to peek ahead in it or restart it.
 
-    due: what was taken last and has not happened yet
+    due: the faults of the last yielded interruption that have not happened yet
     """
 
     def __init__(self, source: Iterator[Interruption]) -> None:
@@ -46,7 +46,7 @@ class DrawnFaults(Iterator[Interruption]):
 
 
 class UpcomingFaults:
-    """What is still to happen, in the order in which it is expected: by time, or by step."""
+    """Tracks the faults that are still to happen, in the order that their times or steps suggest."""
 
     def __init__(self, faults: Schedule | DrawnFaults, step_seconds: float, shape: JobShape) -> None:
         self._drawn = faults if isinstance(faults, DrawnFaults) else None
@@ -63,7 +63,7 @@ class UpcomingFaults:
             self._drawn.due = [other for other in self._drawn.due if other is not fault]
 
     def touching(self, number: int) -> list[AnyFault]:
-        """The next ``number`` faults that touch single positions."""
+        """Return the next ``number`` faults that hit particular positions rather than whole replicas."""
         found = [fault for fault in self._soon(number) if fault.target().positions(self._shape)]
         return found[:number]
 

@@ -1,7 +1,7 @@
 """Corrects the costs with a trace that ``torch.profiler`` has recorded on a real GPU.
 
 The shapes in the trace give the work of each product, attention, elementwise kernel and collective. Each
-family gets one factor: its measured time divided by its predicted time.
+*family* of work, such as all products, gets one factor: its measured time divided by its predicted time.
 """
 
 from __future__ import annotations

@@ -73,7 +73,7 @@ class Costs(msgspec.Struct, frozen=True):
         return max(seconds, self._least_seconds(work))
 
     def _least_seconds(self, work: Work) -> float:
-        """Return the duration at the GPU's peak rates. It also bounds the low end of an interval."""
+        """Return the duration of ``work`` at the GPU's peak rates. No prediction's interval begins lower."""
         flops_per_s = self.peak.flops_per_s * (2 if work.kind == "product_8" else 1)
         return max(work.flops / flops_per_s, work.bytes / self.peak.bytes_per_s)
 

@@ -41,7 +41,7 @@ def stream_name(stream: int) -> str:
 
 
 class Step(msgspec.Struct, array_like=True):
-    """Holds a process's running totals at an optimizer step. Attention is counted as if it had no mask."""
+    """Holds the tokens and FLOPs of a process up to an optimizer step. Attention counts as if unmasked."""
 
     optimizer: int
     tokens: int
@@ -50,7 +50,7 @@ class Step(msgspec.Struct, array_like=True):
 
 
 class Recording(msgspec.Struct):
-    """What one rank has queued, in the order of its host. Ranks with the same ``job`` ran together."""
+    """Lists the work that one rank's host has queued, in order. Ranks with the same ``job`` ran together."""
 
     job: str
     rank: int

@@ -37,7 +37,7 @@ class Timeline(NamedTuple):
 
 
 class _Gpu:
-    """The intervals in which a GPU computes. Work that was queued earlier keeps its place."""
+    """Tracks the intervals in which a GPU computes. New work fills the gaps, and never moves earlier work."""
 
     def __init__(self) -> None:
         self._starts: list[float] = []

@@ -70,8 +70,8 @@ class Interruptible(Protocol):
 
 @contextmanager
 def gently(crossing: Interruptible) -> Iterator[None]:
-    """Let the first Ctrl-C end the run where nothing is half done, and the second at once. Raises
-    KeyboardInterrupt in either case."""
+    """Make the first Ctrl-C only set ``crossing.interrupted``, so that the run ends at a safe point. A second
+    one ends it at once. Raises KeyboardInterrupt in either case."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -188,7 +188,7 @@ def _check_cores(workers: int) -> None:
 
 
 def _others(settings: RunSettings, faults: Faults, meeting: Meeting, log: Path) -> list[Any]:
-    """Processes for all workers but worker 0."""
+    """Return a process for each worker other than worker 0."""
     schedule = faults if isinstance(faults, Schedule) else None
     spawn = multiprocessing.get_context("spawn")
     return [
@@ -217,7 +217,8 @@ def meant_for_one_thread() -> Iterator[None]:
 
 
 def _ended(others: list[Any], log: Path, met: bool) -> str:
-    """Describe the first of ``others`` that has failed, or return "". ``met``: all had connected."""
+    """Describe the first of the workers ``others`` that has failed, or return "". ``met`` says whether all
+    workers had connected."""
     for rank, process in enumerate(others, 1):
         if process.exitcode in (None, 0) or (met and process.exitcode == QUIET):
             continue

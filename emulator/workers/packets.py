@@ -40,14 +40,14 @@ class Delivery(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class WorkerProgress(msgspec.Struct, frozen=True, array_like=True):
-    """A worker's bounds, in virtual seconds.
+    """Holds the virtual times from which the other workers compute how far they may run (``windows.py``).
 
-    next:   its next event
-    felt:   the earliest effect on another worker of its events outside lanes
-    quiet:  the same for a worker that receives no votes, while no leader reacts to a yes at once
-    lanes:  the next event in its lanes
-    voted:  the earliest effect of its lanes on another worker
-    heavy:  its next instant with many events
+    next:   the time of this worker's next event
+    felt:   the earliest time at which its events outside lanes can affect another worker
+    quiet:  as ``felt``, for a worker that receives no votes, while no leader reacts to a yes vote at once
+    lanes:  the time of the next event in its lanes
+    voted:  the earliest time at which its lanes can affect another worker
+    heavy:  the next time at which it has many events
     """
 
     next: float
@@ -59,13 +59,13 @@ class WorkerProgress(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Packet(msgspec.Struct, array_like=True):
-    """What a worker sends to another at the end of a window. Times in virtual seconds.
+    """What a worker sends to another at the end of a window. Times are in virtual seconds.
 
-    progress: its bounds, without the messages that it receives in this exchange
-    sent_bounds:  by worker, the earliest delivery to it, and that delivery's bounds (felt, quiet)
-    careful:  whether links fail, as far as it knows
-    heeded:   whether some leader reacts to a yes at once
-    tie:      up to when lanes may run at most
+    progress: the sender's time bounds, without the messages that it receives in this exchange
+    sent_bounds: for each worker, the first delivery to it, and the ``felt`` and ``quiet`` of its deliveries
+    careful:  whether links fail, as far as the sender knows
+    heeded:   whether some leader reacts to a yes vote at once
+    tie:      the latest time to which lanes may run ahead
     over:     when the run is over, if it is known
     """
 
@@ -96,7 +96,7 @@ class Outbox:
         self.first = self.felt = self.quiet = float("inf")
 
     def message(self, message: m.Message) -> int:
-        """Index of ``message`` in the packet."""
+        """Add ``message`` to the packet unless it is there already, and return its index."""
         index = self._seen.get(id(message))
         if index is None:
             index = self._seen[id(message)] = len(self._kept)

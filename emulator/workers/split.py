@@ -22,9 +22,9 @@ from ..cluster.network import ROUNDED, Network
 class Split(NamedTuple):
     """The assignment of positions to workers.
 
-    owners:     worker by position
-    positions:  those of each worker, in ascending order
-    torn:       positions with children in another worker
+    owners:     the worker of each position
+    positions:  the positions of each worker, in ascending order
+    torn:       the positions that have a child in another worker
     """
 
     owners: list[int]
@@ -59,7 +59,8 @@ class Split(NamedTuple):
 
 
 def _latency(network: Network, a: Position, b: Position) -> float:
-    """The least latency over all replicas. Buildings are laid out alike, so the first suffices."""
+    """Return the least latency between positions ``a`` and ``b`` in any replica. Buildings are laid out
+    alike, so only the first is examined."""
     firsts = network.topology.first_building
     return ROUNDED * min(network.link((replica, a), (replica, b))[0] for replica in firsts)
 

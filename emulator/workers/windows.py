@@ -47,9 +47,9 @@ class Window(NamedTuple):
 class Windows:
     """Exchanges packets with the other workers, and computes how far this one may run.
 
-    over:        when the run is over, as far as is known, virtual seconds
-    windows:     how many there were
-    interrupted: the run is to end before the next window
+    over:        the virtual time at which the run is over, as far as it is known
+    windows:     the number of windows so far
+    interrupted: whether the run is to end before the next window
     """
 
     def __init__(self, wire: Wire, split: Split) -> None:
@@ -63,7 +63,7 @@ class Windows:
         self.over = math.inf
 
     def begin(self, job: Emulation) -> None:
-        """Attach the emulation that this worker runs, and compute its distances to the other workers."""
+        """Attach this worker's emulation, and compute how soon each position can affect another worker."""
         self._job = job
         self._distance = self._split.distances(job.network, job.config.fan_out)
         self._lookahead = min(self._distance)
@@ -104,8 +104,8 @@ class Windows:
         self._note_sent(out, now + SEES_DEATH_S, self._horizon)
 
     def _note_sent(self, out: Outbox, arrival: float, distance: float, quiet: float = 0.0) -> None:
-        """Shorten the window so that it ends before a reply to a sent message can come. That is ``distance``
-        after ``arrival``, or ``quiet`` after it for a yes vote to which no leader reacts at once."""
+        """Shorten the window so that it ends before a sent message can be answered. That is ``distance``
+        seconds after ``arrival``, or ``quiet`` seconds for a yes vote to which no leader reacts at once."""
         answered, quietly = arrival + distance, arrival + (quiet or distance)
         out.first, out.felt = min(out.first, arrival), min(out.felt, answered)
         out.quiet = min(out.quiet, quietly)
@@ -114,7 +114,7 @@ class Windows:
     # -- the end of a window -------------------------------------------------------------------------------
 
     def next(self, stop: float) -> Window | None:
-        """The next window; None when nobody has anything to do before ``stop`` or the end of the run."""
+        """Return the next window, or None if no worker has an event before ``stop`` or the run's end."""
         packets = self._exchange()
         self.over = packets[0].over
         stop = min(stop, self.over)
@@ -140,7 +140,7 @@ class Windows:
         return min(stop, *(min(other.felt, other.voted) for other in others))
 
     def _progress_of(self, rank: int, packets: dict[int, Packet]) -> WorkerProgress:
-        """The bounds of worker ``rank``, including the messages sent to it in this exchange."""
+        """Return the time bounds of worker ``rank``, lowered by the messages that were just sent to it."""
         own = packets[rank].progress
         bounds = [packet.sent_bounds[rank] for packet in packets.values()]
         first, felt, quiet = (min(times) for times in zip(*bounds, strict=True))
@@ -182,7 +182,7 @@ class Windows:
         )
 
     def _heeded(self) -> bool:
-        """Whether some leader would send to its ranks as soon as all have voted yes."""
+        """Whether some leader would send a message to its ranks as soon as all of them have voted yes."""
         if not self.is_hub:
             return False
         leaders = [team[0].rank.leader for team in self._job.hosts.teams.values() if 0 in team]
@@ -202,9 +202,10 @@ class Windows:
 
 
 class EffectBounds:
-    """The earliest time at which the local events outside lanes (``coming``) can affect another worker.
+    """Computes how soon this worker's events outside lanes, which ``coming`` yields, can affect another.
 
-    distances: the delay from each position; events without one, such as the hub's, get the least
+    distances: by position, the least delay until an event there affects another worker. Events without a
+               position, such as the hub's, get the smallest of these
     """
 
     def __init__(self, coming: UpcomingFaults, distances: list[float]) -> None:
@@ -213,7 +214,7 @@ class EffectBounds:
         self._known: dict[float, tuple[int, float]] = {}  # of each time: events looked at, least distance
 
     def soonest(self) -> float:
-        """The bound in virtual seconds. Examines only early events, and each of them once."""
+        """Return that earliest time in virtual seconds. It examines only early events, and each once."""
         found, known = math.inf, {}
         for time, due, last in self._coming():
             if time + self._least >= found:

@@ -50,10 +50,10 @@ class Meeting(NamedTuple):
 
 
 class Wire:
-    """The group of all workers.
+    """Connects this worker with all others in one gloo group.
 
-    lost: describes a spawned worker that has ended; "" if none has. Its argument is whether all have met:
-          before that, no exit can be due to the loss of a peer
+    lost: returns a description of a spawned worker that has ended, or "". Its argument says whether all
+          workers have met: before that, no exit can be due to the loss of a peer
     on_arrival: called with (arrived, total) during the rendezvous
     """
 
@@ -174,7 +174,7 @@ class Wire:
 
 
 def _store(meeting: Meeting, opened: ExitStack) -> dist.Store:
-    """Serve the workers' TCPStore at worker 0, or connect to it. Under torchrun it may be the agent's."""
+    """Serve the workers' TCPStore at worker 0, or connect to it. Under torchrun, its agent may serve it."""
     where, host = f"{meeting.address}:{meeting.port}", meeting.address
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
         given = "" if meeting.spawned else os.environ.get("FTHSDP_TOKEN", "")

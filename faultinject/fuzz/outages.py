@@ -1,6 +1,7 @@
-"""Gives some cases an outage that is longer than the bound on progress, with a short fault inside it.
+"""Gives some cases a long outage, with a short fault inside it.
 
-Only then does a job that waits for the end of an outage, although it could train, violate an invariant.
+The outage outlasts the *bound on progress*, the time within which a job that can train must do so. Only such
+an outage exposes a job that waits for its end although it could train.
 """
 
 from __future__ import annotations

@@ -118,7 +118,7 @@ def _microbatch(r: Random, job: Job) -> Job:
 
 
 def _ledger(r: Random, job: Job) -> Job:
-    """Draw the data cursors of a job that starts from another's checkpoint, with unequal streams."""
+    """Draw a different starting position for each data stream, as after another job's checkpoint."""
     return {"origin.ledger": [job["samples_per_step"] * r.randrange(5) for _ in range(_streams(job))]}
 
 

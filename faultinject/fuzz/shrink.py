@@ -100,7 +100,7 @@ def _if_sound(case: Case) -> Iterator[Case]:
 
 
 def _streams_fit(job: dict[str, Any]) -> bool:
-    """Whether the settings that list a number for each stream still have as many as the job has streams."""
+    """Whether each setting that lists one number for each data stream still has the right length."""
     overrides = job.get("overrides", {})
     streams = overrides.get("streams") or job.get("streams") or 8 * job["replicas"]
     lists = (overrides.get("stream_ends"), overrides.get("origin", {}).get("ledger"))

@@ -50,7 +50,8 @@ class PointedDriver(Driver):
 
 
 class FaultyClock:
-    """Becomes the clock of ``loop``, from which the protocol takes its time and its timers."""
+    """Replaces the clock of ``loop`` by one that faults can skew or make jump. The protocol takes its time
+    and its timers from it."""
 
     def __init__(self, injector: Injector, loop: Loop) -> None:
         self._injector = injector

@@ -50,7 +50,8 @@ def restart_store(i: Injector, fault: Written) -> None:
 
 
 def spoil_gradient(i: Injector, fault: Written) -> None:
-    """Scale the next backward pass of the script, or with a ``probability`` any later one."""
+    """Corrupt the script's gradients by scaling its next backward pass. If the fault has a ``probability``,
+    scale each later pass with that chance."""
     factor = {"nan_gradient": math.nan, "inf_gradient": math.inf}.get(fault.kind, FLIPPED)
     draw = random.Random(0)
 
@@ -132,8 +133,8 @@ def steps(i: Injector, works: Iterable[T]) -> Iterator[T]:
 
 
 def bytes_to_spoil(i: Injector, trainee: Any) -> Iterator[Any]:
-    """Yield a view of the byte whose ``FLIPPED_BIT`` a fault flips now. It is in the first parameter, or in
-    the optimizer's first tensor that is no counter."""
+    """For each due fault that corrupts the state, yield a view of the byte whose ``FLIPPED_BIT`` the caller
+    must flip. It is in the first parameter, or in the optimizer's first tensor that is no counter."""
     import torch
 
     states = (state for one in trainee.optimizers.all for state in one.state.values())
@@ -147,7 +148,8 @@ def bytes_to_spoil(i: Injector, trainee: Any) -> Iterator[Any]:
 
 
 def _of_other_program(works: Iterable[Any]) -> Iterator[Any]:
-    """Negate this life's gradients. Raises ConfigError if it is admitted to train with others anyway."""
+    """Yield ``works`` with negated gradients, as if this life ran another program. Raises ConfigError if it
+    is admitted to train with other replicas anyway."""
     from ftruntime.protocol.errors import ConfigError  # needs msgspec, which only a Trainer's Python has
 
     _scale_backward(itertools.repeat(-1.0))

@@ -56,7 +56,8 @@ Effects = Mapping[str, Callable[[Any, Written], object]]  # by kind; each gets t
 
 
 def struck_file(folder: Path, index: int, part: object = None) -> Path:
-    """Return the file that marks a fault as having struck the job, or that marks a ``part`` of it as done."""
+    """Return the marker file that says that fault ``index`` has struck. A fault that strikes several times,
+    such as once in each replica, has a file for each ``part``."""
     return folder / "lives" / f"fault-{index}-{'all' if part is None else part}"
 
 
@@ -100,10 +101,10 @@ class Injector:
             self._effects[fault.kind](self, fault)
 
     def due(self, point: str, step: int, operation: int = 0) -> Iterator[tuple[int, Written]]:
-        """Yield the faults that would strike this process at the point, with their indices.
+        """Yield the faults that would strike this process at ``point``, with their indices.
 
-        A fault with a time is due at the first point after it. ``operation`` is the number of a file
-        operation in its step, at which only the faults that name it strike.
+        A fault with a time is due at the first point after that time. ``operation`` counts the file
+        operations in a step, and a fault is due only at the one that it names.
         """
         for index, fault in self.faults.items():
             if fault.at is not None:
@@ -118,7 +119,8 @@ class Injector:
         return self.faults[index].hits(self.address())
 
     def part(self, index: int) -> int | None:
-        """Return the part of the job in which fault ``index`` strikes once, or None for the whole job."""
+        """Return None if fault ``index`` strikes once in the whole job. If it strikes once in each part of
+        the job, such as a replica, return the number of this process's part."""
         return None
 
     def claim(self, index: int, point: str, step: int, part: object = None) -> bool:
@@ -148,10 +150,10 @@ class Injector:
         return found
 
     def take(self, kind: str, address: tuple[int, int] | None = None, acts: bool = True) -> Written | None:
-        """Claim and return a waiting fault of ``kind`` at this rank or at ``address``, or return None. Each
-        fault can be claimed ``count`` times.
+        """Return a fault of ``kind`` that has struck this rank, or ``address``, and still waits to act, or
+        None. Each fault is returned ``count`` times in the whole run.
 
-        acts: the caller carries the fault out at once
+        acts: whether to mark it as having acted, because the caller carries it out at once
         """
         for index, fault, _ in self.struck(kind):
             for number in range(fault.count or 1) if fault.hits(address or self.address()) else ():

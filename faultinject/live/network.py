@@ -135,7 +135,7 @@ def _separates(fault: v.Partition, shape: JobShape, source: Party, target: Party
 
 
 class DelayLines:
-    """Runs actions after a delay, and keeps the order of the actions that share a line."""
+    """Runs actions after a delay. Those with the same key, their *line*, run in the order of the calls."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop

@@ -42,7 +42,7 @@ def disown(injector: Injector, fault: Written) -> None:
 
 
 def _notice(injector: Injector) -> Path:
-    """Return the file that marks this life as disowned. The port keeps it unique across submissions."""
+    """Return the file that marks this life as disowned. Its name has the port, to differ between launches."""
     life = "-".join(os.environ.get(name, "") for name in ("FTHSDP_REPLICA", "FTHSDP_LIFE", "MASTER_PORT"))
     return injector.folder / "lives" / f"disowned-{life}"
 

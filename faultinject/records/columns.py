@@ -1,4 +1,7 @@
-"""Finds the columns of a failure table, by their usual names or by the user's mapping."""
+"""Finds the columns of a failure table, by their usual names or by the user's mapping.
+
+A column's *role* is what it holds: the time, host, cause, end, repair time or state of a failure.
+"""
 
 from __future__ import annotations
 
@@ -105,7 +108,8 @@ def rows_of(table: Table, places: Places) -> list[Row]:
 
 @lru_cache(maxsize=4096)
 def _with_details(cause: str, details: str) -> str:
-    """Add the ``details`` to a mild cause if they name broken hardware, as "Xid 79" does beside "timeout"."""
+    """Return ``cause``, with ``details`` appended if only they name broken hardware. An example is the cause
+    "timeout" with the details "Xid 79"."""
     if not details or read_cause(cause, {}).effect in NEED_REPAIR:
         return cause
     effect, basis = read_cause(details, {})

@@ -193,7 +193,8 @@ def _from_objects(found: list[Any], hints: Hints, row_filter: RowFilter) -> _Log
 
 
 def _inside(documents: list[Any], key: str) -> list[Any]:
-    """Join the lists under ``key``: a log that is collected regularly has one document on each line."""
+    """Concatenate the lists that ``documents`` have under ``key``. A log that is collected regularly has one
+    JSON document on each line."""
     if not all(isinstance(each, dict) and isinstance(each.get(key), list) for each in documents):
         raise ScheduleError(f"only some of its JSON objects have a list {shown(key)}; keep those")
     return [item for each in documents for item in each[key]]
@@ -219,7 +220,8 @@ def _for_each_host(rows: Sequence[Row]) -> list[Row]:
 
 
 def _dated(rows: Sequence[Row], times: str, log: _Log) -> list[HostFailure]:
-    """Read the times of the rows, and sort those that have one. Starts and ends share a unit and an order."""
+    """Parse the rows' times, and return the rows that have one, sorted by it. Start and end times are parsed
+    together, so that they get the same unit and the same order of day and month."""
     ended = [row for row in rows if row.end]
     cells = [*((row.line, row.time) for row in rows), *((row.line, row.end) for row in ended)]
     seconds = read_times(cells, times, " ".join(log.columns.get("time", ["time"])))
@@ -288,7 +290,8 @@ def _without_repeats(failures: Sequence[HostFailure]) -> list[HostFailure]:
 
 
 def _numbered(failures: Sequence[HostFailure], cluster_hosts: int) -> tuple[Event, ...]:
-    """Number the hosts. A failure without a named host gets one of its own, anywhere among the others."""
+    """Return the failures as events with numbered hosts. A failure that names no host gets a new one, at a
+    random place among the others."""
     named = sorted({failure.host for failure in failures if failure.host}, key=_natural)
     rng = Random(0)
     spread = {host: number / len(named) for number, host in enumerate(named)}
@@ -304,8 +307,8 @@ def _numbered(failures: Sequence[HostFailure], cluster_hosts: int) -> tuple[Even
 
 
 def _own_numbers(names: Sequence[str], cluster_hosts: int) -> list[int]:
-    """Return the numbers in sorted host names such as gpu017, relative to the first, or [] if they do not fit
-    the cluster. Unlike consecutive numbers, they leave gaps for the hosts that never failed."""
+    """Return the number in each of the sorted host names, such as gpu017, minus that of the first. Return []
+    if they do not fit the cluster. These numbers leave gaps for the hosts that never failed."""
     parts = [re.fullmatch(r"(.*?)(\d{1,9})(\D*)", name) for name in names]
     if len({part and (part[1], part[3]) for part in parts}) > 1:
         return []
@@ -332,7 +335,7 @@ def _cause_counts(counts: Counter[str], readings: dict[str, Reading]) -> list[Ca
 
 
 def _used_columns(log: _Log, pairs: Paired) -> dict[str, list[str]]:
-    """Return a table's columns by role. Of those that could mark a failure's end, list the one that did."""
+    """Return the names of the columns that were used, by role. "state" has only the one that marked ends."""
     if log.kind != "table":
         return {}
     state = (

@@ -34,7 +34,8 @@ class Row(NamedTuple):
 
 
 class Columns(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The names of a log's columns. None lets the reader find the column; several names are joined."""
+    """Holds the user's names for a log's columns. With None, the reader finds the column itself. With several
+    names, the cells of those columns are joined."""
 
     time: OneOrMore | None = None
     host: OneOrMore | None = None

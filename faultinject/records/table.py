@@ -206,7 +206,7 @@ def _decoded_json(text: str) -> list[Any]:
 
 
 def table_of(objects: Sequence[dict[str, Any]]) -> Table:
-    """Turn JSON objects into a table, whose lines are their numbers. A nested key is named "outer.inner"."""
+    """Turn JSON objects into a table, with a numbered row for each. A nested key is named "outer.inner"."""
     rows = [dict(_flattened(each, "", 3)) for each in objects]
     names = list(dict.fromkeys(name for row in rows for name in row))
     if len(names) > MOST_COLUMNS:

@@ -83,8 +83,8 @@ def unit_in(name: str) -> str:
 def read_times(cells: Sequence[Cell], said: str = "", name: str = "time") -> list[float | None]:
     """Return the time of each cell in seconds since a common origin, or None for a cell without a time.
 
-    said: one of ``SAYS``, where a person told it; name: of the column, which may have a unit
-    Raises ScheduleError, whose message begins with the line.
+    ``said`` is the unit or date order that the user gave, one of ``SAYS``. The column's ``name`` may contain
+    a unit. Raises ScheduleError, whose message begins with the line.
     """
     if cells and cells[0][1].lower() in (*UNITS, *UNIT_SIGNS):  # a row of units below the names
         said, cells = said or unit_in(cells[0][1]), [(cells[0][0], ""), *cells[1:]]
@@ -170,7 +170,8 @@ def _one(text: str, line: int) -> float | datetime | _Moment:
 
 
 def _amount(text: str, line: int) -> float | datetime | None:
-    """Parse a number, or with a unit a time since 1970. Return None for other text. Raises ScheduleError."""
+    """Parse a plain number, or a number with a unit as that time after 1970. Return None for other text.
+    Raises ScheduleError."""
     try:
         return _number(text)
     except ValueError as error:
