@@ -115,7 +115,8 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         return prepared
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
-        """Leave ``eval_on_start`` to the first step, since a process that starts may be far behind it."""
+        """Evaluate, except while this process starts. ``eval_on_start`` is left to the job's first step,
+        since a process may start long after that step."""
         return {} if self._starting else super()._evaluate(*args, **kwargs)
 
     def _run_epoch(self, *unused: Any, **more: Any) -> None:
@@ -264,7 +265,7 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
             return super()._finalize_training(*args, **kwargs)
 
     def _train_mode(self) -> None:
-        """Undo an evaluation's swap of weights by a schedule-free optimizer."""
+        """Put a schedule-free optimizer back into training mode; it swaps the weights for an evaluation."""
         getattr(self.optimizer, "train", lambda: None)()
 
     def _at_step(self, number: int) -> None:

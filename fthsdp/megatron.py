@@ -88,7 +88,8 @@ class MegatronJob(Job):
         )
 
     def _duplicates(self) -> list[str]:
-        """Return the shards that Megatron leaves out of the norm, and their data-parallel copies."""
+        """Return the names of this rank's shards that must not count in the gradient norm: those that
+        Megatron leaves out, and data-parallel copies of the others."""
         self._optimizer.prepare_grads()
         counted = set()
         for one in self._parts:

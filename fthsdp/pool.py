@@ -55,7 +55,8 @@ def _end_with_the_parent() -> None:
 
 
 def in_order(run: Run, asked: Any, batches: Iterator[range], jobs: int, engine: str) -> Iterator[Any]:
-    """Yield the items of ``run(asked, numbers)`` for each of ``batches``, of which ``jobs`` run at a time.
+    """Call ``run(asked, batch)`` for each of ``batches`` in ``jobs`` processes, and yield the items of the
+    results in the order of the batches.
 
     ``batches`` may be endless. Raises PoolError.
     """

@@ -39,8 +39,8 @@ def write_evaluation(trainer: Any, earlier: int) -> None:
 
 
 def read_evaluations(trainer: Any) -> int:
-    """Load the results from before the trainer's step, and return their number. Results of later steps are
-    ignored, since a rollback has discarded those steps.
+    """Load the best result and the callbacks' state from the evaluations before the trainer's step, and
+    return how many there are. Later evaluations are ignored: a rollback has discarded their steps.
 
     Two replicas can evaluate at once, so files are read backwards until one that covers all earlier results.
     """

@@ -112,7 +112,7 @@ def in_words_of_callbacks() -> Iterator[None]:
 @final_refusals()
 @needs("transformers")
 def check_trainer(trainer: Any, trial: object) -> None:
-    """Raise ConfigError, with the argument's name, for the first thing that cannot work."""
+    """Raise ConfigError, naming the argument, for the first setting of ``trainer`` that a job cannot use."""
     if hasattr(trainer, "_buffered_inputs"):
         raise ConfigError(f"{type(trainer).__name__} {KEEPS_SAMPLES}")
     if trial is not None:

@@ -26,8 +26,8 @@ class Epochs:
     """Holds the ``loader`` of a job, made from the one that transformers has built for one process.
 
     steps:        the number of steps to train
-    state:        what the job must note, so that a later launch lays the samples out alike
-    differences:  what a stock run does otherwise, as sentences
+    state:        the sample layout, to be saved in the job's state so that a later launch keeps it
+    differences:  sentences that say how the job differs from a run without fthsdp
     """
 
     _places: int  # of an epoch, with its gaps
@@ -103,7 +103,7 @@ class Epochs:
             vars(self.loader).update(batch_sampler=BatchSampler(padded, batches.batch_size, False))
 
     def _short_round(self) -> str:
-        """Return what accelerate does with an epoch's last round, if that is short."""
+        """Return what accelerate does with an epoch's incomplete last round: "drop", "complete" or "keep"."""
         if getattr(self.loader.batch_sampler, "drop_last", False):
             return "drop"
         if job_size().data_ranks > 1 and self._args.accelerator_config.even_batches:
@@ -137,7 +137,7 @@ class Epochs:
 
 
 def _sampler_of(loader: Any) -> Any:
-    """Return what orders the samples or the batches of ``loader``, for the whole job."""
+    """Return the loader's sampler or batch sampler. A DistributedSampler is rebuilt to cover all data."""
     batches = loader.batch_sampler
     sampler = loader.sampler if batches is None else batches
     if type(sampler) is BatchSampler:
@@ -148,10 +148,10 @@ def _sampler_of(loader: Any) -> Any:
 
 
 class _Padded:
-    """Yields an epoch of ``sampler``, and then ``gap`` up to a multiple of ``step`` places.
+    """Yields an epoch of ``sampler``, padded with the item ``gap`` to a multiple of ``step`` places.
 
     end:     whether to ``drop``, ``complete`` or ``keep`` a last round that is short
-    filled:  the places of the rounds that have samples
+    filled:  the number of places in the rounds that are not all padding
     """
 
     def __init__(self, sampler: Any, per_round: int, step: int, end: str, gap: Any) -> None:

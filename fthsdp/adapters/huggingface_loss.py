@@ -30,7 +30,7 @@ NOISE: Final = 0.01  # two passes of one loss differ by less than this share
 
 
 class Kind(IntEnum):
-    """Says how a loss depends on the number of labels. Where ranks disagree, the highest counts."""
+    """Says how a loss depends on the number of labels. If ranks find different kinds, the highest is used."""
 
     UNKNOWN = 0
     IGNORES = 1
@@ -46,7 +46,7 @@ def _kind_of(whole: float, rest: float) -> Kind:
 
 
 class Losses:
-    """Runs the ``training_step`` of ``trainer``. ``announce`` is told what differs from a stock run."""
+    """Runs ``trainer.training_step``, and calls ``announce`` with each difference from a stock run."""
 
     def __init__(self, trainer: Any, announce: Callable[[str], None]) -> None:
         self._trainer = trainer
@@ -95,7 +95,7 @@ class Losses:
             self._announce("all labels of a step weigh alike, although average_tokens_across_devices is off")
 
     def _value(self, inputs: Any, number: int) -> float:
-        """Return the loss of a microbatch that is told ``number`` labels. No backward pass runs."""
+        """Return a microbatch's loss, given that the step has ``number`` labels. No backward pass runs."""
         inputs, labels = self._counted(inputs)
         told = labels * 0 + number  # of the type and on the device that the trainer counts in
         losses: list[torch.Tensor] = []
@@ -103,7 +103,7 @@ class Losses:
         return float(sum(losses))
 
     def train(self, step: Step, inputs: Any, rounds: int) -> None:
-        """Run the passes of one microbatch, in a step where a stock process would have ``rounds``."""
+        """Run forward and backward on a microbatch. A stock process has ``rounds`` of them in this step."""
         inputs, labels = self._counted(inputs)
         weight = 1 if labels is None or self._kind == Kind.IGNORES else labels
         if labels is not None:

@@ -29,7 +29,7 @@ REFUSED: Final = {
 
 @final_refusals()
 def check_setup(chunks: list[Any], optimizer: Any) -> None:
-    """Raise ConfigError, with the setting's name, for the first thing that cannot work."""
+    """Raise ConfigError, naming the setting, for the first one that a fault-tolerant job cannot use."""
     if not chunks or not all(hasattr(chunk, "ddp_config") for chunk in chunks):
         raise ConfigError("the model has no gradient buffers: wrap it in Megatron's DistributedDataParallel")
     if not hasattr(optimizer, "chained_optimizers"):
@@ -59,8 +59,8 @@ def check_setup(chunks: list[Any], optimizer: Any) -> None:
 
 
 def check_names(chunks: list[Any], optimizer: Any) -> None:
-    """Refuse a Megatron release that lacks an attribute whose absence would show late or never: one that the
-    adapter uses only in an update or a recovery, or that it only sets."""
+    """Raise ConfigError if Megatron lacks an attribute that the adapter only sets, or uses only in an update
+    or a recovery. Without this check, the missing attribute would be noticed late or never."""
     needed = [(optimizer, "step_with_ready_grads")]
     for chunk in chunks:
         needed += [(chunk, "start_param_sync")]

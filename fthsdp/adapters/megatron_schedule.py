@@ -23,9 +23,9 @@ STAGE_SEEDS: Final = 1 << 24  # apart, since Megatron adds offsets for tensor an
 
 
 class Schedule:
-    """Computes the replica's mean gradient for the ``chunks`` of this rank, by the script's ``forward``.
+    """Computes the replica's mean gradient for this rank's model ``chunks``, with the script's ``forward``.
 
-    ``loss_sum`` and ``weight`` are then this rank's shares, which add up over the replica.
+    After ``run``, ``loss_sum`` and ``weight`` hold this rank's shares of the replica's loss and weight.
     """
 
     def __init__(self, chunks: list[Any], forward: Callable[..., Any], micro_batch_size: int) -> None:
@@ -60,7 +60,8 @@ class Schedule:
         return results
 
     def _group_size(self, microbatches: int) -> int:
-        """Return a group size that an interleaved schedule accepts, also with an absent replica's work."""
+        """Return a size of microbatch groups that Megatron's interleaved schedule accepts for this number of
+        ``microbatches``, which grows when the replica takes over the work of an absent one."""
         stages = parallel_state.get_pipeline_model_parallel_world_size()
         # Megatron refuses a last group that has fewer microbatches than there are stages.
         sizes = range(self._config.microbatch_group_size_per_vp_stage, microbatches)
@@ -76,7 +77,7 @@ class Schedule:
         return output, partial(self._observed, loss_func)
 
     def _observed(self, loss_func: Callable[[Any], Any], output: Any) -> Any:
-        """Add a microbatch's loss with the weight that the schedule gives it."""
+        """Call ``loss_func``, and add its loss to ``loss_sum`` with the weight that the schedule gives it."""
         result = loss_func(output)
         if parallel_state.get_tensor_model_parallel_rank() == 0:
             loss = result[0].detach().reshape(())
@@ -88,7 +89,8 @@ class Schedule:
         return result
 
     def _finalize(self, finalize: Callable[..., None] | None, *args: Any, **kwargs: Any) -> None:
-        """Reduce the gradients within the replica. The experts' bias waits for the counts of all replicas."""
+        """Reduce the gradients within the replica, but do not update the experts' bias yet: that needs the
+        token counts of all replicas."""
         with patch.object(self._config, "moe_router_enable_expert_bias", False):
             (finalize or finalize_model_grads)(*args, **kwargs)
 

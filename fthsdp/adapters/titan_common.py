@@ -32,7 +32,8 @@ def init_group(comm: Any) -> None:
 
 @final_refusals()
 def accumulation(setting: str, size: int, passes: int) -> int:
-    """Return a replica's share of the ``passes`` that torchtitan derives from the global batch ``size``."""
+    """Return one replica's share of the gradient accumulation ``passes`` that torchtitan derives from the
+    global batch ``size``. Raises ConfigError, naming ``setting``, if they do not divide evenly."""
     if size <= 0:  # torchtitan's default, which is one microbatch for each rank
         return 1
     replicas = job_size().replicas

@@ -62,8 +62,8 @@ def _modules_of(error: ImportError | AttributeError) -> list[str]:
 def check_method(
     package: str, method: Callable[..., Any], takes: Sequence[str] | None = None, uses: Sequence[str] = ()
 ) -> None:
-    """Refuse ``package`` unless its ``method`` can be called with exactly the arguments ``takes``, and its
-    body has the names ``uses``. Such a change would otherwise show late, or not at all."""
+    """Raise ConfigError unless ``method`` of ``package`` can be called with exactly the arguments ``takes``,
+    and its body uses the names ``uses``. A mismatch would otherwise fail late or silently."""
     for name in uses:
         if name not in inspect.unwrap(method).__code__.co_names:
             refuse(package, f"{name} in {method.__qualname__}")

@@ -70,7 +70,7 @@ def _place(where: str) -> Path:
 
 
 def _indexed(entry: Entry) -> str:
-    """Give the checkpoint an index of all ranks, unless it has one. Returns why that has failed, or ""."""
+    """Write the checkpoint's metadata file for all ranks, if it is missing. Returns the error, or ""."""
     from ftruntime.train.checkpoints.indexes import write_index  # these import torch
     from ftruntime.train.checkpoints.restore import whole_index
 

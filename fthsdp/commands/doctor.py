@@ -1,4 +1,5 @@
-"""``fthsdp doctor``: starts the members, limits the time of each check, and prints and saves the findings."""
+"""``fthsdp doctor``: starts the two processes (*members*) that run the checks, limits the time of each check,
+and prints and saves the findings."""
 
 from __future__ import annotations
 
@@ -122,7 +123,7 @@ def _meeting_point(meeting: str | None, listen: bool, interface: str) -> tuple[E
 
 
 def _examine(request: Request, token: str, out: Path) -> int:
-    """Run the members of this host, and return the exit status. The file is current after each finding."""
+    """Run this host's members, and return the exit status. ``out`` is rewritten after each finding."""
     findings: list[Finding] = []
 
     def save(complete: bool) -> None:
@@ -155,7 +156,8 @@ def _examine(request: Request, token: str, out: Path) -> int:
 
 
 def _ratio(findings: list[Finding]) -> str:
-    """If the newest finding is another all-reduce's speed, return a clause that compares FTAR's with it."""
+    """Return a clause that compares FTAR's speed with the newest finding, if that is another all-reduce's
+    speed. Otherwise return ""."""
     rates = [found for found in findings if "bytes_per_second" in found.facts]
     if len(rates) < 2 or rates[-1] is not findings[-1] or "ftar" in rates[-1].check:
         return ""

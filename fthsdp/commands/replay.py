@@ -28,7 +28,8 @@ Sums = dict[str, list[Any]]  # replica or "job" -> [entries, sum of their hashes
 
 
 class Folded(msgspec.Struct):
-    """Lists each regrouping of a folded run, as its round and the positions that were explicitly unfolded."""
+    """Records how a run that emulates identical ranks only once has grouped them. ``seats`` has the round of
+    each regrouping, and the positions that were taken out of their groups on purpose."""
 
     seats: list[tuple[int, list[int]]]
 
@@ -125,7 +126,8 @@ def _recorded(folder: RunDir) -> Recorded:
 
 
 def _differing(recorded: Recorded, sums: Sums) -> list[str]:
-    """Return the replicas whose log entries differ, in order, and then "job" if its entries do."""
+    """Return the replicas whose log checksums differ from the recorded ones, in order. The name "job" comes
+    last, and stands for the entries of the job as a whole."""
     names = sorted({*recorded.trace_sums, *sums}, key=lambda n: (n == "job", len(n), n))
     return [n for n in names if list(recorded.trace_sums.get(n, ())) != sums.get(n, [])]
 

@@ -293,7 +293,7 @@ def _search(o: dict[str, Any]) -> int:
 
 
 def _with_values(o: dict[str, Any], values: search.Values) -> dict[str, Any]:
-    """Return the options of one rehearsal of a search."""
+    """Return the options ``o`` with one combination of the ``--vary`` values filled in."""
     own = {name: search.filled(o[name], values) for name in VARIED if isinstance(o[name], str)}
     numbers = {name: int(text) for name, text in own.items() if text.isdecimal() and int(text)}
     command = tuple(search.filled(word, values) for word in o["command"])

@@ -145,7 +145,8 @@ def _check(word: str, steps: tuple[int, ...], options: list[str]) -> None:
 
 
 def _tell_hosts(folder: Path, word: str, hosts: tuple[str, ...]) -> int:
-    """Change the records of ``hosts``, which the launcher reads every second, and return the exit status."""
+    """Exclude or admit ``hosts``, as ``word`` says, and return the exit status. The order goes into the
+    hosts' records in ``folder``, which the launcher reads every second."""
     records = HostRecords(folder)
     if not (known := sorted(records.known())):
         raise ConfigError(f"{folder} knows no host: {word} needs the folder of a run that nodes have joined")

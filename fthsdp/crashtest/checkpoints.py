@@ -23,8 +23,8 @@ class Save(NamedTuple):
     """The files that a job without a Trainer wrote after one update.
 
     update:      the ``start`` and ``index`` of that update's record
-    finished_at: the index of the first record that shows all writers to have gone on; None if none does
-    step:        the updates that it contains
+    finished_at: the index of the log record by which all its writers had finished, or None
+    step:        the number of updates that the saved state contains
     """
 
     paths: list[Path]
@@ -51,8 +51,8 @@ def saves_optimizer(records: Sequence[Record]) -> bool:
 
 
 def saves(records: Sequence[Record], with_optimizer: bool) -> list[Save]:
-    """Return the saves that followed an update, oldest first. With ``with_optimizer``, leave out those that
-    hold none, such as the best weights so far."""
+    """Return the saves that followed an update, oldest first. With ``with_optimizer``, leave out those
+    without optimizer state, such as a file of the best weights so far."""
     whole = {(each.start, each.index) for each in records if isinstance(each, Wrote) and each.has_optimizer}
     found: dict[tuple[str, int], Save] = {}
     writing: dict[tuple[str, int], set[tuple[int, int]]] = {}  # the processes and threads that are at it
@@ -154,7 +154,8 @@ class Unmounted:
 
 
 def next_folder(old: Path, new: Path, change: str) -> list[str]:
-    """Prepare the folder ``new`` as ``JobKilled.folder`` says, and return more options for the launcher."""
+    """Prepare the job's next folder ``new``, and return the launcher's extra options. ``change`` says whether
+    all of ``old`` is moved, only its checkpoints are, or a new job is to begin with those."""
     if change == "begin_with":
         return ["--begin-with", str(old / "checkpoints")]
     if change == "moved":

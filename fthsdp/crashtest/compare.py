@@ -1,4 +1,7 @@
-"""Compares two histories step by step, and describes each aspect where it first differs."""
+"""Compares two histories step by step, and describes each aspect at the step where it first differs.
+
+An *aspect* is a topic of the report, such as weights or samples. A *part* is a field of ``records.Update``.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +30,11 @@ Outcomes = dict[Aspect, list[Difference]]  # of the aspects that both steps show
 
 
 class Comparison:
-    """Compares steps with those of ``expected``, the history of ``name``.
+    """Compares a run's steps with the ``expected`` ones, which messages refer to as ``name``.
 
     other_script: the two come from different scripts, which may name and keep their state differently
     held:         for each aspect, the steps at which it was observed in both and found equal
-    averages:     the result of ``moving_averages``, if it is not that for ``expected``
+    averages:     maps each moving average's path to its parameter; by default found in ``expected``
     measured:     the relative differences that are not zero, by part and name, and by step
     """
 
@@ -62,7 +65,8 @@ class Comparison:
         self.measured: dict[tuple[str, str], dict[int, float]] = defaultdict(dict)
 
     def differences(self, steps: Sequence[Step]) -> list[Finding]:
-        """Return all that differs, each thing at its first step, unless it follows from another."""
+        """Return findings for the tensors and values in which ``steps`` differ from the expected ones. Each
+        is reported once, at its first step, and not at all if another difference has caused it."""
         findings = []
         for step in steps:
             if step.number >= len(self._expected):
@@ -121,7 +125,7 @@ class Comparison:
         return [Difference("the gradient of the loss", text, is_value=True)]
 
     def _tolerance_of(self, part: str, name: str) -> float:
-        """Return a tensor's tolerance at the present step. The name "" gives the usual one of its part."""
+        """Return a tensor's tolerance at the current step. With ``name`` "", return the part's default."""
         noise = self._leeway.noise
         by_step = noise.get((part, name)) or noise.get((part, "")) or [0.0]
         return max(self._tolerance, by_step[min(self._steps_apart, len(by_step) - 1)])
@@ -195,8 +199,8 @@ class Comparison:
         return self._renamed.get(name) or key + of + self._renamed.get(param, param)
 
     def _note_noise(self, gradients: dict[str, Whole]) -> None:
-        """Note the parameters whose gradient is only rounding, as that of a bias before BatchNorm is. Adam
-        still moves them by whole steps, in directions that depend on the order of the sums."""
+        """Note the parameters whose gradient is only rounding error, such as a bias before BatchNorm. They
+        are not compared: Adam moves them at full rate, in directions that depend on the order of sums."""
         total = math.hypot(*(whole.norm for whole in gradients.values()))
         if self._tolerance > SAME_ORDER:
             self._noisy |= {name for name, whole in gradients.items() if 0 < whole.norm < NOISE * total}
@@ -224,7 +228,8 @@ class Comparison:
                 yield describe(name, mine.get(name), theirs.get(name), self._name, subject)
 
     def _averages_differ(self, expected: Step, step: Step) -> Iterator[Difference | None]:
-        """Yield the difference, or None, of each average at each replica. It may be under another path."""
+        """Yield, for each moving average of weights at each replica, how it differs from the expected one, or
+        None if it is equal. An equal tensor counts under any variable name."""
         scales = self._scales(Aspect.WEIGHTS, expected.view.tensors("weights")) if self._averages else {}
         for view in (view for view in step.views.values() if view.is_complete):
             mine = view.tensors("copies")
@@ -301,7 +306,8 @@ def _who_trained(step: Step) -> list[tuple[int, int, list[int]]]:
 
 
 def whereabouts(samples: Counter[int], steps: Sequence[Step], near: int) -> str:
-    """Say to which of ``steps`` the samples belong. A sample that is in several counts for the nearest."""
+    """Describe which of ``steps`` train the ``samples``. A sample that several steps train is attributed to
+    the one closest to step ``near``."""
     homes: dict[int, int] = {}
     for step in sorted(steps, key=lambda step: -abs(step.number - near)):
         homes |= dict.fromkeys(step.samples.keys() & samples.keys(), step.number)
@@ -319,7 +325,8 @@ def _steps(numbers: list[int]) -> str:
 
 
 def scheduled_rate_differs(step: Step, expected: Step, name: str) -> str | None:
-    """Compare the rate of two steps that may have had other replicas. Returns None if they show no rate."""
+    """Describe how two steps' learning rates differ, after undoing any scaling for absent replicas. Returns
+    "" if they are equal, and None if there is no rate to compare."""
     factors = step.view.first.rate_factor, expected.view.first.rate_factor
     theirs = expected.view.rates
     text = None

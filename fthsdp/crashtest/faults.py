@@ -1,4 +1,7 @@
-"""The faults of a crash test: reads given ones, draws those that can strike, and simplifies cases."""
+"""The faults of a crash test: reads given ones, draws those that can strike, and simplifies cases.
+
+A *case* is the faults of one run. An *event* is one fault, together with any other that it needs.
+"""
 
 from __future__ import annotations
 
@@ -136,9 +139,9 @@ def _describe(fault: TestFault) -> str:
 
 
 class Menu:
-    """The faults that can strike a job, from the points that all its undisturbed ``runs`` have reached.
+    """Generates cases of faults for a job, at the fault points that all its undisturbed ``runs`` reached.
 
-    kinds: those that are drawn. ``only`` and ``without`` narrow them. Raises ScheduleError.
+    kinds: the kinds of faults to draw. ``only`` and ``without`` narrow them. Raises ScheduleError.
     """
 
     def __init__(
@@ -255,7 +258,8 @@ class Menu:
         return [(v.JobKilled(step=step, point=SAVING, operation=number),) for number in numbers]
 
     def cases(self, count: int, number: int, first_kind: int = 0, taken: Collection[Case] = ()) -> list[Case]:
-        """Draw up to ``count`` different cases with the seed ``number``. The kinds take turns."""
+        """Draw up to ``count`` different cases that are not in ``taken``, with the seed ``number``. Their
+        first faults cycle through the kinds, from index ``first_kind`` on."""
         turns = self.kinds + [kind for kind in MORE_TURNS if kind in self.kinds and self._trainer]
         drawn: dict[Case, None] = {}
         for turn, kind in enumerate(islice(cycle(turns), first_kind, first_kind + count)):
@@ -307,7 +311,7 @@ class Menu:
         return self._with_sequel(draw, SUPPORTED[kind](**onset, **fields), rank)
 
     def _with_sequel(self, draw: random.Random, fault: TestFault, rank: tuple[int, int]) -> Case:
-        """Add the fault that makes this one matter, or that strikes while the job recovers from it."""
+        """Return ``fault``, perhaps with a second one that exposes its effect or strikes in its recovery."""
         kind = kind_of(fault)
         step = fault.step or 0
         if getattr(fault, "folder", "") == "begin_with" and step + 1 < self._steps:

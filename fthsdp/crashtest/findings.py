@@ -17,7 +17,7 @@ NAMED: Final = 20  # further ones that its text names
 
 
 class Aspect(enum.StrEnum):
-    """What a crash test judges."""
+    """The properties of a run that a crash test checks and reports separately."""
 
     END = "the job finishes"
     LOSS = "nothing saved is lost"
@@ -59,7 +59,7 @@ class Difference(NamedTuple):
 class Finding(NamedTuple):
     """Something that went wrong. ``step`` counts from 0, and is None for the run as a whole.
 
-    names: of all tensors and values that differ
+    names: the names of all tensors and values that differ
     """
 
     aspect: Aspect
@@ -76,10 +76,10 @@ class Leeway:
     """What may differ without being a failure.
 
     allowed:   the patterns of ``--allow``
-    noise:     by part and name, the relative difference that rounding may have caused by each step
+    noise:     for each (field of ``Update``, name), the relative difference that rounding explains, by step
     unsteady:  names that differ without any fault
     idle:      generators from which the training draws nothing
-    paths:     the objects of the undisturbed job; None if any may be compared
+    paths:     the names of the undisturbed job's objects. Only those are compared; None compares all
     """
 
     allowed: tuple[str, ...] = ()
@@ -89,7 +89,8 @@ class Leeway:
     paths: frozenset[str] | None = None
 
     def skips(self, name: str) -> bool:
-        """Return whether a value is not compared: it is unsteady, idle, or unknown to the undisturbed job."""
+        """Return whether the value ``name`` is left out of comparisons: it varies without any fault, is an
+        unused random generator, or belongs to an object that the undisturbed job lacks."""
         is_unknown = self.paths is not None and " in " in name and name not in self.paths  # as "KEY in PATH"
         return is_unknown or name in self.unsteady or name in self.idle
 

@@ -21,9 +21,9 @@ Rows: TypeAlias = list[int]  # the digests of the samples in one microbatch
 
 
 class Whole(NamedTuple):
-    """A tensor over all ranks of a replica: the digests of its shards, and its sketch.
+    """Summarises a tensor over all ranks of a replica: its shards' digests, and its random projections.
 
-    ``shown`` and ``exact`` are those of each rank's ``Summary``.
+    ``shown`` has each rank's value as text, if it is short. ``exact`` says that rounding cannot change it.
     """
 
     digests: tuple[int, ...]
@@ -109,7 +109,7 @@ def whole_of(shards: list[Summary]) -> Whole:
 
 
 class Tried(NamedTuple):
-    """An attempt of one rank, with the batches that it has trained and the buckets that came of them."""
+    """Holds one rank's attempt at a step, with its batches and the gradient buckets that they produced."""
 
     attempt: Attempt
     batches: list[Batch]
@@ -121,9 +121,9 @@ class Step:
     """One update of the whole job. ``number`` counts the updates before it.
 
     place:    the index of its first record in the log
-    views:    by ``Record.start``
+    views:    the step as each replica saw it, by the id of the replica's start (``Record.start``)
     trained:  its microbatches, of all ranks; empty if they were not observed
-    shares:   their samples, by the ranges of the ledger that a replica was given
+    shares:   the samples of those microbatches, by the ranges of the ledger that each replica was assigned
     rows_by_start: without a ledger, the samples that each start of a replica has contributed
     addends:  the attempts whose gradients it has summed
     """
@@ -139,8 +139,7 @@ class Step:
 
     @cached_property
     def view(self) -> View:
-        """The step as one replica saw it: the first that has the records of all its ranks, or else the
-        first."""
+        """The view of the first replica whose ranks have all recorded this step, or else the first view."""
         return max(self.views.values(), key=lambda view: view.is_complete)
 
     def view_of(self, replica: int) -> View:
@@ -199,7 +198,8 @@ class History:
 
 
 def history_of(records: Sequence[Record], undisturbed: History | None = None) -> History:
-    """Build the history of a run. Without ``undisturbed``, a restarted plain job counts as beginning anew."""
+    """Build a run's history from its records. If the job does not number its steps, ``undisturbed`` is needed
+    to tell where a restarted process has resumed; without it, the process counts from step 0."""
     trainer = next((record for record in records if isinstance(record, Configured)), None)
     steps = _collect(records)
     first_numbers: dict[str, int] = {}
@@ -224,7 +224,7 @@ def history_of(records: Sequence[Record], undisturbed: History | None = None) ->
 
 
 def has_regular_groups(records: Sequence[Record]) -> bool:
-    """Return whether every update of a job has the same optimizers, and no save comes between them.
+    """Return whether the same optimizers step in every update, with no save between their steps.
 
     Otherwise a restart would group the steps of its optimizers into other updates.
     """
@@ -270,8 +270,8 @@ def _collect(records: Sequence[Record]) -> list[Step]:
 
 
 def _add_shares(step: Step, attempts: dict[int, list[Tried]], update: Update) -> None:
-    """Find the attempts whose gradients an update contains: at each rank, the latest that add up to its
-    replica's share."""
+    """Add to ``step`` the attempts whose gradients ``update`` contains, and their microbatches. At each rank
+    these are the latest attempts that together cover the samples assigned to its replica."""
     for replica, ranges in update.shares.items():
         own = [
             each for each in attempts[replica] if each.attempt.start == attempts[replica][-1].attempt.start
@@ -304,15 +304,16 @@ def places(ranges: Iterable[Range]) -> set[tuple[int, int]]:
 
 
 def _microbatches(batches: list[Batch]) -> list[Batch]:
-    """Keep each backward pass's calls of the module that ran first. Later modules' inputs are not samples."""
+    """Return the microbatches among the forward calls ``batches``: for each backward pass, the calls of the
+    module that ran first. The inputs of later modules are not samples."""
     ordered = sorted(batches, key=lambda batch: batch.call)
     first = {batch.backward: batch.module for batch in reversed(ordered)}
     return [batch for batch in ordered if batch.module == first[batch.backward]]
 
 
 def _closest(step: Step, candidates: Sequence[Step]) -> int:
-    """Return the number of the candidate with the closest weights. A rate of 0 leaves them unchanged, so
-    the optimizer's state and then the samples decide a tie."""
+    """Return the number of the candidate step whose weights are closest to those of ``step``. A learning rate
+    of 0 leaves weights unchanged, so the optimizer state and then the samples break a tie."""
 
     def distance(other: Step, part: str) -> float:
         theirs = other.view.tensors(part)

@@ -1,6 +1,6 @@
 """Judges one run of a job against the undisturbed one. It reads only records, and no times.
 
-A step is held against the best yardstick that it has:
+Each step is checked by the strictest rule that applies. Methods add the steps that pass to ``held``.
 
 1. A restored state must equal its source, and replicas each other, to the bit (``restores``).
 2. As long as the run trains the samples of the undisturbed job, it must equal that job (``compare``).
@@ -121,7 +121,7 @@ class Judge:
         )
 
     def learn_from(self, second: Run) -> None:
-        """Allow what differs in a second undisturbed run, as long as it may be rounding."""
+        """Learn from a second undisturbed run which values vary anyway, and how much rounding to allow."""
         steps = _same_plans(second, history_of(second.records), self.expected.steps)
         unsteady = self.leeway.unsteady | frozenset(noise.unrepeatable(self.expected.steps, steps))
         self.leeway = dataclasses.replace(self.leeway, unsteady=unsteady)
@@ -133,7 +133,7 @@ class Judge:
             self.leeway = dataclasses.replace(self.leeway, noise=tolerances)
 
     def tolerance(self, other_order: bool) -> float:
-        """Return the tolerance for a run that may add its numbers in another order."""
+        """Return the relative tolerance. ``other_order`` says that the run may sum in a different order."""
         if self._tolerance is not None:
             return self._tolerance
         coarse = any(step.view.first.coarse for step in self.expected.steps)
@@ -198,7 +198,8 @@ class Judge:
     # -- what must be equal but for rounding -----------------------------------------------------
 
     def _differences(self, run: Run, history: History, held: Held) -> Iterator[Finding]:
-        """Compare each step with all that it must equal, and add those that do to ``held``."""
+        """Yield how the steps differ from the undisturbed ones and from the lost ones that they repeat, and
+        any wrong samples, sums or rates. Steps that pass are added to ``held``."""
         comparable = _same_plans(run, history, self.expected.steps)
         pairs = [(UNDISTURBED, self.expected.steps, comparable), *self._redone(run, history)]
         for name, expected, steps in pairs:
@@ -217,9 +218,9 @@ class Judge:
         return Comparison(expected, name, tolerance, leeway=self.leeway, averages=self._averages)
 
     def _redone(self, run: Run, history: History) -> Iterator[tuple[str, list[Step], list[Step]]]:
-        """Yield the steps that a restart has lost, with the steps that must repeat them.
+        """Yield (label, lost steps, steps that must repeat them) for restarts that have discarded steps.
 
-        This gives a yardstick to a run that has rightly become unlike the undisturbed one.
+        This gives a run something to be compared with after it has rightly diverged from the undisturbed one.
         """
         for before, first in restarts.restarts(history):
             lost = before.path()
@@ -238,7 +239,7 @@ class Judge:
         return step not in _same_plans(run, history, self.expected.steps)
 
     def _may_reorder(self) -> bool:
-        """Return whether the order of additions may vary: with several replicas, or over two ranks of DDP."""
+        """Return whether the order of additions may vary, as with several replicas or 3 or more DDP ranks."""
         trainer = self.expected.trainer
         return bool(trainer and trainer.replicas > 1) or self.expected.steps[0].view.first.world > 2
 
@@ -267,7 +268,8 @@ class Judge:
     def _scheduled_rates(
         self, history: History, hooks: Sequence[str], steps: Sequence[Step], held: set[Step]
     ) -> Iterator[Finding]:
-        """Compare the rate of each step with that of a step that must have had the same."""
+        """Yield a finding for each step whose learning rate differs from that of the same step in the
+        undisturbed job. If the script's ``hooks`` may set the rate, only a lost attempt can be compared."""
         if "before" in hooks:  # the script may set the rate from this step's own loss
             return
         for step in steps:
@@ -319,7 +321,7 @@ class Judge:
 
 
 def _recovered_steps(run: Run, history: History) -> list[Step]:
-    """Return the steps that show a recovery."""
+    """Return the steps that were trained after recovering from a fault, and so test the recovery."""
     if history.trainer is None and not history.is_elastic:
         # A plain job that begins anew from step 0 has recovered nothing.
         return [step for step in history.steps if step.is_resumed]
@@ -333,9 +335,9 @@ def _recovered_steps(run: Run, history: History) -> list[Step]:
 
 
 def _same_plans(run: Run, history: History, others: Sequence[Step], first: int = 0) -> list[Step]:
-    """Return the steps from ``first`` on that must equal ``others``.
+    """Return the steps of ``history``, from index ``first`` on, that must equal those in ``others``.
 
-    They end where a fault has spoilt a step, or where an elastic job was rightly given other samples.
+    The list ends where a fault has spoilt a step, or where an elastic job was rightly given other samples.
     """
     trainer = history.trainer
     spoilt = _first_onset(run, SPOILS_A_STEP)
@@ -358,8 +360,8 @@ def _same_plans(run: Run, history: History, others: Sequence[Step], first: int =
 
 
 def _first_onset(run: Run, kinds: type | UnionType) -> int:
-    """Return the place among the records at which a fault of these kinds first struck, or their end. A fault
-    that never acted does not count."""
+    """Return the index of the record at which a fault of these ``kinds`` first struck, or the number of
+    records if none did. A fault that never took effect does not count."""
     for place, record in enumerate(run.records):
         if isinstance(record, Struck) and record.fault not in run.idle:
             if isinstance(run.faults[record.fault], kinds):

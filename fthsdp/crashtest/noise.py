@@ -31,7 +31,7 @@ def idle_generators(steps: Sequence[Step]) -> frozenset[str]:
 
 
 def unshared(steps: Sequence[Step]) -> Iterator[str]:
-    """Yield the names of values that are one replica's own, such as a meter that the loop's body feeds."""
+    """Yield the names of values that replicas do not share, such as a meter that the loop updates."""
     for step in steps:
         for view in step.views.values():
             parts = ("objects", "buffers") if view.first.elastic else ("objects",)
@@ -68,7 +68,7 @@ def unrepeatable(first: Sequence[Step], second: Sequence[Step]) -> Iterator[str]
 def tolerances(differences: Differences, steps: int) -> dict[tuple[str, str], list[float]]:
     """Return each tensor's tolerance at each step, from the relative ``differences`` of the two runs.
 
-    Rounding begins small. There are no tolerances if the first difference is large, as another seed's is.
+    Rounding errors start small, so the result is empty if the first difference is large, as for a new seed.
     """
     first = min((min(by_step) for by_step in differences.values()), default=0)
     if any(by_step.get(first, 0.0) > MOST_NOISE for by_step in differences.values()):

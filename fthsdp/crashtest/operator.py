@@ -44,10 +44,10 @@ ALIVE: Final = ("running", "stalled", "recovering")
 
 
 class Operator:
-    """Works on the run in ``folder``, whose job runs in ``work``. ``start(command, output)`` starts commands.
+    """Acts as the operator of the run in ``folder``, whose job runs in the directory ``work``.
 
-    It does one thing at a time, in the background, and the job's steps wait for it (``HOLD``).
-    ``acted`` is told of each fault that it could carry out.
+    It does one thing at a time, in the background, while the job's steps wait. It starts commands with
+    ``start(command, output)``, and calls ``acted`` with each fault that it has carried out.
     """
 
     def __init__(
@@ -181,8 +181,8 @@ class Operator:
     # -- commands ------------------------------------------------------------------------------
 
     def _run(self, command: list[str], while_ended: bool = False) -> tuple[int, str]:
-        """Return the exit status and the output of a command. Unless it is meant for a job that has ended, it
-        is killed soon after the job ends."""
+        """Run ``command``, and return its exit status and output. It is killed soon after the job ends,
+        unless ``while_ended`` says that it is meant for a job that has ended."""
         output = self._folder / f"operator-{next(self._numbers)}.txt"
         end = time.monotonic() + PATIENCE_S
         with contextlib.closing(self._start(command, output)) as started:
@@ -220,7 +220,8 @@ class Operator:
         return self._tell("stop")  # a skip follows in ``look_after_end``
 
     def _go_back(self, status: dict[str, Any], before: int | None) -> bool:
-        """Send the job to its newest checkpoint, or to the newest before a step."""
+        """Order a rollback to the newest checkpoint, or the newest before step ``before``. Returns whether
+        the order was accepted."""
         steps = [step_of(Path(name)) for name in status.get("checkpoints", ())]
         step = max((step for step in steps if step < (before or status.get("step", 0))), default=0)
         self._present.sent_back = step
@@ -260,7 +261,8 @@ class Operator:
         return bool(saved)
 
     def _look_at_foreign_files(self) -> None:
-        """Check that the job has kept others' files. Then remove the second job, which is not judged."""
+        """Check that the job has not deleted files that others put among its checkpoints. Then remove the
+        files of any second job that shared the folder, since that job is not judged."""
         for file in self._foreign:
             self._check(file.exists(), f"the job has deleted {file}, which it did not write")
         self._foreign = []
@@ -273,7 +275,7 @@ class Operator:
     # -- nodes ---------------------------------------------------------------------------------
 
     def _see_to_node(self, replica: int) -> None:
-        """Wait until the replica is back, and step in if the launcher has given it up or lacks a node."""
+        """Wait until ``replica`` is back. Repair its bad node if the launcher gives it up or has no spare."""
         (self._folder / REPAIRED).unlink(missing_ok=True)
         end = time.monotonic() + PATIENCE_S
         while (
@@ -339,7 +341,7 @@ class Operator:
         self._check(shows_life, "the page does not show the job that is training")
 
     def _page_comes_to(self, is_right: Callable[[object], bool]) -> bool:
-        """Follow the live page's events as a browser does. Return whether a status ``is_right`` in time."""
+        """Follow the live page as a browser does. Return whether a status passes ``is_right`` in time."""
         end = time.monotonic() + PATIENCE_S
         connection = http.client.HTTPConnection("127.0.0.1", self._page_port, timeout=PATIENCE_S)
         with contextlib.closing(connection), contextlib.suppress(OSError, http.client.HTTPException):

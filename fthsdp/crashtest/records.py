@@ -36,16 +36,16 @@ Range: TypeAlias = tuple[int, int, int]  # stream, start and count of samples in
 class ProbeSettings:
     """Settings of the probes in one submission of a job.
 
-    folder:     of the run; it holds the log, and a marker for each fault that has struck
+    folder:     the run's folder; it holds the log, and a marker for each fault that has struck
     work:       the scratch copy of the user's folder, in which the job runs
     writable:   folders in which the job may change files
-    faults:     as they are written in a schedule
-    steps:      the job is stopped before it trains more
+    faults:     the faults to inject, as they are written in a schedule
+    steps:      the number of steps after which the job is stopped
     aligned:    read data in order and seed from its content, so that two different scripts can be compared
-    seed:       of the global random generators, which a script that has its own seeds overwrites
-    saved_step: the updates in the newest checkpoint of a job without a Trainer
+    seed:       the seed of the global random generators; a script's own seeds override it
+    saved_step: the number of updates in the newest checkpoint of a job without a Trainer
     known:      maps a digest of a rank's weights to the step that began with them in the undisturbed job
-    warm_up:    the steps that the undisturbed job threw away before it began to train
+    warm_up:    the number of steps that the undisturbed job threw away before it began to train
     grouped:    optimizers that step once each count as one update, even with backward passes between them
     """
 
@@ -82,7 +82,7 @@ class Summary(NamedTuple):
 
 @dataclass(kw_only=True)
 class Record:
-    """The base of all records. ``start`` is equal in the ``world`` ranks that were started together."""
+    """The base of all records. The ranks started together, ``world`` in number, share the id ``start``."""
 
     pid: int = 0
     submission: int = 0
@@ -122,7 +122,8 @@ class Reached(Record):
 
 @dataclass(kw_only=True)
 class Attempt(Record):
-    """A Trainer begins the gradient of ``ranges`` on the state ``base``, which is "" for a throw-away step.
+    """A Trainer begins to compute the gradient of the samples ``ranges`` on the state named ``base``.
+    ``base`` is "" if the result will be thrown away.
 
     In any job, this record also means that the batches since the last update were discarded.
     """
@@ -140,7 +141,8 @@ class Computed(Record):
 
 @dataclass(kw_only=True)
 class Batch(Record):
-    """Backward pass number ``backward`` has reached forward call number ``call``, made on ``module``.
+    """A backward pass has reached the output of a forward call of ``module``, so that call's batch is
+    trained. ``backward`` and ``call`` are the serial numbers of the pass and of the call.
 
     rows:      a digest of the content of each sample
     gradient:  the norm of the gradient that has reached the call's output. It has the loss's scale
@@ -162,18 +164,18 @@ class Update(Record):
     base, lineage: name the state before and after the update, if ``step`` is known
     shares:      the samples of each contributing replica, if a ledger assigns them
     optimizers:  those that step, numbered in the order of their creation
-    rates:       the numbers in the optimizer's group of each parameter
-    rate_factor: by which a Trainer has multiplied ``lr`` for a batch that has shrunk
-    buffers:     of the trained models, before the step's forward passes
+    rates:       for each parameter, the numeric settings of its optimizer group, such as ``lr``
+    rate_factor: the factor by which a Trainer has multiplied ``lr`` for a batch that has shrunk
+    buffers:     the trained models' buffers, as they were before the step's forward passes
     other:       frozen parameters, untrained models, and the objects in a Trainer's state
     objects:     what the script's other objects have in their ``state_dict``, as "CLASS.KEY in PATH"
     unread:      the objects whose ``state_dict`` raised an error
     generators:  the global random generators and the script's own
     copies:      the script's tensors that have the shape of a parameter, by the path that leads to them
     sums:        the buckets that a Trainer on a CPU has got from the all-reduce
-    mean:        the norm of the gradients that it has made of them, and that of their clipped weighted mean
+    mean:        the norm of the gradients that it set from ``sums``, and the norm that they should have
     after:       a Trainer's state after the update, which is what it saves and gives to other replicas
-    elastic:     a library other than fthsdp numbers the steps, and lets other replicas train in each run
+    elastic:     a library such as torchft numbers the steps, and who trains a step varies between runs
     draws:       this process has drawn from torch's random generator while it trained
     coarse:      the job computes in 16 bits or fewer
     """

@@ -23,7 +23,7 @@ DISK_FAULTS: Final = v.DiskFull | v.CheckpointDamaged | v.CheckpointUnreadable
 
 
 def restarts(history: History) -> Iterator[tuple[Step, Step]]:
-    """Yield the steps before and after each rollback, and each new submission."""
+    """Yield (last step before, first step after) for each rollback and each resubmission of the job."""
     for before, step in pairwise(history.all_steps):
         if step.number <= before.number or step.submission != before.submission:
             yield before, step
@@ -43,7 +43,8 @@ def losses(run: Run, history: History, saves_optimizer: bool) -> Iterator[str]:
 
 
 def _needed_by_trainer(run: Run, before: Step, step: Step) -> tuple[int, str]:
-    """Return the earliest step at which a Trainer may go on after ``before``, and the reason."""
+    """Return the earliest step from which a Trainer may resume without losing saved work, and the reason.
+    ``before`` is its last step before the restart, and ``step`` its first after it."""
     so_far = run.submissions[: step.submission + 1]
     if targets := [each.sent_back for each in so_far if each.sent_back is not None]:
         return min(targets), f"it was sent back only to step {min(targets)}"
@@ -64,7 +65,8 @@ def _needed_by_trainer(run: Run, before: Step, step: Step) -> tuple[int, str]:
 
 
 def _needed_by_plain_job(run: Run, history: History, step: Step, with_optimizer: bool) -> tuple[int, str]:
-    """Return the earliest step at which a job without a Trainer may go on at ``step``, and the reason.
+    """Return the earliest step from which a job without a Trainer may resume without losing saved work, and
+    the reason. ``step`` is its first step after the restart.
 
     A script may keep several series of checkpoints, such as the last and the best. Only the series that it
     has read are considered, each with its newest complete save.

@@ -32,7 +32,7 @@ def unequal_bits(part: str, mine: View, theirs: View, other: str, leeway: Leeway
 
 
 def replicas_differ(step: Step, leeway: Leeway) -> list[Finding]:
-    """Return how the first two replicas differ that have applied ``step`` differently."""
+    """Compare the replicas' states in ``step`` with the first replica's. Report the first that differs."""
     first, *others = [view for view in step.views.values() if view.is_complete] or [step.view]
     # Each replica draws its own random numbers, and an optimizer creates its state in the first step.
     parts = [part for part in PARTS if part != "generators" and (step.number or part != "optimizer")]

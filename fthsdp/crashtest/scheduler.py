@@ -68,7 +68,7 @@ class Stopped(Exception):
 
 
 class Scheduler:
-    """Carries out one run of ``job`` in the new ``folder``. ``probes`` has more ``ProbeSettings``.
+    """Runs ``job`` to its end in the new ``folder``. ``probes`` are further fields of ``ProbeSettings``.
 
     seed:            chooses the hash seed of the first submission
     saves_optimizer: only saves that hold an optimizer are checkpoints
@@ -268,7 +268,7 @@ class Scheduler:
         return with_launch_options(command, ["--rest", "0.1"], own)
 
     def _resume_arguments(self) -> list[str]:
-        """Return the arguments of ``--resume`` if there is a complete checkpoint, as an operator would."""
+        """Return the ``--resume`` arguments, filled in for the newest complete checkpoint, or [] if none."""
         if (newest := self._newest_checkpoint()) is None:
             return []
         file, updates = newest
@@ -308,7 +308,8 @@ class Scheduler:
     # -- between two submissions ---------------------------------------------------------------
 
     def _prepare_next(self, last: Submission) -> Submission:
-        """End the faults that last, and change the checkpoints or the folder as the struck faults say."""
+        """Return the record of the next submission. First end any ongoing faults, and damage or move the
+        checkpoints or the job's folder as the faults of the ``last`` submission require."""
         following = Submission()
         for marker in struck_file(self._run.folder, 0).parent.iterdir():
             os.utime(marker, (0, 0))

@@ -39,7 +39,8 @@ def mirror(source: Path, target: Path) -> None:
 
 
 def _fill(target: Path, source: Path, room: int, copied_bytes: int) -> None:
-    """Recreate the folders of ``source`` up to ``room`` entries, copy its small files, and link the rest."""
+    """Mirror ``source`` in ``target``. Subfolders are recreated until they hold ``room`` entries in all,
+    files of up to ``copied_bytes`` are copied, and everything else is symlinked."""
     queue = deque([(_entries(source), target)])
     while queue:
         entries, folder = queue.popleft()

@@ -17,7 +17,7 @@ def node_name(pid: int) -> str:
 
 
 def bad_node_file(run: Path, node: object) -> Path:
-    """Return the file that says how each life fails on a node, which is named by its process id."""
+    """Return the file that marks ``node``, a process id, as bad. It says how ranks fail on that node."""
     return run / f"bad-node-{node}"
 
 

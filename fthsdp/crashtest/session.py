@@ -100,8 +100,8 @@ class CrashTest:
     ) -> Report:
         """Run the whole test, ``jobs`` cases at a time.
 
-        cases: those to run, or their number, of which the sweep gets up to half. None runs the whole sweep
-               and ``CASES`` drawn ones
+        cases: the cases to run, or their number. Up to half are then the fixed ones of ``Menu.sweep``, and
+               the rest are drawn. None runs all fixed cases and ``CASES`` drawn ones
         """
         if not self.prepare():
             return self.report
@@ -157,7 +157,7 @@ class CrashTest:
     # -- without faults ------------------------------------------------------------------------
 
     def prepare(self, runs: int = 2) -> bool:
-        """Run the job undisturbed. Returns False if it differs from itself or from its reference."""
+        """Run the job without faults. Returns False if runs differ from each other or the reference."""
         self._say("running the job undisturbed")
         first = self._execute_undisturbed(self.job)
         alone = any(isinstance(record, Configured) and not record.launched for record in first.records)
@@ -245,7 +245,8 @@ class CrashTest:
     # -- with faults ---------------------------------------------------------------------------
 
     def try_case(self, case: Case) -> CaseOutcome:
-        """Run one case. A stall and a missing replica rest on time, so they must happen twice."""
+        """Run and judge one case. If the job stalls or a replica never returns, the case is run once more,
+        because that may be an accident of timing."""
         settings = {"faults": case, "saves_optimizer": self.judge.saves_optimizer, **self._probes}
         run = self.execute(self.job, **settings)
         if run.submissions[-1].stalled or replica_left_out(run):

@@ -64,7 +64,7 @@ def python_program(command: Sequence[str]) -> list[str] | None:
 
 @functools.cache
 def import_libraries(folder: str, program: tuple[str, ...]) -> None:
-    """Import in the server the probe, and the large libraries with which ``program`` begins."""
+    """Preload in the fork server the probe, and the large libraries that ``program`` imports at its top."""
     private_names().load(PROBE)
     private_names().load("fthsdp.crashtest.probe.trainer")
     with contextlib.chdir(folder), noting_generators():
@@ -152,13 +152,15 @@ def run_observed(program: Sequence[str]) -> int:
 
 
 def run_as_shipped(arguments: list[str], name: str = "launch") -> int:
-    """Run ``fthsdp launch`` or ``fthsdp node`` here. Its warm process is a new interpreter."""
+    """Run ``fthsdp launch`` or ``fthsdp node`` in this process, and return its exit status. As usual, it
+    forks the ranks from a new interpreter."""
     command = getattr(importlib.import_module("ftruntime.launch.command"), name)
     return int(command.main(arguments, f"fthsdp {name}", standalone_mode=False))
 
 
 def run_with_forked_ranks(name: str, arguments: list[str]) -> int:
-    """Run ``fthsdp launch`` or ``fthsdp node`` here, with a warm process that need not import torch."""
+    """Run ``fthsdp launch`` or ``fthsdp node`` in this process, and return its exit status. The ranks descend
+    from a fork of this process, so torch need not be imported again."""
     if os.environ.get("FTHSDP_PRELOAD") == "off":
         return run_as_shipped(arguments, name)
     with contextlib.closing(ForkedOrigin()):

@@ -14,7 +14,8 @@ ROUNDED: Final = 3e-2  # where the all-reduce sends 16 bits
 
 
 def wrong_sums(steps: Sequence[Step], is_rounded: bool, held: set[Step]) -> Iterator[Finding]:
-    """Check the steps whose addends were all observed, and add those that are right to ``held``."""
+    """Yield a finding for each step whose all-reduce was wrong, and add the right ones to ``held``. Steps
+    with unobserved gradients are skipped. ``is_rounded`` says that the all-reduce sends 16 bits."""
     tolerance = ROUNDED if is_rounded else FLOAT32
     for step in filter(_is_observed, steps):
         if text := _wrong_bucket(step, tolerance) or _wrong_mean(step):

@@ -29,7 +29,7 @@ MOST_CHUNK_BYTES: Final = 8 << 20
 
 
 class Site(NamedTuple):
-    """Where a member runs. ``swap`` gives its argument to the other member, and returns the other's."""
+    """Describes where a member runs. ``swap`` sends bytes to the other member, and returns those it sent."""
 
     request: Request
     device: str
@@ -68,7 +68,7 @@ class Ring:
     def sum(
         self, members: tuple[MemberId, ...] = MEMBERS, before: Callable[[], object] = lambda: None
     ) -> float:
-        """Sum one round, and return its seconds. ``before`` is called at its start. Raises Failure."""
+        """Run one all-reduce, and return its seconds. ``before`` is called just before it. Raises Failure."""
         self._round += 1
         grads = [self._own_bytes(bucket) for bucket in range(len(self.sizes))]
         offers = self._back_end if isinstance(self._back_end, OffersSumBuffers) else None
@@ -81,7 +81,8 @@ class Ring:
         return time.perf_counter() - began_s
 
     def wrong_values(self, members: Sequence[int] = (0, 1)) -> int:
-        """Count the last round's sums that differ from torch's own. Two numbers add alike in either order."""
+        """Count the elements of the last all-reduce that differ from torch's own sum. The comparison can be
+        exact, because the sum of two numbers does not depend on their order."""
         wrong = 0
         for bucket, total in enumerate(self._sums):
             expected = sum(self._gradient(member, bucket) for member in members)

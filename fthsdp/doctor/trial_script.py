@@ -1,6 +1,6 @@
 """The script of the doctor's FSDP job. Its arguments are a folder for the results, and the number of steps.
 
-With 0 steps, replica 1 is killed in its first life and hangs in its second, and its third stops the job.
+With 0 steps, replica 1 is killed, hangs after its first restart, and stops the job after its second.
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ LONGEST_STALL = "longest stall"
 
 
 class Lever(msgspec.Struct, frozen=True):
-    """Names a possible improvement. ``gain`` is the share of time that it would add, judged by the losses."""
+    """Names a possible improvement. ``gain`` estimates the share of the time that it would save."""
 
     what: str
     gain: float
@@ -49,10 +49,10 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     go:           whether every check passed
     reasons:      one line for each failed check
     capacity:     whether the job fits its machines; ``acceptance``: whether its runs are good enough
-    gap_seconds:  between two failures of the whole job; ``read``: lines about a record of failures
+    gap_seconds:  the time between failures in the whole job; ``read``: lines that summarise its failure log
     effective:    share of the time that trains, with its interval; null where nothing was emulated
     lost:         the rest of the time: shares of each phase of a stall, and of replicas that were away
-    stalls:       seconds that all replicas lost at once, each; ``catch_ups``: seconds that each return took
+    stalls:       the seconds of each pause of all replicas; ``catch_ups``: those of each replica's return
     systems:      the same failures with a synchronous job and with FT-HSDP as published
     parts:        the stall at one failure, part by part
     levers:       possible improvements, largest first
@@ -163,8 +163,8 @@ def _struck(job: PlannedJob, run: SeedResult) -> float:
 
 
 def _effective(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
-    """Return the emulated training time. The loss from shrunk replicas stems mostly from failures before the
-    run, so it is averaged separately."""
+    """Return the share of time that trains in the emulated ``runs``, with its interval. The loss from shrunk
+    replicas stems mostly from failures before a run, so it is averaged separately."""
     left = _left_by_failures(job, runs)
     if not job.shrinks:
         return left
@@ -197,7 +197,8 @@ def _lost(job: PlannedJob, runs: Sequence[SeedResult], effective: Spread) -> dic
 def _with_long_term_losses(
     job: PlannedJob, runs: Sequence[SeedResult], emulated: Spread
 ) -> tuple[Spread, dict[str, float]]:
-    """Take the losses that are not emulated from the training time, one after the other."""
+    """Return the training share and the losses by cause, after the losses that are not emulated. Each of
+    those takes its share of the training time that the previous ones have left."""
     lost = _lost(job, runs, emulated)
     losses = long_term_losses(job)
     if ROLLBACKS in losses and (struck := sum(_struck(job, run) for run in runs)):
@@ -244,7 +245,8 @@ def _reasons(checks: Sequence[Check]) -> list[str]:
 
 
 def _lost_steps_check(job: PlannedJob, runs: Sequence[SeedResult], bursts: Sequence[SeedResult]) -> Check:
-    """Check the steps that the runs lost, or those that the outages of the whole plan would lose."""
+    """Check that rollbacks discard no more steps than the job accepts, both in the emulated runs and in the
+    outages of all replicas that are expected during the planned days."""
     lost = max(sum(run.rolled_back for run in runs), *(run.rolled_back for run in bursts), 0)
     why = f"{lost:,} committed steps were lost to rollbacks"
     if expected := outages_in_plan(job):
@@ -339,7 +341,8 @@ def _stall_remedy(job: PlannedJob, seconds: float) -> str:
 
 
 def _levers(lost: dict[str, float]) -> list[Lever]:
-    """Return the gain from halving each loss. Losses are proportional as long as failures do not overlap."""
+    """Return possible improvements, largest gain first. Most halve one cause, which halves its loss as long
+    as failures do not overlap."""
     found = [
         Lever("half as many failures", (sum(lost.values()) - lost.get(MAINTENANCE, 0.0)) / 2),
         Lever("restarts that take half as long", lost[AWAY] / 2),

@@ -23,7 +23,7 @@ TAIL_DEVIATIONS = 10
 
 
 def long_term_losses(job: PlannedJob) -> dict[str, float]:
-    """Return the shares of training time lost to rollbacks, missing spares and maintenance, unless 0."""
+    """Return the nonzero shares of training time lost to rollbacks, missing spares and maintenance."""
     losses = {
         ROLLBACKS: _rollback_share(job),
         NO_SPARE: 0.0 if job.layout.spare_hosts is None else waiting_share(job, job.layout.spare_hosts),

@@ -95,8 +95,8 @@ def network(job: PlannedJob, suggest: bool = True) -> Check:
 
 
 def catch_up(job: PlannedJob, suggest: bool = True) -> Check:
-    """Check that a returning replica fetches the state within ``runtime.window`` steps, the most whose sums
-    it may hold. Otherwise its fetch restarts for ever."""
+    """Check that a returning replica fetches the state within ``runtime.window`` steps. It can buffer the
+    gradient sums of only that many steps, so a slower fetch would restart for ever."""
     used, limit = held_steps(job), job.runtime.window
     fetches = f"a returning replica fetches for {fetch_seconds(job):,.1f} s"
     why = f"{fetches} and must hold {used} steps; it may hold {limit}"
@@ -177,8 +177,8 @@ def spare_hosts(job: PlannedJob) -> Check:
 
 
 def _absorbed_hosts(job: PlannedJob) -> int:
-    """Return how many broken hosts shrinking makes up for. A replica may lose half of its GPUs, but failures
-    are not spread evenly, so a quarter is counted."""
+    """Return how many broken hosts the job can bear by shrinking replicas instead of using spares. A replica
+    may lose half of its GPUs, but failures are not spread evenly, so only a quarter is counted."""
     each = max(job.cluster.gpus_per_host, job.shrink.domain_gpus)
     return job.layout.replicas * job.ranks_per_replica // (4 * each) if job.shrinks else 0
 
@@ -196,7 +196,8 @@ def _larger_replicas(job: PlannedJob, check: Callable[[PlannedJob, bool], Check]
 
 
 def _divisors_below(replicas: int, gpus: int) -> Iterable[int]:
-    """Yield smaller numbers of replicas that divide the GPUs, nearest first, but not 1: it cannot survive."""
+    """Yield the numbers below ``replicas`` that divide ``gpus``, largest first. 1 is left out, since a single
+    replica cannot train through a failure."""
     return (number for number in range(replicas - 1, 1, -1) if gpus % number == 0)
 
 

@@ -90,7 +90,7 @@ def checkpoint_seconds(job: PlannedJob) -> float:
 
 
 def systems(job: PlannedJob, effective: float, missing: float, gap: float) -> list[System]:
-    """Compare the systems, before the losses that all of them share (``with_absence``).
+    """Return each compared system's shares of time, before the common losses to maintenance and repairs.
 
     effective, missing:  the emulated shares of the time that this runtime trains, and that replicas are away
     gap:                 the seconds between two failures

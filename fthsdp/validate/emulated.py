@@ -156,8 +156,8 @@ def faults_of(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
 
 def _hung_in_training(faults: tuple[AnyFault, ...], patience_s: float) -> tuple[AnyFault, ...]:
     """Adjust a logged hang so that it ends as a real one does. An emulated hang freezes a whole process, but
-    a real rank still runs the protocol on another thread. So the hang is moved off the leader. The restart is
-    delayed by ``patience_s``, since ``timeouts.round`` only begins once the other replicas have gone on."""
+    a real rank still runs the protocol on another thread, so the hang is moved off the leader. The restart
+    waits ``patience_s`` more, since ``timeouts.round`` only begins once the others have gone on."""
     *before, last = faults
     if not isinstance(last, Hang):
         return faults
@@ -188,9 +188,8 @@ def _silent_first(
 
 
 def faults_with_repairs(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
-    """Yield the failures of a job that has already run for as long as a repair takes. The GPUs that are still
-    in repair break at time 0, since a few hours that began with all GPUs whole would never run out of spares.
-    """
+    """Yield the failures of a job that has already run for as long as a repair takes. GPUs that would still
+    be in repair break at time 0. Otherwise an emulation of a few hours would never run out of spares."""
     usual_s = 3600 * job.failures.repair_hours
     before_s = max((event.out_seconds(usual_s) for event in job.recorded), default=usual_s)
     begin_s = _begin_seconds(job, seed) - before_s if job.recorded or job.burst_at is not None else 0.0
@@ -218,7 +217,8 @@ def _broken_gpus(job: PlannedJob, fault: GpuBroken) -> tuple[int, ...]:
 def _interruptions(
     job: PlannedJob, seed: int, begin_s: float, repair_s: float | None
 ) -> Iterator[tuple[AnyFault, ...]]:
-    """Return the job's failures from second ``begin_s`` on. With ``repair_s``, GPUs stay broken."""
+    """Return the job's failures from second ``begin_s`` on, each as a tuple of faults. Given the repair time
+    ``repair_s``, broken GPUs stay broken until they are repaired."""
     if job.recorded:
         return replayed(
             job.recorded,

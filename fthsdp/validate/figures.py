@@ -161,7 +161,7 @@ def _marks(name: str, symbol: str, strikes: list[Strike]) -> Figure:
 
 
 def around_a_failure(lanes: Lanes) -> Figure:
-    """Draw the steps around a failure, and beside them the end of the next step, in milliseconds."""
+    """Draw each replica's phases around a failure, and beside them a close-up of the next step's end."""
     end = min((s.end for s in lanes.slices if s.phase == "compute" and s.end > 1.0), default=0.0)
     data = []
     for phase, (name, colour) in PHASES.items():
@@ -248,7 +248,7 @@ def _length(seconds: float) -> str:
 
 
 def _names() -> Figure:
-    """Return the layout of an axis of names, with the first on top and room for all."""
+    """Return the layout of a category axis that has its first label on top, and a margin that fits all."""
     return {"autorange": "reversed", "automargin": True, "showgrid": False, "ticks": ""}
 
 

@@ -1,4 +1,7 @@
-"""Takes the figures of a job from the folder of a rehearsal or of a real run."""
+"""Takes the figures of a job from the folder of a rehearsal on mock GPUs, or of a real run.
+
+*Typed* values are those that the user has given, by dotted key such as ``layout.replicas``.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,7 @@ def open_folder(path: Path) -> Folder:
 
 
 def figures_of(folders: list[Folder], typed: Mapping[str, Any]) -> Figures:
-    """Return what the folders know of the job whose ``typed`` values are given by their paths.
+    """Return the values for job-file keys that ``folders`` supply, given the user's ``typed`` values.
 
     A real run's times win over a rehearsal's. Raises ConfigError.
     """
@@ -82,7 +85,8 @@ def figures_of(folders: list[Folder], typed: Mapping[str, Any]) -> Figures:
 
 
 def _layout(folder: Folder, typed: Mapping[str, Any]) -> tuple[Figures, int, int]:
-    """Complete the layout. Replicas keep the folder's size, unless the typed values decide otherwise."""
+    """Return the figures of the job's layout, its number of replicas, and the ranks of each. A replica has as
+    many ranks as in the folder's job, unless the typed values imply another number."""
     gpus, replicas, ranks = (
         value if isinstance(value := typed.get(key), int) and value > 0 else 0
         for key in ("cluster.gpus", "layout.replicas", "layout.ranks_per_replica")
@@ -132,7 +136,7 @@ def _model_size(folder: Folder, gradient_bytes: int) -> Figures:
 
 
 def _rehearsed(folder: Folder, planning: Planning, ranks: int) -> Figures:
-    """Return a rehearsal's sizes. What its peak holds beyond state and gradients counts as activations."""
+    """Return a rehearsal's figures. Peak memory beyond the state and the gradients counts as activations."""
     measured = _source(folder)
     rehearsed_ranks = folder.config.ranks_per_replica
     other_size = "" if ranks == rehearsed_ranks else f", with replicas of {rehearsed_ranks:,} GPUs"

@@ -46,7 +46,8 @@ ZEROS_STEPS = 1.0  # in which a returning replica sends zeros, and does not trai
 
 
 class Policy(msgspec.Struct, frozen=True):
-    """Says how a replica shrinks, as the job file's ``shrink`` does. With ``domain_gpus`` 0 it restarts."""
+    """Says how a replica reacts to a lost GPU. It shrinks as in the job file's ``shrink`` section, or, if
+    ``domain_gpus`` is 0, it restarts."""
 
     domain_gpus: int = 0
     extra_power: float = 0.0
@@ -79,7 +80,7 @@ class Curve(Policy, frozen=True):
 
 
 class GpuLossEstimate(msgspec.Struct, frozen=True):
-    """Holds a curve for each policy. The first is for restarting, the last for that with unlimited spares."""
+    """Holds a curve per policy, with restarting first and restarting with unlimited spares last."""
 
     failures_a_day: list[float]
     spare_hosts: int

@@ -32,7 +32,7 @@ class Strike(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Stall(msgspec.Struct, frozen=True, array_like=True):
-    """All replicas lost ``seconds`` between two commits, the first of them at ``at``."""
+    """A pause of all replicas, which lost ``seconds`` between the commit at time ``at`` and the next one."""
 
     at: float
     seconds: float

@@ -88,12 +88,13 @@ def read_job(path: Path, folders: Sequence[Path] = (), settings: Sequence[str] =
 
 
 def parse_job(text: str) -> PlannedJob:
-    """Return the job of a text. An error begins with the line, as ", line 3: ...", or with ": "."""
+    """Parse the text of a job file. The message of a ConfigError is meant to follow the file's name, so it
+    begins like ", line 3: " or with ": "."""
     return _converted(*_typed(text), {})
 
 
 def _typed(text: str) -> tuple[dict[str, Any], Lines]:
-    """Parse a job file. Return its values, with keys completed and units converted, and each key's line."""
+    """Parse a job file. Return its values, under full key names and in their units, and each key's line."""
     values, lines = parsed(text)
     if not isinstance(values, dict):
         raise ConfigError(f": {shown(values)} is no job; write sections, as cluster: and model:")

@@ -15,7 +15,7 @@ FIRST_PROCESS = 2  # the number that the trace gives to replica 0
 
 
 class Slice(msgspec.Struct, frozen=True, array_like=True):
-    """``replica`` was in ``phase`` from ``begin`` to ``end``, virtual seconds from the failure."""
+    """``replica`` was in ``phase`` from ``begin`` to ``end``, in virtual seconds since the failure."""
 
     replica: int
     phase: str
@@ -24,8 +24,8 @@ class Slice(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Lanes(msgspec.Struct, frozen=True):
-    """Holds the replicas' phases around the failure of ``replica`` at ``at``; no ``slices`` if none
-    failed."""
+    """Holds all replicas' phases around the failure of ``replica`` at time ``at``. ``slices`` is empty if no
+    replica failed."""
 
     at: float = 0.0
     replica: int = -1

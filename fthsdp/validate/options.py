@@ -107,7 +107,7 @@ def write_answer(out: Path, answer: Any, summary: str, page: str, report: str) -
 
 
 def tell(answer: Any, as_json: bool, show: Callable[[Any, Console], None], report: Path) -> None:
-    """Print the answer: one JSON object, or what ``show`` prints and where the report is."""
+    """Print ``answer`` as JSON, or else render it with ``show`` and add the path of the ``report``."""
     if as_json:
         say(msgspec.json.encode(answer).decode(), report)
         return

@@ -34,7 +34,7 @@ class Bill(msgspec.Struct, frozen=True):
 
 
 class Worse(msgspec.Struct, frozen=True):
-    """Holds the training time under a worse assumption than the job's, and whether it is still a ``go``."""
+    """Holds the training time under the worse assumption ``what``. ``go`` is true if the job passes."""
 
     what: str
     effective: float
@@ -56,11 +56,11 @@ class Size(msgspec.Struct, frozen=True):
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Holds the figures for planning a job: its duration, cost, spares and storage, and how they may vary.
 
-    days:         of undisturbed training that the job needs; ``bills`` have the actual durations
-    spare_hosts:  needed so that a replica rarely waits for a repair
+    days:         the days that the job needs without failures; ``bills`` have the actual durations
+    spare_hosts:  the spare hosts needed so that a replica rarely waits for a repair
     paid_gpus:    the GPUs in the cost: the job's, and those of its spare hosts
-    storage_tb:   the checkpoints that are kept at a time
-    maintenance:  its cost, in a sentence; ``building``: the effect of losing one
+    storage_tb:   the size of the checkpoints that are kept at a time
+    maintenance:  a sentence on the cost of maintenance; ``building``: one on the loss of a building
     spanning:     how many replicas have a spare from another building, in a sentence; "" with one building
     """
 

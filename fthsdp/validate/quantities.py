@@ -32,8 +32,8 @@ COUNT = {
 
 
 class Kind(NamedTuple):
-    """Describes a kind of quantity by the size of each of its ``units``. A number without one has
-    ``bare``."""
+    """Describes a kind of quantity, such as time. ``units`` maps each unit's name to its size, and ``bare``
+    is the size of the unit that is assumed when none is written."""
 
     name: str
     units: dict[str, float]

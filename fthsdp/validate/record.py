@@ -19,8 +19,8 @@ SHOWN_CAUSES = 5  # for each effect; the report and summary.json list more
 def scale_of(job: PlannedJob) -> float:
     """Return the ratio of the job's size to that of the logged cluster.
 
-    Without ``failures.trace_gpus`` it is 1, unless the log has far too few failures for that. The log is
-    then scaled to the published rate.
+    If ``failures.trace_gpus`` does not give the cluster's size, the ratio is 1. But if the log has far too
+    few failures for a cluster of the job's size, the ratio is the one that yields the published rate.
     """
     used = job.layout.replicas * job.ranks_per_replica
     if job.failures.trace_gpus is not None:
@@ -32,7 +32,7 @@ def scale_of(job: PlannedJob) -> float:
 def failure_share(job: PlannedJob) -> float:
     """Return the ratio of the job's failure rate to that of the log.
 
-    The log does not say which hosts a smaller job gets. If some fail more often, it is assumed to get those.
+    A job that is smaller than the logged cluster is assumed to get the hosts that fail more often, if any do.
     """
     scale = scale_of(job)
     if scale < 1 and (hot := hot_spot(job.recorded, scale)):
@@ -46,7 +46,7 @@ def repair_times(events: Iterable[Event]) -> list[float]:
 
 
 def log_sources(job: PlannedJob) -> dict[str, Source]:
-    """Return the sources of the figures that the job's log supplies."""
+    """Return, by job-file key, where the failure rate and the repair time of a job with a log come from."""
     name = printable(job.failures.trace)
     if scale_of(job) == 1.0:
         guess = "" if job.failures.trace_gpus else ", taken to be of a cluster of the job's size"

@@ -66,9 +66,9 @@ def _code() -> str:
 
 
 class ResultCache:
-    """Keeps each task's result in a file of a folder, so that an interrupted command goes on where it was.
+    """Keeps each task's result in a file in ``folder``, so that an interrupted command can resume.
 
-    Raises OSError for a folder that cannot be made: before the runs, and not after the first of them.
+    The constructor raises OSError if the folder cannot be made, so that this is known before any run.
     """
 
     def __init__(self, folder: Path) -> None:

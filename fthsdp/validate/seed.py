@@ -113,7 +113,7 @@ def _run(job: PlannedJob, seed: int, path: Path, progress: Progress) -> SeedResu
 
 
 def _shares(job: PlannedJob, stalls: Stalls, seconds: float) -> dict[str, float]:
-    """Return the share of time lost to each cause. What no cause explains goes to absent replicas."""
+    """Return the share of time lost to each cause. Any unexplained rest is attributed to absent replicas."""
     lost = {phase: spent / seconds for phase, spent in stalls.lost.items()}
     if job.shrinks:
         lost[SHRUNK] = stalls.shrunk / seconds

@@ -84,7 +84,7 @@ def fetch_seconds(job: PlannedJob) -> float:
 
 
 def tap_seconds(job: PlannedJob) -> float:
-    """Return how long a host's link needs to tap the sums of one step, or 0 without a tap."""
+    """Return how long one step's gradient sums take to reach a returning replica's host; 0 without a tap."""
     if job.runtime.catch_up != "tap":
         return 0.0
     shared = min(job.cluster.gpus_per_host, job.ranks_per_replica)
@@ -97,7 +97,7 @@ def held_steps(job: PlannedJob) -> int:
 
 
 def ftar_seconds(job: PlannedJob) -> float:
-    """Return the time of a step's gradients in the ring over all replicas, at its slowest link."""
+    """Return how long the all-reduce of a step's gradients takes, at the speed of the ring's slowest link."""
     replicas = job.layout.replicas
     if replicas == 1:
         return 0.0

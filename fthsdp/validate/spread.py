@@ -33,7 +33,7 @@ class Spread(msgspec.Struct, frozen=True):
 
 
 def each_costs(lost: Sequence[float], struck: Sequence[float]) -> Spread:
-    """Estimate the seconds that one failure costs, from each run's ``lost`` seconds and ``struck`` faults."""
+    """Estimate the seconds that one failure costs. Run i lost ``lost[i]`` s to ``struck[i]`` failures."""
     failures, runs = sum(struck), len(lost)
     mean = sum(lost) / failures
     if not mean:

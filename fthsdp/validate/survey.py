@@ -38,7 +38,8 @@ class Burst(msgspec.Struct, frozen=True):
 
 
 class Survey(msgspec.Struct, frozen=True, kw_only=True):
-    """What ``seconds`` of the job's failures contain. In a larger cluster, the counts are of its worst part.
+    """Summarises the job's failures over ``seconds``. If the logged cluster is larger than the job, the
+    counts are those of the worst part that the job could occupy.
 
     outages:  how often all replicas were down at once, so that the job went back to a checkpoint
     worst:    the bursts that took most replicas down, the most sudden first
@@ -108,7 +109,8 @@ def _drawn(job: PlannedJob) -> Iterator[_Down]:
 def _surveyed(
     downs: Iterable[_Down], replicas: int, seconds: float, most: int, part_s: float = math.inf
 ) -> Survey:
-    """Survey at most ``most`` failures. The job moves to another part of the cluster every ``part_s``."""
+    """Survey the first ``seconds`` of ``downs``, but at most ``most`` failures. Each period of ``part_s``
+    seconds replays another part of a larger cluster, and the outages of the worst part are reported."""
     found = list(islice(takewhile(lambda down: down.at < seconds, downs), most))
     if len(found) == most:
         seconds = max(found[-1].at, 1.0)
@@ -145,10 +147,10 @@ def _bursts(downs: Iterable[_Down]) -> Iterator[Burst]:
 
 
 def _hosts_out(downs: Iterable[_Down]) -> tuple[int, float]:
-    """Return the most hosts that are out at once, and the seconds for which hosts are out in all.
+    """Return the largest number of hosts in repair at once, and the total host-seconds of repair.
 
-    A logged host that fails while it is out needs no second spare. Nor does one whose place in the job is
-    still empty after another failure.
+    A host of the log that fails again during its repair needs no second spare. Nor does a host that fails at
+    a place in the job which is still vacant after another failure.
     """
     back_at: dict[tuple[int, tuple[int, int]], float] = {}
     empty_until: dict[tuple[int, int], tuple[float, int]] = {}  # with the logged host that has left it

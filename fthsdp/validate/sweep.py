@@ -37,7 +37,7 @@ class Point(msgspec.Struct, frozen=True):
 
 
 class Swept(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of ``sweep.json``. ``best`` has the settings that ``_best`` chooses, or is null."""
+    """The content of ``sweep.json``. ``best`` has the acceptable settings that train most, or is null."""
 
     schema: int = SCHEMA
     version: str
@@ -147,7 +147,7 @@ def _best(axes: Sequence[str], points: Sequence[Point]) -> dict[str, Any] | None
 
 
 def _trains(answers: Sequence[Answer]) -> float:
-    """Return the mean effective training time, or -1 if an answer fails a check of anything else."""
+    """Return the mean effective training time, or -1 if an answer fails a check other than of that time."""
     for each in answers:
         if each.effective is None or not all(c.ok for c in each.acceptance if c.name != TRAINING_TIME):
             return -1.0

@@ -130,7 +130,7 @@ def headline(found: Answer) -> str:
 
 
 def decision(found: Answer, today: date) -> list[tuple[str, str]]:
-    """Return the named lines that a decision needs: threshold, days, cost, assumptions and date."""
+    """Return (label, text) for each fact behind a decision: threshold, days, cost, assumptions and date."""
     accept = found.job.accept
     threshold = (
         f"at least {accept.effective_training_time:.1%} of the time trains, no stall exceeds "

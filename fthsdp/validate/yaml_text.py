@@ -29,7 +29,7 @@ Lines = dict[KeyPath, int]
 
 
 def file_text(path: Path) -> str:
-    """Return the text of a job file. Raises ConfigError, whose message is to follow the path."""
+    """Return the text of a job file. Raises ConfigError, with a message to be appended to the file's path."""
     try:
         with path.open("rb") as file:
             raw = file.read(MOST_BYTES + 1)

@@ -163,7 +163,8 @@ class FileProbe:
         has_optimizer: bool = False,
         source: Path | None = None,
     ) -> None:
-        """Report a file operation. A save may also have markers, links and removals, so all of them count."""
+        """Record that the job is about to change ``path``, and inject the faults that are due. A save may
+        also write markers, make links and remove files, so those count as operations too."""
         name = self._name_in_job(path)
         if is_checkpoint or (name and self._training.managed and verb == "create"):
             self._saves.begin_file(path)

@@ -75,7 +75,8 @@ class Injector(injector.Injector):
         return super().claim(index, point, step, part)
 
     def evaluation_seconds(self, step: int) -> float:
-        """Return the length of the evaluations that are due in this step, at every rank of a replica."""
+        """Return for how long this rank must pause in ``step`` to imitate the evaluations that faults ask
+        for. Every rank of the replica pauses."""
         seconds = 0.0
         for index, fault in self.faults.items():
             if fault.kind == "evaluation" and fault.hits(self.address()) and step >= (fault.step or 0):
@@ -96,7 +97,8 @@ class Injector(injector.Injector):
             time.sleep(POLL_S)
 
     def wait_for_zombies(self, step: int) -> None:
-        """Wait until the zombies of earlier steps wake, because their successors could end the job first."""
+        """Sleep until the processes that a ``zombie`` fault froze in an earlier step wake up. Otherwise their
+        replacements could finish the job first."""
         for index, fault, age_s in self.struck("zombie"):
             # The steps next to its onset may have been planned before it froze.
             if step > (fault.step or 0) + 1 and not acted_file(self.folder, index).exists():
@@ -113,7 +115,7 @@ class Injector(injector.Injector):
         return services.pid_of(self.folder, services.node_name(self.parent))
 
     def bad_node_file(self) -> Path:
-        """Return the file that marks this rank's node as bad. Without nodes, its replica stands for one."""
+        """Return the file that marks this rank's node as bad, or its replica if the job has no nodes."""
         return services.bad_node_file(self.folder, self.node() or f"{self.parent}-{self.address()[0]}")
 
     def _symptom(self) -> str:
@@ -157,8 +159,8 @@ def stop_launcher(i: Injector, fault: Written) -> None:
 
 
 def lose_data_of_store(i: Injector, fault: Written) -> None:
-    """Kill the store, and drop the end of its log or all of it. A store outside the launcher only
-    restarts."""
+    """Kill the store, and delete the end of its write-ahead log or all of it. A store that runs outside the
+    launcher keeps its data, and only restarts."""
     from ftruntime.stores.durable import register_in
     from ftruntime.stores.wal import HEAD, each_record
 

@@ -21,7 +21,7 @@ ALL_VALUES = 1 << 62  # bytes up to which a mock GPU computes a tensor
 
 
 def prepare() -> None:
-    """Do nothing: a warm process has now imported the probes, and each fork installs its own."""
+    """Do nothing. The process that forks the ranks only imports the probes; each fork installs its own."""
 
 
 def enter(is_fork: bool) -> None:

@@ -42,7 +42,7 @@ class Saves:
         return state_dict(*args, **kwargs)
 
     def moment(self) -> tuple[int, int]:
-        """Return the index of the update after which the calling thread's save began, and its step."""
+        """Return (index of this process's last update, step) as they were when this thread's save began."""
         if self._training.managed:
             return -1, self._trainers_step
         if threading.get_ident() in self._writers:

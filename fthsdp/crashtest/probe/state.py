@@ -41,8 +41,8 @@ NOTES: Final = re.compile(r"\.(_step_count|_last_lr|_get_lr_called_within_step|_
 class StateFinder:
     """Names the tensors that optimizers train, after the modules that hold them.
 
-    optimizers:  all of this process, in the order of their creation
-    reading:     a ``state_dict`` is called by the probe, and not by the script
+    optimizers:  all optimizers of this process, in the order of their creation
+    reading:     true while the probe, and not the script, is calling a ``state_dict``
     """
 
     def __init__(self) -> None:
@@ -90,7 +90,7 @@ class StateFinder:
     def record_modules(self, update: Update, local: Collection[str] | None = None) -> None:
         """Add the trained modules' buffers and frozen parameters, and untrained models, to ``update``.
 
-        local: the patterns of the buffers that are no state; by default those that no ``state_dict`` has
+        local: name patterns of the buffers to leave out; by default the non-persistent ones are left out
         """
         for prefix, reference in self._trained:
             for path, module in _submodules(reference()):
@@ -167,7 +167,7 @@ class StateFinder:
                 update.objects[name + where] = value
 
     def record_gradients(self, update: Update, optimizer: Any) -> None:
-        """Add the gradients that ``optimizer`` has applied, and their groups' numbers, to ``update``."""
+        """Add to ``update`` the gradients that ``optimizer`` has applied, and settings such as ``lr``."""
         for group, param in _parameters(optimizer):
             if param.grad is not None and (name := self._names.get(id(param))):
                 update.gradients[name] = summarise(param.grad)

@@ -40,7 +40,8 @@ def tensors_in(content: Any, depth: int = DEPTH) -> Iterator[Tensor]:
 
 
 def row_digests(batch: Any) -> list[int]:
-    """Return a digest of each sample, over its rows in all tensors with the largest tensor's batch size."""
+    """Return a digest of each sample in ``batch``. The largest tensor's first dimension is taken as the batch
+    size, and a digest covers the sample's row in every tensor of that length."""
     tensors = [_on_host(tensor) for tensor in tensors_in(batch) if tensor.ndim and tensor.numel()]
     if not tensors:
         return []
@@ -76,7 +77,7 @@ def global_generators() -> dict[str, Summary]:
 
 
 def summarise_generator(generator: Any) -> Summary:
-    """Summarise one of ``GENERATORS``, or the module that stands for a global one."""
+    """Summarise the state of a random generator, or of a module such as ``random`` that acts as one."""
     if isinstance(generator, torch.Generator):
         return _exact(generator.get_state().numpy().tobytes())
     if hasattr(generator, "getstate"):
@@ -116,7 +117,7 @@ def summarise_content(name: str, content: Any, depth: int = DEPTH) -> Iterator[t
 
 
 def summarise_numbers(numbers: list[float], shown: str) -> Summary:
-    """Summarise plain numbers. Whole ones are counts, which must be equal to the last digit."""
+    """Summarise Python numbers. If all are whole, they are taken for counts, and must match exactly."""
     if any(isinstance(number, int) and abs(number) > 2**53 for number in numbers):
         return _exact(repr(numbers).encode(), shown)
     array = np.array(numbers, np.float64)

@@ -173,7 +173,8 @@ class TrainerProbe:
     def _set_gradients(
         self, trainee: Any, set_gradients: Callable[..., None], sums: Any, divisor: float, clip: float
     ) -> None:
-        """Record the gradients' norm before any hook sees them, and the norm that their sums imply."""
+        """Call ``set_gradients``, and record two norms that must agree: that of the parameters' gradients
+        before any hook sees them, and that of the all-reduced ``sums`` after averaging and clipping."""
         set_gradients(sums, divisor, clip)
         blocks = [trainee.place.tensor(block).view(torch.float32) for block in sums]
         weight = blocks[len(trainee.groups)][WEIGHT].item()
@@ -211,7 +212,8 @@ def _hooks_of(job: Job, given: Arguments) -> tuple[str, ...]:
 
 
 def absent_seconds(steps: int, start_s: float) -> float:
-    """Return how long to delay a step after a replica has been absent for ``steps`` steps."""
+    """Return how long to delay a step so that a replica, absent for ``steps`` steps, can return before the
+    job ends. The delay grows with ``start_s``, the time that a process needs to start."""
     if steps >= len(ABSENT_S) - 1:
         return ABSENT_S[-1]
     return ABSENT_S[steps] * min(max(start_s / QUICK_START_S, 1.0), MOST_SLOWDOWN)
@@ -222,7 +224,7 @@ def _plain(ranges: Ranges) -> tuple[Range, ...]:
 
 
 class ObservedDriver(StrikingDriver):
-    """Tells the injector of its points, and records the checkpoints that the store lists."""
+    """Reports the driver's fault points to the injector, and records the checkpoints that the store lists."""
 
     probe: ClassVar[TrainerProbe]
 

@@ -46,8 +46,8 @@ class TrainingProbe:
     managed:   a Trainer runs the updates, and ``TrainerProbe`` records them
     applying:  the update that the Trainer is applying; its gradients are added here
     counts:    whether the present batch will be trained
-    step:      updates that the state contains; -1 after a restart, until the weights tell
-    index:     of this process's latest update
+    step:      the number of updates in the state; -1 after a restart, until the weights identify it
+    index:     the serial number of this process's latest update
     numbered:  a library numbers the steps and sets ``step``, and its replicas come and go
     has_loaded: this process has loaded some state since its last update
     on_update: is called when an update begins
@@ -95,7 +95,7 @@ class TrainingProbe:
 
     @property
     def may_warm_up(self) -> bool:
-        """Whether the steps so far may still turn out to be a warm-up."""
+        """Whether the steps so far may yet prove to be a warm-up, which the script later undoes."""
         return not (self.is_past_warm_up or self.numbered) and self.index < WARM_UP_STEPS
 
     def reached(self, point: str) -> None:
@@ -147,7 +147,7 @@ class TrainingProbe:
         return backward(*args, **kwargs)
 
     def _zero_grad(self, clear: Callable[..., None], owner: Any, /, *args: Any, **kwargs: Any) -> None:
-        """Record that gradients are thrown away which no update has used, as those of a warm-up."""
+        """Call ``clear``, and record it if that discards gradients that no update used, as in a warm-up."""
         if not self.managed and self._backwards > max(self._last_backward.values(), default=0):
             is_module = isinstance(owner, nn.Module)
             params = owner.parameters() if is_module else (p for g in owner.param_groups for p in g["params"])

@@ -17,27 +17,27 @@ Start: TypeAlias = Literal[
 class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Limits an exploration, which tries every order of events for this job and this budget of faults.
 
-    start:         from where on every order is tried, see ``starts.py``
+    start:         the name of the state in which the exploration begins, see ``starts.py``
     rounds:        rounds that may open after the one of the start; a state beyond is checked, not expanded
     crashes:       processes that die (all ranks of a replica), at any moment
     restarts:      dead replicas that are started again
     lost_answers:  requests that the store carries out without an answer arriving
     timers:        timers that fire although something else could still happen: spurious time-outs, early
                    closes; when nothing else can, time passes and they fire for free
-    closes:        early closes beside those: an observer closes a round though all is well
-    lapses:        leases of living members that end, as of one that is cut off from the store for so long;
+    closes:        further times that an observer closes a round early, though all is well
+    lapses:        times that a live replica's lease ends, as when it is cut off from the store for too long;
                    it may take its lease again at any time
     partitions:    times that two replicas lose all connections to each other; nothing passes between them
                    until the partition heals, which may happen at any moment
     zombies:       times that a replica is started again though its old process runs on
-    losses:        times that the store comes back without anything
-    older:         it may also come back without its last heads, up to so many
+    losses:        times that the store restarts empty
+    older:         instead of everything, the store may lose up to this many of its newest heads
     checkpoint_every:  steps between checkpoints; 0: none are written
-    blind:         so many replicas, the last ones, can read no checkpoint. If all are, the job must wait,
+    blind:         the last so many replicas can read no checkpoint. If that is all, the job must wait,
                    and liveness is not checked
-    buckets:       of the gradient: with two, half a round may be held
+    buckets:       the number of gradient buckets. With two, a rank may have only half of a round's sums
     batch:         ``constant``: survivors share the two microbatches of a replica that is missing
-    served_rounds: for which applied sums are kept for a catcher that lacks them
+    served_rounds: the number of rounds whose applied sums are kept for a catcher that lacks them
     shrinks:       times that the last replica loses a GPU and restarts without it. The GPU is back at any
                    moment after that restart, and the replica grows
     pace:          ``quickest-first`` tries every order only among events of one kind of duration
@@ -82,7 +82,8 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return int(self.start in ("ending", "unsaved"))
 
     def shrunk(self) -> ShrunkLayout:
-        """Return a shrunk replica's layout. Its positions share processes, which covers all real orders."""
+        """Return the layout of a replica that has lost its last GPU. The remaining processes share its
+        positions, so exploring each position separately covers all real orders of events."""
         return ShrunkLayout(missing=(self.ranks - 1,), speed=0.5)
 
     def config(self) -> JobConfig:

@@ -45,8 +45,8 @@ CLOSING = frozenset({"close", "grace", "rest"})  # timers that may end a round e
 
 
 class Carrier(UnderWay):
-    """Executes moves. Each method named after a move takes the old row, the row to change, the location, and
-    whether the move is free; it returns the violations."""
+    """Executes moves on a *row*, the integers that encode a job's state. Each method named after a move takes
+    the old row, the row to change, the location, and whether the move is free; it returns the violations."""
 
     def __init__(self, bounds: Bounds) -> None:
         super().__init__(bounds)
@@ -78,7 +78,7 @@ class Carrier(UnderWay):
     def do(self, row: Row, move: Move, free: bool = False) -> Result:
         """Execute ``move``. Returns the next row and the move's violations.
 
-        free: it costs nothing of the budget
+        free: the move is not charged to the budget of faults
         """
         new = list(row)
         wrong = self._carriers[move[0]](row, new, *move[1:], free)
@@ -144,7 +144,7 @@ class Carrier(UnderWay):
         return outcome.wrong
 
     def _at(self, i: int, to: tuple[int, int]) -> int:
-        """Return the node that sender ``i`` reaches at address ``to``. A zombie reaches its own old ranks."""
+        """Return the index of the rank that rank ``i`` reaches at ``to``. A zombie reaches its old ranks."""
         return i // self.width * self.width + to[1] if to[0] == self.places[i][0] else self.index[to]
 
     def _passes(self, new: list[int], i: int, j: int) -> bool:

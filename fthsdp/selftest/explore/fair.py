@@ -21,7 +21,7 @@ LOOKS = ("poll", "renew")
 
 
 class Fair:
-    """Chooses moves in a fair order without faults. It never chooses one for which ``held`` is true."""
+    """Chooses moves in a fair order without faults. It skips each move for which ``held(move)`` is true."""
 
     def __init__(self, job: ExploredJob, held: Callable[[Move], bool] = lambda move: False) -> None:
         self._job, self._held = job, held
@@ -83,7 +83,7 @@ class Fair:
         return looks[self._looks % len(looks)]
 
     def _say(self, row: Row) -> Move | None:
-        """Return the operator's confirmation of a rebuild if the store is stuck without its head, or None."""
+        """Return the move in which an operator confirms the rebuild of a lost head, if due, or None."""
         head = self._job.registers.table[row[self._job.register]].head
         if row[self._job.confirmed] or (head is not None and head.status is not Status.LOST):
             return None

@@ -1,7 +1,8 @@
-"""Invariants of every state of a job, checked against devices and the register, not leaders' views.
+"""Invariants of every state of a job, checked against the devices and the store, not leaders' views.
 
 Other checks run where the event happens: sums and bases at a device (``WorldDevice.wrong``), promises and
-records at a rank (``nodes.py``), head transitions at the store (``registers.py``).
+records at a rank (``nodes.py``), head transitions at the store (``registers.py``). A *row* encodes a state, a
+*member* is one incarnation of a replica, and a *seat* is where a row keeps that member's processes.
 """
 
 from __future__ import annotations
@@ -115,7 +116,8 @@ class Invariants:
     # -- a replica that lacks a GPU ------------------------------------------------------------------
 
     def shares(self, row: Row, register: int) -> tuple[str, ...]:
-        """Check that the open plan divides by its sample count, and that each share fits its GPUs."""
+        """Check that the open plan's divisor is its number of samples, and that each replica gets as many
+        samples as suit its GPUs."""
         job, head = self._job, self._job.registers.table[register].head
         if head is None:
             return ()
@@ -131,7 +133,8 @@ class Invariants:
         return tuple(wrong)
 
     def grows(self, row: Row, seat: Seat) -> tuple[str, ...]:
-        """Check that the others train on when the member in ``seat`` exits to grow, unless a fault struck."""
+        """Check that the others can train on when the shrunk member in ``seat`` exits to restart with all its
+        GPUs. Nothing is checked after another fault."""
         job, head = self._job, self._job.head(row)
         member = job.nodes.table[row[seat * job.width]].member
         if head is None or job.struck(row):

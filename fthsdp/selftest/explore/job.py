@@ -1,6 +1,7 @@
-"""A whole job as a row of small integers, and the moves that are possible in it.
+"""Encodes a whole job's state as a *row* of small integers, and lists its *moves*: what may happen next.
 
-``layout.py`` defines the slots of the row, ``carry.py`` the effect of each move.
+``layout.py`` defines the slots of the row, ``carry.py`` the effect of each move. A *seat* holds the processes
+of one incarnation of a replica.
 """
 
 from __future__ import annotations
@@ -110,8 +111,12 @@ class ExploredJob(Carrier):
     def moves(self, row: Row) -> tuple[list[Move], bool]:
         """Return every move that is possible in ``row``, and whether the job is idle until a timer fires.
 
-        message (from, to), device (rank), timer (rank, name, tag), reset (rank)
-        request, lose, answer, watch, orphan, crash (seat), restart, succeed (replica)
+        A move is a tuple of its kind and the arguments in parentheses:
+        message (from, to), device (rank), timer (rank, name, tag), reset (rank): that event reaches a rank
+        request, lose (seat): the store runs the leader's next request; with ``lose`` its answer is lost
+        orphan (seat): the store runs a request of a process that has died
+        answer, watch (seat): the store's answer, or a watch event, reaches the leader
+        crash (seat), restart (replica), succeed (replica): ``succeed`` restarts it while it still runs
         expire, lapse (replica, incarnation): the lease of a dead member, or of a live one, ends
         sever, heal (replica, replica): a partition between them begins, or ends
         forget (heads): the store comes back without its last heads; 0: without anything
@@ -193,7 +198,7 @@ class ExploredJob(Carrier):
         return found
 
     def _renewing(self, row: Row, seat: Seat) -> bool:
-        """Whether a renewal, or the answer that fences this incarnation, is in flight."""
+        """Whether the leader in ``seat`` has a lease renewal in flight, or its answer, which may fence it."""
         asked, answered = (self.queues.items[row[slot + seat]] for slot in (self.requests, self.answers))
         nodes = self.nodes
         return any(isinstance(nodes.requests[n], s.Renew) for _, n in asked) or any(

@@ -120,7 +120,7 @@ class Nodes:
         return number
 
     def step(self, number: int, event: Event) -> EventOutcome:
-        """Let ``event`` happen at node ``number``. Kinds of events, with what follows the kind:
+        """Let ``event`` happen at node ``number``. An event is a tuple of its kind and these arguments:
 
         message (source, message)   answer (call, answer)   watch (change,)   device ()
         timer (name, tag)           reset (replica, incarnation)  confirm ()  grow ()
@@ -220,7 +220,8 @@ def _seen(rank: Rank) -> Round:
 
 
 def _promises(put: s.Put, rank: Rank) -> Round:
-    """Return the recovering round in which this record promises its state for a rollback, or 0."""
+    """Return the round of the recovering head if the record in ``put`` answers it, or else 0. Such a record
+    promises that the replica keeps its state while a rollback is planned."""
     head = rank.leader.session.client.head if rank.leader is not None else None
     if head is None or head.status is not Status.RECOVERING or put.record.as_of < head.round:
         return 0
@@ -228,7 +229,7 @@ def _promises(put: s.Put, rank: Rank) -> Round:
 
 
 def _unannounced(before: Node, rank: Rank, world: World) -> list[str]:
-    """Return a violation if a registered leader has just seen a rollback and did not announce it."""
+    """Return a violation if a registered leader has just read of a rollback, and has not logged it."""
     if before.rank.leader is None or rank.leader is None:
         return []
     sessions = (before.rank.leader.session, rank.leader.session)
@@ -241,7 +242,8 @@ def _unannounced(before: Node, rank: Rank, world: World) -> list[str]:
 
 
 def _promise_broken(before: Node, rank: Rank, device: WorldDevice) -> list[str]:
-    """Return a violation if the rank left its promised state before it read a later round (design 3.2)."""
+    """Return a violation if the rank has changed the state that it promised to keep for a rollback, before
+    reading the head of a later round (design 3.2)."""
     kept = device.state == before.device.state or not before.promised or _seen(rank) > before.promised
     if kept:
         return []

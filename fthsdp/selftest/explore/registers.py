@@ -1,4 +1,7 @@
-"""Memoised steps of the store: the real register runs once for each content and request."""
+"""Memoised steps of the store: its real logic (``Register``) runs once for each content and request.
+
+Each distinct content of the store gets a number, by which the methods refer to it.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ class Registers:
         self._looks: dict[tuple[int, int, bool], bool] = {}
 
     def first(self, register: Register, older: int) -> int:
-        """Return the number of a copy of ``register`` that can later lose up to ``older`` of its heads."""
+        """Return the number of a copy of ``register`` that may later lose up to ``older`` newest heads."""
         register = register.clone()
         register.backups = deque(list(register.backups)[-older:] if older else (), maxlen=older)
         return self.number(register)
@@ -231,7 +234,7 @@ def _cut(before: Head, after: Head) -> list[str]:
 
 
 def _add(plan: Plan) -> Ledger:
-    """The plan's ledger with its ranges added. Each range must begin at its stream's cursor."""
+    """Return the ledger after the plan's samples, or () if a range does not begin at its stream's cursor."""
     cursors = list(plan.base.ledger)
     for r in sorted(r for ranges in plan.ranges for r in ranges):
         if cursors[r.stream] != r.start:

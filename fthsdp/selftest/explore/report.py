@@ -33,7 +33,7 @@ class Report(msgspec.Struct, frozen=True):
     continued:   states from which a fair continuation was followed to a new commit by all replicas
     walks:       long random orders that were taken, if not every order was tried
     complete:    every state within the bound was expanded, or all walks were taken
-    nodes:       distinct states of single ranks; the protocol code ran only for new pairs of (one, event)
+    nodes:       distinct states of single ranks; the protocol code ran once for each state and event
     """
 
     bounds: Bounds

@@ -2,7 +2,7 @@
 
 training   all replicas have begun the same round
 returning  replica 1 died in it, was started again and has registered, while the others go on
-lagging    it is back, and its stream of the data lags by so much that others will train it if it leaves
+lagging    replica 1 is back, and its data stream lags so far that others will train it if the replica leaves
 cut        replica 0 trained alone and lost its lease; the others restarted from the initial state, and
            it has not yet seen that its state was cut off
 abandoned  replica 1 lost its lease while catching up, and its source, replica 0, died: the job
@@ -58,8 +58,8 @@ def start_world(bounds: Bounds) -> World:
 
 
 def start_row(job: ExploredJob) -> Row:
-    """The start state as a row of ``job``, with the full budget. Some starts are built on rows, which can
-    represent zombies. Raises NoWay."""
+    """Return the start state as a row of ``job``, with no faults spent. Some starts are completed by moves on
+    the row, because a ``World`` cannot represent zombies. Raises NoWay."""
     row = job.row(start_world(job.bounds))
     if job.bounds.start == "abandoned":
         row = _abandon(job, row)
@@ -80,7 +80,7 @@ def _abandon(job: ExploredJob, row: Row) -> Row:
 
 
 def _half_way(job: ExploredJob, row: Row) -> bool:
-    """Whether replica 1's record shows held rounds that continue from its state."""
+    """Whether replica 1's record shows a catch-up under way that began at its present state, after step 0."""
     for member, record in job.registers.table[row[job.register]].records.items():
         if (
             member.replica == 1
@@ -135,7 +135,7 @@ def _play(
 
 
 def _return(world: World, replica: Replica, everybody: Collection[Replica]) -> None:
-    """Crash ``replica``, let the others go on without it, and restart it until it is catching up."""
+    """Crash ``replica``, let the others go on without it, restart it, and run until it is catching up."""
     life, others = world.member(replica), [r for r in everybody if r != replica]
     assert life is not None
     world.crash(replica)
@@ -193,7 +193,8 @@ def _lags(world: World) -> bool:
 
 
 def _run(world: World, reached: Callable[[], bool], without: Replica | None = None) -> None:
-    """Run all actions until ``reached``, then drain only the store traffic. Replica ``without`` is frozen."""
+    """Run actions until ``reached()`` is true, and then only those of the store that are still pending. The
+    replica ``without`` takes no part. Raises NoWay."""
     last: dict[tuple[str, Address, Address], int] = {}  # when something of this kind last happened there
     for turn in range(LIMIT):
         actions = [a for a in world.actions() if without not in (a.at[0], a.to[0])]

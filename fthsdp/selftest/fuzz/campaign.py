@@ -58,7 +58,7 @@ def judged(
 
 @cache
 def _for_life() -> Callable[[], None]:
-    """Apply the garbage collector settings of ``many`` for the rest of this worker process's lifetime."""
+    """Tune this worker's garbage collector for short runs. Returns a function to call after each case."""
     collect: Callable[[], None] = _life.enter_context(many())
     return collect
 

@@ -167,9 +167,9 @@ def _run(
 
 
 def _keep(out: Path, seed: int, tally: Tally, display: CampaignProgress) -> tuple[dict[int, str], bool]:
-    """Write each failure, shrinking the first few of each kind. Ctrl-C leaves the rest as drawn.
+    """Save each failing case in ``out``, shrinking the first few of each kind until Ctrl-C is pressed.
 
-    Returns the command that replays each, and whether it was interrupted.
+    Returns the command that replays each case, by its number, and whether the shrinking was interrupted.
     """
     commands: dict[int, str] = {}
     alike: dict[tuple[str, ...], int] = {}

@@ -34,7 +34,7 @@ COLLECT_EVERY = 16  # cases between two collections of garbage
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a case. ``wall_seconds`` alone depends on the machine.
 
-    labels:   what is wrong, as a campaign groups it: invariants, "stuck", an error and where; none: all well
+    labels:   what failed, for grouping: invariants' names, "stuck", or an error and its place; () if nothing
     details:  the same in readable form
     checked:  how often each invariant was checked
     faults:   faults that took effect, by kind; ``phases``: by the phase in which they were to strike

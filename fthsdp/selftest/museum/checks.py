@@ -23,8 +23,8 @@ class Violation(NamedTuple):
     wrong data       a device applied, installed, copied or staged something else than it was told
     samples          along the chain a sample was trained twice or never
     false record     a record says that its replica holds something else than it does
-    two quorums      a step goes from replicas that could train it to others, none of whom is among them
-    overdue          what is owed to a replica comes by a time-out alone
+    two quorums      a step was taken from replicas that could still train it, and given to a disjoint set
+    overdue          something that should happen at once happens only after a time-out
     torn             the ranks of a replica rest in different states
     stuck            without further faults not all replicas come to train together
     assertion        the protocol stopped itself
@@ -46,8 +46,8 @@ class Watcher:
         self._tried: list[set[MemberId]] = []  # who was to train, in each plan since the last commit
 
     def forgot(self, newest: Head | None, stands: Head | None) -> None:
-        """Note that the store has lost its head ``newest``, and shows ``stands`` until it is rebuilt. The
-        rebuilt head is checked against ``newest``."""
+        """Note that the store has lost its head ``newest``, and has the older head ``stands``, or None, until
+        it is rebuilt. The rebuilt head is checked against ``newest``."""
         if self._newest is None:
             self._newest = newest
         self._head = stands
@@ -160,8 +160,9 @@ def _gone(before: Head, after: Head) -> list[Commit]:
 
 
 def _living(world: World, head: Head) -> list[Replica]:
-    """Return the replicas whose registered life has a lease now. A schedule must not renew a lease between a
-    rollback's read and its compare-and-set: the rollback may omit a replica that had none at the read."""
+    """Return the replicas whose current incarnation has a lease. The check of rollbacks relies on this, so a
+    schedule must not renew a lease between a rollback's read and its compare-and-set: the rollback may ignore
+    a replica that had no lease at the read."""
     members = {r: world.member(r) for r in range(world.config.replicas)}
     return [r for r, m in members.items() if m and head.current(m) and m in world.register.leases]
 

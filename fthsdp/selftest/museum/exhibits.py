@@ -29,7 +29,8 @@ SMALL: Final[dict[str, Any]] = {
 
 
 class Schedule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Holds a schedule's file. ``job`` overrides ``SMALL``; ``violation`` is a ``Violation.kind``."""
+    """Holds a regression schedule: its ``steps`` must cause a violation of the kind ``violation`` once
+    ``mutant`` has removed ``rule`` from the protocol. ``job`` overrides the default job settings."""
 
     number: int
     title: str
@@ -72,7 +73,8 @@ def replay(schedule: Schedule) -> list[Violation]:
 
 
 def violations_without(schedule: Schedule, player: Player) -> list[Violation]:
-    """Replay ``schedule`` without its safeguard, as far as it can be followed, and return the violations."""
+    """Replay ``schedule`` as far as it can be followed, and return the violations. The caller must have
+    applied the mutant that removes the schedule's rule from the protocol."""
     try:
         with suppress(Elsewhere):
             for line in schedule.lines:

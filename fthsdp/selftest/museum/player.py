@@ -10,18 +10,18 @@
     join A B                they can talk again
     succeed A               the launcher takes A for dead and starts it anew; the old life runs on, as ``a``
     forget [N]              the store comes back without its last N heads, or without anything
-    confirm A               the operator's word to the leader of A: it may go on without the others' words
-    hold WHERE [WHAT [N]]   what waits at WHERE stands still; with WHAT (and N) only once that is next
+    confirm A               the operator lets A's leader rebuild the head without the missing records
+    hold WHERE [WHAT [N]]   the queue at WHERE is paused; with WHAT (and N), only once that item is next
     release WHERE | all     it goes on
     run                     everything that is not held happens until nothing is left
     serve A                 the store carries out the next request of A, held or not
     lose A                  the same, and the answer is lost
     fire A NAME [TAG]       a timer of A's leader fires; without TAG the newest of that name
     hang A.1                the rank does nothing any more, until its replica is started anew
-    freeze A                the requests of A stay under way to the store, though A is succeeded
-    thaw A                  they arrive
-    expect ...              see ``Player.expect``: the schedule is where it says it is
-    soon ...                the same is owed by now: that only a time-out would lead there is a violation
+    freeze A                the processes of A end unnoticed, and their store requests stay in flight
+    thaw A                  those requests arrive
+    expect ...              asserts a statement about the job; ``Player.expect`` lists the statements
+    soon ...                like ``expect``, but a false statement is a violation: it must need no time-out
 
 A job begins with round 1, catch-up only, which waits for replicas; the first step is trained in round 2.
 
@@ -259,8 +259,8 @@ class Player:
         return True
 
     def _rank(self, action: Action) -> int:
-        """Return the priority of ``action``, lowest first. A backward pass comes after all but timeouts, or a
-        lone replica would train faster than it forwards its sums to replicas that catch up."""
+        """Return the priority of ``action``; the lowest runs first. Only timeouts run after a backward pass.
+        Otherwise a lone replica would train faster than it forwards its sums to replicas that catch up."""
         if action.kind == "timer":
             return 1 if action.name in LOOKS or not self._computing() else 2
         return 1 if self._is_compute(action) else 0

@@ -1,4 +1,8 @@
-"""Tests one mutant, in a new process that has not imported the protocol yet."""
+"""Tests one mutant, in a new process that has not imported the protocol yet.
+
+The *budget* is the fuzzing schedules that may be run. A *witness* is the stored case that caught the mutant
+before, and an *exhibit* is a regression schedule of the museum.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +22,9 @@ class Hunted(msgspec.Struct, frozen=True):
     """The result for one mutant.
 
     labels:           what failed; empty if nothing caught it
-    schedules, states, exhibits:  effort of each stage, up to the catch; 0: that stage did not run
+    schedules, states, exhibits:  how many of each were tried until the mutant was caught; 0 if none were
     failed, counted:  ``failed`` of ``counted`` schedules failed, if they were counted
-    differed:         schedules of the budget that the mutant affects; only those ran. None: not determined
+    differed:         how many of the budget's schedules the mutant affects, or None. Only those ran
     witnessed:        its stored witness caught it
     witness:          the drawn case, the small job or the exhibit that caught it
     """
@@ -106,7 +110,8 @@ def _witnessed(outlived: Hunted) -> Hunted:
 
 
 def _counted(found: Hunted, seed: int, schedules: int, numbers: Sequence[int], seconds: float) -> Hunted:
-    """Count the budget's failing schedules for at most ``seconds``, continuing after the first failure."""
+    """Return ``found`` with a count of the budget's failing schedules. The schedules that the search did not
+    reach are run for at most ``seconds``."""
     from faultinject.fuzz import draw_case
 
     from ..fuzz.run import judge, many

@@ -19,8 +19,8 @@ NOTES, COMPARES = "__passes__", "__compares__"  # names of the two probes in ins
 
 
 class Place(NamedTuple):
-    """Locates the statement ``within[at]`` at which a mutant first differs. If only its field ``name``
-    differs, ``other`` is the mutated expression. ``within`` is None if the mutant differs at import time."""
+    """Locates a mutant's first change: statement ``at`` of the list ``within``, which is None if the change
+    acts at import time. If only the statement's AST field ``name`` changes, ``other`` is its new value."""
 
     within: list[ast.stmt] | None
     at: int = 0

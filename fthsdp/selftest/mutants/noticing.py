@@ -43,7 +43,8 @@ def could_notice(chosen: Sequence[Mutant], seed: int, numbers: range) -> list[Pa
 
 
 def _put_in_place() -> set[str]:
-    """Install both probes as builtins. Returns the set that collects the mutants that made a difference."""
+    """Define as builtins the two functions that the instrumented code calls. Returns the set to which they
+    add the name of each mutant that would have made a difference."""
     met: set[str] = set()
 
     def compares(name: str, stands: Any, bent: Callable[[], Any]) -> Any:

@@ -9,7 +9,8 @@ from .table import Mutant
 
 
 def beside(mutant: Mutant, found: Sequence[Hunted]) -> str:
-    """Return a note if the mutant that removes all guards of this one's rule was caught, or else ""."""
+    """Return a note if ``mutant`` removes only one of a rule's several safeguards, and the mutant that
+    removes them all was caught. Otherwise return ""."""
     caught = {hunted.name for hunted in found if hunted.labels}
     return f"guarded twice: caught as {mutant.together}" if mutant.together in caught else ""
 

@@ -36,5 +36,5 @@ def witnesses() -> dict[str, Witness]:
 
 
 def write_witnesses(found: Mapping[str, Witness]) -> None:
-    """Replace the file by ``found``. Raises OSError."""
+    """Overwrite the stored witnesses with ``found``, which has them by mutant name. Raises OSError."""
     FILE.write_bytes(msgspec.json.Encoder().encode_lines([found[name] for name in sorted(found)]))

@@ -62,7 +62,8 @@ def _step(fault: AnyFault, before: int, place: str) -> int:
 
 
 def _check_rest(left: int, least: int, for_good: bool, place: str) -> None:
-    """Check that the remaining replicas continue after a permanent loss, and wait after a crash."""
+    """Raise ScheduleError unless the ``left`` replicas train on after a loss that is ``for_good``, or must
+    wait for the replica after a crash. The job needs ``least`` replicas to train."""
     if for_good and left < least:
         raise ScheduleError(
             f"{place}: {left} of the {least} replicas that the job needs would be left for good; "

@@ -61,8 +61,8 @@ def _lines(entries: Iterable[Entry], steps: int) -> Iterator[str]:
 
 
 def _returned(plan: Plan, fetching: dict[Member, int]) -> Iterator[str]:
-    """Yield a line for each replica that has fetched a state and now contributes. An earlier line would
-    depend on timing, since a plan may list a catcher that is about to die."""
+    """Yield a line for each replica that has fetched a state and now contributes. Reporting it while it still
+    catches up would depend on timing, since a plan may list a catcher that is about to die."""
     for member in plan.contributors:
         if member in fetching:
             yield f"{member[0]}.{member[1]} is back with the state of step {fetching.pop(member)}"
