@@ -73,6 +73,7 @@ class ResultCache:
 
     def __init__(self, folder: Path) -> None:
         folder.parent.mkdir(parents=True, exist_ok=True)
+        tempfile.TemporaryFile(dir=folder if folder.exists() else folder.parent).close()
         self._folder = folder
 
     def get(self, task: Task) -> SeedResult | None:

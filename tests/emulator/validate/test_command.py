@@ -113,6 +113,8 @@ def test_a_folder_that_cannot_be_made_is_reported_before_the_first_run(tmp_path)
     (tmp_path / "out").touch()
     with pytest.raises(FileExistsError):
         ResultCache(tmp_path / "out" / "seeds")
+    with pytest.raises(NotADirectoryError):
+        ResultCache(tmp_path / "out")
 
 
 def test_the_report_loads_no_external_resources(folder):
