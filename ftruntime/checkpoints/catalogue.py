@@ -24,6 +24,7 @@ from __future__ import annotations
 import contextlib
 import fnmatch
 import hashlib
+import io
 import itertools
 import math
 import os
@@ -200,16 +201,15 @@ def write_stream(path: Path, produce: Callable[[Write], T]) -> T:
     return result
 
 
-def read_into(buffer: memoryview, path: Path, start: int) -> memoryview:
-    """Fill ``buffer`` with a file's bytes from ``start`` on, and return the part that the file was long
-    enough for. Raises OSError."""
+def read_into(buffers: Sequence[memoryview], path: Path, start: int) -> int:
+    """Fill ``buffers``, one after another, with a file's bytes from ``start`` on. Return the number of bytes,
+    which is smaller than theirs if the file ends first. Raises OSError."""
     if (remote := as_object(path)) is not None:
-        content = remote.read_range(start, start + len(buffer))
-        buffer[: len(content)] = content
-        return buffer[: len(content)]
+        content = io.BytesIO(remote.read_range(start, start + sum(map(len, buffers))))
+        return sum(map(content.readinto, buffers))
     with path.open("rb") as file:
         file.seek(start)
-        return buffer[: file.readinto(buffer)]
+        return sum(map(file.readinto, buffers))
 
 
 def with_checksum(value: object) -> bytes:
@@ -515,7 +515,7 @@ def checksum(file: Path, like: str = FAST) -> str:
     size = file.stat().st_size
     buffer = memoryview(bytearray(min(size, READ_BYTES)))
     for start in range(0, size, READ_BYTES):
-        hasher.update(read_into(buffer[: size - start], file, start))
+        hasher.update(buffer[: read_into([buffer[: size - start]], file, start)])
     return f"{prefix}{hasher.hexdigest()}"
 
 

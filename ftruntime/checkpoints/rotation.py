@@ -114,7 +114,8 @@ def probe(place: Path) -> None:
     durable(draft / sums_of(0))
     publish(draft, final)
     folder = files_of(final)
-    second_half = read_into(memoryview(bytearray(8)), folder / data_of(0), 8)
+    second_half = bytearray(8)
+    read_into([memoryview(second_half)], folder / data_of(0), 8)
     if data_of(0) not in sizes_in(folder) or second_half != content[8:]:
         raise OSError(f"{folder} does not hold what was just written there")
     with contextlib.suppress(OSError):  # such a job can save, and reports what it cannot delete

@@ -196,6 +196,22 @@ def test_small_tensors_of_every_length_are_restored_without_unpickling(tmp_path,
     assert np.array_equal(job.shelf.read(path.name, len(job.state)), job.state)
 
 
+def test_a_tensor_that_is_read_in_place_is_whole_and_verified_in_every_block(tmp_path, monkeypatch):
+    monkeypatch.setattr(tensor_files, "BLOCK_BYTES", 256)
+    monkeypatch.setattr(tensor_files, "READ_BYTES", 2000)
+    model = torch.nn.ParameterList(torch.randn(size) for size in (*range(60, 135, 3), 1024, 750))
+    job = Saving(tmp_path, TorchTrainee(model, torch.optim.SGD(model.parameters())))
+    path = job.save(1)
+    assert np.array_equal(job.shelf.read(path.name, len(job.state)), job.state)
+    file = path / "__0_0.distcp"
+    intact = file.read_bytes()
+    start = intact.index(model[-1].detach().numpy().tobytes())
+    for at in (*range(start, start + 3000, 200), start + 2999):
+        file.write_bytes(intact[:at] + bytes([intact[at] ^ 1]) + intact[at + 1 :])
+        with pytest.raises(BadCheckpoint, match="checksum does not fit"):
+            job.shelf.read(path.name, len(job.state))
+
+
 def test_large_tensors_in_several_files_move_once_and_torch_reads_them(tmp_path, monkeypatch):
     monkeypatch.setattr(tensor_files, "STREAM_BYTES", 4 << 20)
     monkeypatch.setattr(tensor_files, "READ_BYTES", 1 << 20)

@@ -90,7 +90,7 @@ def test_a_rank_of_twice_as_many_reads_only_its_rows(tmp_path, monkeypatch):
     write(tmp_path, Mesh(1, 2, 1))
     sizes = []
     read = tensor_files.read_into
-    monkeypatch.setattr(tensor_files, "read_into", lambda *at: sizes.append(len(at[0])) or read(*at))
+    monkeypatch.setattr(tensor_files, "read_into", lambda *at: sizes.extend(map(len, at[0])) or read(*at))
     restore(tmp_path, Mesh(1, 4, 1), 1)
     assert 1 <= sum(sizes) / len(Rank(Mesh(1, 4, 1), 1).state()) <= 1.2
     assert not refusals(tmp_path, Mesh(1, 1, 3))

@@ -244,8 +244,8 @@ def pieces_of(entry: Any, stored: Box, wanted: Box, target: Tensor) -> Iterator[
 
 
 def read_pieces(folder: Path, pieces: Iterable[Piece]) -> None:
-    """Read ``pieces`` from the files in ``folder``, in sorted ranges and in parallel, and fill their targets
-    with what has been verified. Raises OSError and BadCheckpoint."""
+    """Read ``pieces`` from the files in ``folder``, in sorted ranges and in parallel, and fill their
+    targets. Raises OSError and BadCheckpoint, after which the targets may hold damaged bytes."""
     ranges: list[list[Piece]] = []
     for piece in sorted(pieces, key=lambda piece: (piece.entry.relative_path, piece.start, piece.end)):
         if ranges and _continues(ranges[-1], piece):
@@ -271,31 +271,78 @@ def _continues(pieces: Sequence[Piece], piece: Piece) -> bool:
 
 
 def _read_range(buffer: memoryview, folder: Path, pieces: Sequence[Piece]) -> None:
+    """Read adjoining ``pieces`` with one request. What cannot go straight into a target passes ``buffer``."""
     first, last = pieces[0], pieces[-1]
     file = folder / first.entry.relative_path
     blocks = _blocks(last.entry)
     ends_file = blocks is not None and blocks.is_last and last.end == last.entry.offset + last.entry.length
     size = last.end - first.start
-    content = read_into(buffer[: size + 1 if ends_file else size], file, first.start)
-    if len(content) != size:
+    middles = [_middle(piece) for piece in pieces]
+    parts = []
+    at = 0
+    for start, middle in filter(None, middles):
+        parts += [buffer[at : start - first.start], middle]
+        at = start - first.start + len(middle)
+    parts.append(buffer[at : size + 1 if ends_file else size])  # one more byte shows a file that has grown
+    if read_into(parts, file, first.start) != size:
         raise BadCheckpoint(f"{file} is damaged: it does not have the length that was written")
-    for piece in pieces:
-        view = content[piece.start - first.start : piece.end - first.start]
-        blocks = _blocks(piece.entry)
-        if blocks is not None and not _fits(view, blocks, (piece.start - piece.entry.offset) // BLOCK_BYTES):
+    for piece, found in zip(pieces, middles, strict=True):
+        content = buffer[piece.start - first.start : piece.end - first.start]
+        if not (_unpack(piece, content) if found is None else _complete(piece, content, *found)):
             raise BadCheckpoint(f"{file} is damaged: its checksum does not fit")
-        if blocks is not None and piece.elements:
-            offset = piece.elements - piece.start
-            flat = torch.frombuffer(view, dtype=blocks.dtype, count=piece.stored.numel, offset=offset)
-            found = flat.view(piece.stored.shape)
-        else:
-            found = torch.load(io.BytesIO(view), map_location="cpu", weights_only=True)
-        piece.target.copy_(found[piece.wanted.within(piece.stored)])
 
 
-def _fits(content: memoryview, blocks: Blocks, first: int) -> bool:
-    starts = range(0, len(content), BLOCK_BYTES)
-    found = b"".join(xxhash.xxh3_64_digest(content[at : at + BLOCK_BYTES]) for at in starts)
+def _middle(piece: Piece) -> tuple[int, memoryview] | None:
+    """If the target of ``piece`` is laid out like the stored elements, return the offset in the file of the
+    blocks that hold nothing else, and the target's memory for them."""
+    blocks = _blocks(piece.entry)
+    if blocks is None or not piece.elements or piece.wanted != piece.stored:
+        return None
+    before = (piece.entry.offset - piece.elements) % BLOCK_BYTES
+    size = (piece.target.nbytes - before) // BLOCK_BYTES * BLOCK_BYTES
+    if size <= 0 or piece.target.dtype != blocks.dtype or not piece.target.is_contiguous():
+        return None
+    return piece.elements + before, _memory_of(piece.target)[before : before + size]
+
+
+def _memory_of(tensor: Tensor) -> memoryview:
+    return tensor.detach().view(-1).view(torch.uint8).numpy().data
+
+
+def _complete(piece: Piece, content: memoryview, start: int, middle: memoryview) -> bool:
+    """Copy the elements around ``middle`` from ``content``, in which the middle itself is a gap. Return
+    whether all of ``piece`` has the right checksums."""
+    head = content[: start - piece.start]
+    tail = content[len(head) + len(middle) :]
+    target = _memory_of(piece.target)
+    before = start - piece.elements
+    after = before + len(middle)
+    target[:before] = head[len(head) - before :]
+    target[after:] = tail[: len(target) - after]
+    return _fits(piece, head, middle, tail)
+
+
+def _unpack(piece: Piece, content: memoryview) -> bool:
+    """Fill the target of ``piece`` from ``content``, if its checksums fit. Return whether they do."""
+    if not _fits(piece, content):
+        return False
+    if (blocks := _blocks(piece.entry)) is not None and piece.elements:
+        offset = piece.elements - piece.start
+        flat = torch.frombuffer(content, dtype=blocks.dtype, count=piece.stored.numel, offset=offset)
+        found = flat.view(piece.stored.shape)
+    else:
+        found = torch.load(io.BytesIO(content), map_location="cpu", weights_only=True)
+    piece.target.copy_(found[piece.wanted.within(piece.stored)])
+    return True
+
+
+def _fits(piece: Piece, *parts: memoryview) -> bool:
+    """Whether ``parts``, which each begin with a block and together are ``piece``, have its checksums."""
+    if (blocks := _blocks(piece.entry)) is None:
+        return True  # in older formats the whole file has been verified
+    views = (part[at : at + BLOCK_BYTES] for part in parts for at in range(0, len(part), BLOCK_BYTES))
+    found = b"".join(map(xxhash.xxh3_64_digest, views))
+    first = (piece.start - piece.entry.offset) // BLOCK_BYTES
     return blocks.sums.startswith(found, first * SUM_BYTES)
 
 
