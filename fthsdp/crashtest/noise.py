@@ -84,7 +84,8 @@ def tolerances(differences: Differences, steps: int) -> dict[tuple[str, str], li
         usual[part] = [median(column) for column in zip(*own, strict=True)]
         # One tensor may have been lucky, and a third run may begin to differ earlier than these two.
         found[part, ""] = [max(MARGIN * each, usual[part][-1] / MARGIN) for each in usual[part]]
-    if "gradients" in usual:
+    is_sgd = all(name.startswith("momentum_buffer") for part, name in so_far if part == "optimizer")
+    if "gradients" in usual and not is_sgd:
         # Adam moves a weight by the sign of its first gradients. Noise of a share x flips about that share of
         # the signs, each by twice the move. So few flip in a small tensor that two runs need not show one.
         flipped = [2 * math.sqrt(each) for each in usual["gradients"]]

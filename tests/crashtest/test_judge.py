@@ -101,13 +101,17 @@ def test_noisy_gradients_may_flip_a_move_of_adam_that_neither_undisturbed_run_ha
         torch.optim.Adam([weight]).step()
         return weight.detach()
 
-    allowed = tolerances({("gradients", "w"): {0: 0.01}}, steps=2)["weights", ""][1]
+    noise = {("gradients", "w"): {0: 0.01}, ("optimizer", "exp_avg of w"): {1: 0.01}}
+    allowed = tolerances(noise, steps=2)["weights", ""][1]
     worst = max((moved(0) - moved(seed)).norm() / moved(0).norm() for seed in range(1, 20))
     assert allowed / 3 < worst < allowed
 
 
-def test_equal_gradients_leave_the_weights_no_more_room():
-    assert tolerances({("weights", "w"): {0: 1e-7}}, steps=2)["weights", "w"] == pytest.approx([1e-6] * 2)
+def test_sgd_flips_no_move_and_leaves_the_weights_no_more_room():
+    noise = {
+        key: {0: 1e-7} for key in [("weights", "w"), ("gradients", "w"), ("optimizer", "momentum_buffer")]
+    }
+    assert tolerances(noise, steps=2)["weights", "w"] == pytest.approx([1e-6] * 2)
 
 
 def test_steps_that_a_replica_applies_without_computing_them_are_counted(judged):
