@@ -62,8 +62,7 @@ TELLING: Final[dict[str, tuple[str, ...]]] = {
 }
 # What rightly fails with a habit.
 EXPECTED: Final[dict[str, tuple[Aspect, ...]]] = {
-    # The edited replica is refused. If it is the first of a later submission, its rate applies.
-    "edited_rate": (Aspect.END, Aspect.OTHER),
+    "edited_rate": (Aspect.END,),  # the edited replica is refused
     "new_rate": (*PARTS.values(), Aspect.RATES),
     "break": (Aspect.OPERATOR,),  # the job has not ended, so its status is "dead"
 }
@@ -74,6 +73,11 @@ def false_refusals(run: Run) -> list[Finding]:
     again, and a job that is taken for erratic compares nothing, so no other check shows either."""
     lines = run.output.read_text(errors="replace").splitlines()
     return [Finding(Aspect.END, None, line) for line in lines if REFUSAL.search(line)][:1]
+
+
+def _is_of_the_scheduler(finding: Finding) -> bool:
+    names = finding.names
+    return finding.aspect is Aspect.OTHER and bool(names) and all(re.search("_lrs?$", name) for name in names)
 
 
 class Trial(CrashTest):
@@ -178,7 +182,10 @@ class Trial(CrashTest):
         history = history_of(run.records)
         expected = EXPECTED.get(self.recipe.habit, ())
         verdict.findings = [finding for finding in verdict.findings if finding.aspect not in expected]
-        if self.recipe.habit != "edited_rate":
+        if self.recipe.habit == "edited_rate":
+            # If the edited replica is the first of a later submission, its rate is announced and applies.
+            verdict.findings = [each for each in verdict.findings if not _is_of_the_scheduler(each)]
+        else:
             verdict.findings += false_refusals(run)
         self._count_kinds(run)
         if verdict.findings or not (self._is_right_undisturbed and history.steps):
