@@ -31,7 +31,6 @@ import os
 import re
 import secrets
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -41,6 +40,7 @@ import xxhash
 from ftruntime.formats import refusal, refusal_of_json
 from ftruntime.protocol.ids import Lineage, Step
 from ftruntime.protocol.ledger import SampleRange
+from ftruntime.threads import thread_pool
 
 from .object_path import Write, as_object
 
@@ -279,7 +279,7 @@ def delete(path: Path) -> None:
 
 def _unlink_all(files: list[Path]) -> None:
     try:
-        with ThreadPoolExecutor(THREADS, "ft-delete") as threads:
+        with thread_pool(THREADS, "ft-delete") as threads:
             list(threads.map(lambda file: file.unlink(missing_ok=True), files))
     except RuntimeError:  # an interpreter that is exiting starts no pool
         for file in files:

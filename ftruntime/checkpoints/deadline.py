@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Final, TypeVar
+
+from ftruntime.threads import RankThread
 
 CALL_S: Final = 30.0  # for one request, with all retries of its client
 SLOWEST_BPS: Final = 1e6  # a request may take longer by the time that its bytes need at this rate
@@ -24,7 +25,7 @@ def within(seconds: float, act: Callable[[], T]) -> T:
         except BaseException as error:
             outcome.set_exception(error)
 
-    thread = threading.Thread(target=run, name="ft-storage", daemon=True)
+    thread = RankThread(target=run, name="ft-storage", daemon=True)
     thread.start()
     thread.join(seconds)
     if not outcome.done():

@@ -41,6 +41,7 @@ from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.protocol.ids import Address, Incarnation, MemberId, Step
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.rank import Rank
+from ftruntime.threads import RankThread
 from ftruntime.wire import Connection, Loop, PeerIdentity, checked_token
 from ftruntime.wire.fork import disconnect_libraries_in_children
 from ftruntime.wire.interface import confine_libraries
@@ -154,7 +155,7 @@ class Driver:
         self._until: Step = 0
         self._notice_s = notice_seconds()
         self._notice: Notice | None = None
-        self._thread = threading.Thread(target=self._run, name="ft-control", daemon=True)
+        self._thread = RankThread(target=self._run, name="ft-control", daemon=True)
         self._leaving = False
         self.watchdog = Watchdog(
             {"control": self.loop.call, **self.device.threads()}, hang_seconds(), self._hung

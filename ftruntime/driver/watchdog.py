@@ -16,6 +16,7 @@ from types import FrameType
 from typing import Final, NamedTuple
 
 from ftruntime.observe.activity import communicates, place_of
+from ftruntime.threads import RankThread
 
 TICK_S: Final = 1.0
 Submit = Callable[[Callable[[], None]], object]  # queues a task for one thread
@@ -76,7 +77,7 @@ class Watchdog:
 
     def start(self) -> None:
         self._tick()
-        threading.Thread(target=self._run, name="ft-watchdog", daemon=True).start()
+        RankThread(target=self._run, name="ft-watchdog", daemon=True).start()
 
     def close(self) -> None:
         """Stop watching. No task is queued after this returns."""

@@ -17,7 +17,7 @@ import struct
 import zlib
 from collections import deque
 from collections.abc import Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from pathlib import Path
 from typing import BinaryIO
 
@@ -25,6 +25,7 @@ import msgspec
 
 from ftruntime.formats import HEADER_BYTES, refusal_of_blocks
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.threads import thread_pool
 
 SCHEMA = 1
 BLOCK_ENTRIES = 65_536
@@ -64,7 +65,7 @@ class EventLog:
         self._hashes: dict[int, list[bytes]] = {}
         self._sums: Sums = {}
         self._file: BinaryIO | None = _open(path) if path else None
-        self._writer = ThreadPoolExecutor(1, "ft-event-log") if path else None
+        self._writer = thread_pool(1, "ft-event-log") if path else None
         self._writing: deque[Future[int]] = deque()
 
     def __call__(self, entry: Entry) -> None:

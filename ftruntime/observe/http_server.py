@@ -10,6 +10,7 @@ from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 from typing import Any, Final
 
+from ftruntime.threads import RankThread
 from ftruntime.wire import closed_in_children
 from ftruntime.wire.ends import family
 
@@ -31,7 +32,7 @@ class BoundedServer(ThreadingTCPServer):
         closed_in_children(self.socket)
 
     def start(self) -> None:
-        threading.Thread(target=self.serve_forever, name="ft-http", daemon=True).start()
+        RankThread(target=self.serve_forever, name="ft-http", daemon=True).start()
 
     def close(self) -> None:
         self.shutdown()

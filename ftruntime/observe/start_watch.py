@@ -20,6 +20,7 @@ import msgspec
 
 from ftruntime.failure_record import VARIABLE
 from ftruntime.limits import HANG_S, hang_seconds
+from ftruntime.threads import use_device
 
 from .activity import communicates, place_of, recorded_entries, with_collectives
 from .holdup import Activity
@@ -51,6 +52,7 @@ class StartWatch:
         noted: Activity | None = None
         moved_at = noted_at = time.monotonic()
         while (rank := self._look()) is not None:
+            use_device()  # this thread is older than the script's choice of one
             now = time.monotonic()
             if rank != seen:
                 seen = rank

@@ -15,6 +15,7 @@ from typing import Final, Protocol
 
 from ftruntime.observe import Report
 from ftruntime.protocol import store
+from ftruntime.threads import RankThread
 from ftruntime.wire import Loop, Timer
 
 from .messages import Changed, CurrentState, RankEndpoint, RankEndpoints
@@ -61,7 +62,7 @@ class ThreadedClient:
         self._refused: type | None = None  # the kind of request that the store refuses although it is up
         self._retry: Timer | None = None
         for name, work in (("ft-store-watch", self._watch), ("ft-store-ask", self._work)):
-            threading.Thread(target=self._guarded, args=(work,), name=name, daemon=True).start()
+            RankThread(target=self._guarded, args=(work,), name=name, daemon=True).start()
 
     # -- on the loop's thread ------------------------------------------------------------------
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import functools
 import ipaddress
 import socket
-import threading
 from collections.abc import Callable
+
+from ftruntime.threads import RankThread
 
 from .loop import Loop
 
@@ -45,4 +46,4 @@ def look_up(loop: Loop, host: str, port: int, done: Callable[[list[str], str], o
             found, reason = [], str(error)
         loop.call(functools.partial(done, found, reason))
 
-    threading.Thread(target=work, name="ft-name", daemon=True).start()
+    RankThread(target=work, name="ft-name", daemon=True).start()

@@ -8,7 +8,6 @@ import os
 import signal
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 is_fork = "torch" in sys.modules
@@ -19,6 +18,7 @@ from torch.distributed.fsdp import fully_shard  # noqa: E402
 from fthsdp import Trainer, local_device, replica_mesh  # noqa: E402
 from ftruntime.ftar.device import cuda_driver  # noqa: E402
 from ftruntime.observe.activity import recorded_entries  # noqa: E402
+from ftruntime.threads import thread_pool  # noqa: E402
 
 cuda_driver.RDMA_DEVICES = Path("nics")
 replica, life, rank = (int(os.environ[name]) for name in ("FTHSDP_REPLICA", "FTHSDP_LIFE", "RANK"))
@@ -50,7 +50,7 @@ def collect_an_event():
     cycle[0].record()
     cycle.append(cycle)
     del cycle
-    with ThreadPoolExecutor(1, "ft-disk") as thread:
+    with thread_pool(1, "ft-disk") as thread:
         thread.submit(gc.collect).result()
     gc.enable()
 

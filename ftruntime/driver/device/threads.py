@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from typing import Any
 
+from ftruntime.threads import thread_pool
 from ftruntime.wire import Loop
 
 
@@ -14,7 +15,7 @@ class BackgroundThread:
 
     def __init__(self, name: str, failed: Callable[[BaseException], object]) -> None:
         self._failed = failed
-        self._executor = ThreadPoolExecutor(1, name)
+        self._executor = thread_pool(1, name)
 
     def __call__(self, task: Callable[[], Any]) -> Future[Any]:
         future = self._executor.submit(task)

@@ -17,6 +17,7 @@ from ftruntime.driver.device.snapshots import Snapshots
 from ftruntime.memory import Bytes
 from ftruntime.observe import say
 from ftruntime.protocol.head import Checkpoint, Head
+from ftruntime.threads import RankThread
 from ftruntime.wire import Loop
 
 TOO_SLOW: Final = "the disk is too slow: older checkpoints are still being written"
@@ -45,7 +46,7 @@ class CheckpointWriter:
         self._alert = alert
         self._tasks: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         # A daemon, because a call to a dead mount never returns and would keep the process from ending.
-        self._disk = threading.Thread(target=self._work, name="ft-disk", daemon=True)
+        self._disk = RankThread(target=self._work, name="ft-disk", daemon=True)
         if shelf is not None:
             self._disk.start()
         self._waiting = 0
@@ -177,7 +178,7 @@ class CheckpointWriter:
         self._settle()
         self._tasks.put(None)
         if self._disk.is_alive():
-            threading.Thread(target=self._disk.join, args=(2 * CALL_S,), daemon=False).start()
+            RankThread(target=self._disk.join, args=(2 * CALL_S,), daemon=False).start()
 
 
 def _failure(act: Callable[[], None]) -> str:

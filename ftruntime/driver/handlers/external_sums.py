@@ -17,6 +17,7 @@ from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.protocol.events import Summed
 from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.seams import AllReduce, Failure, OffersSumBuffers, Summing
+from ftruntime.threads import RankThread
 from ftruntime.wire import Loop
 
 LOOK_S: Final = 1e-3  # between polls for a peer's card
@@ -67,7 +68,7 @@ class ExternalSums:
 
     def begin(self, me: MemberId) -> None:
         """Start the thread that sums, now that the rank has registered as ``me``."""
-        self._thread = threading.Thread(target=self._run, args=(me,), name="ft-sums", daemon=True)
+        self._thread = RankThread(target=self._run, args=(me,), name="ft-sums", daemon=True)
         self._thread.start()
 
     def sum(self, wanted: Summing, here: Set[MemberId], memory: ExternalRound | None = None) -> None:

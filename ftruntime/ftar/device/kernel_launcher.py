@@ -17,6 +17,7 @@ from typing import Final
 from ftruntime.ftar.waiting import DOZE_S, Pace, await_gradient, failure, first_line, is_there, rest
 from ftruntime.protocol.errors import ErrorClass
 from ftruntime.seams import Failure, Summing
+from ftruntime.threads import RankThread
 
 from .engine import Engine
 from .stream import thread_setup
@@ -38,7 +39,7 @@ class KernelLauncher:
         self._inbox: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self.launched = 0
         if not engine.on_host:
-            threading.Thread(target=self._run, name="ftar-launch", daemon=True).start()
+            RankThread(target=self._run, name="ftar-launch", daemon=True).start()
 
     def begin(self, wanted: Summing, launch: Callable[[int], object]) -> None:
         """Have ``launch`` called for each bucket, in order, once the device has computed its gradient."""

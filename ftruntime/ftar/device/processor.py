@@ -13,6 +13,8 @@ from typing import Any, Final
 
 import torch
 
+from ftruntime.threads import RankThread
+
 from ..waiting import Pace
 from . import flags as f
 from .checksum import checksum
@@ -31,7 +33,7 @@ class CpuStream:
         self._lock = threading.Lock()
         self._running = 0
         self.failure: BaseException | None = None
-        self._thread = threading.Thread(target=self._run, name=f"{name}-sums", daemon=True)
+        self._thread = RankThread(target=self._run, name=f"{name}-sums", daemon=True)
         self._thread.start()
 
     def launch(

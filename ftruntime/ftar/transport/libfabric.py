@@ -14,13 +14,13 @@ from __future__ import annotations
 import ctypes
 import functools
 import os
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 from ftruntime.native import BuildError, build_library
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.threads import thread_pool
 
 from .wire import WireError
 from .wire_errors import UNREACHABLE
@@ -79,7 +79,7 @@ class Handshakes:
         self._agent = agent
         self._answered: set[str] = set()
         self._attempts = 0  # each takes one of the agent's numbers for peers
-        self._threads = ThreadPoolExecutor(MOST_PEERS, "ft-handshake")
+        self._threads = thread_pool(MOST_PEERS, "ft-handshake")
 
     def greet(self, name: str, metadata: bytes) -> None:
         """Connect to the agent ``name``, unless that has been done. Raises WireError."""

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from ftruntime.threads import RankThread
 from ftruntime.wire.descriptors import internet_sockets
 
 AGAIN_S: Final = 0.1  # torch may have connected once more
@@ -34,7 +35,7 @@ def bounded(port: int, connecting: float, calls: float) -> Iterator[None]:
             for number in _connections(port) - before:
                 _c.shutdown(number, socket.SHUT_RDWR)
 
-    threading.Thread(target=cut, name="ft-store-bound", daemon=True).start()
+    RankThread(target=cut, name="ft-store-bound", daemon=True).start()
     try:
         yield
     finally:

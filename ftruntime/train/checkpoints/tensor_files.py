@@ -13,7 +13,6 @@ import math
 import pickle
 import threading
 from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -43,6 +42,7 @@ from ftruntime.checkpoints.catalogue import (
     write_stream,
 )
 from ftruntime.checkpoints.object_path import Write
+from ftruntime.threads import thread_pool
 from ftruntime.train.model.boxes import Box
 from ftruntime.train.torch_internals import StorageInfo
 
@@ -143,7 +143,7 @@ class TensorWriter(StorageWriter):
             finally:
                 set_crc32_options(has_crc)
 
-        with ThreadPoolExecutor(count, "ft-write") as threads:
+        with thread_pool(count, "ft-write") as threads:
             files = list(threads.map(write_file, range(count))) if count > 1 else [write_file(0)]
         written: Future[list[WriteResult]] = Future()
         written.set_result(list(itertools.chain(*files)))
@@ -260,7 +260,7 @@ def read_pieces(folder: Path, pieces: Iterable[Piece]) -> None:
             own.buffer = np.empty(max(size, READ_BYTES + 2 * BLOCK_BYTES), np.uint8).data
         _read_range(own.buffer, folder, pieces)
 
-    with ThreadPoolExecutor(THREADS, "ft-read") as threads:
+    with thread_pool(THREADS, "ft-read") as threads:
         list(threads.map(read, ranges))
 
 

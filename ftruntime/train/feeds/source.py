@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import count, islice
 from pathlib import Path
@@ -13,6 +12,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.plan import Plan
+from ftruntime.threads import thread_pool
 
 from .content import sampled
 from .damage import Damage, DamageLimit, read_or_damage
@@ -28,7 +28,7 @@ class SourceFeed(Feed):
         self._source = self.maker = source
         self.whole_batch: int = getattr(source, "batch_size", 0)
         self._limit = DamageLimit(max_damaged)
-        self._thread = ThreadPoolExecutor(1, "ft-data")
+        self._thread = thread_pool(1, "ft-data")
 
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:
         if self._limit.max_damaged and config.ranks_per_replica > 1:

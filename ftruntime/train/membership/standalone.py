@@ -13,6 +13,7 @@ from typing import Final
 from ftruntime.observe import say
 from ftruntime.protocol.config import Timeouts
 from ftruntime.stores.embedded import EmbeddedStore
+from ftruntime.threads import RankThread
 from ftruntime.train.model.replica_collectives import of_first_rank
 from ftruntime.wire import Loop, checked_token
 
@@ -44,7 +45,7 @@ class Standalone:
         self._folder = tempfile.TemporaryDirectory(prefix="fthsdp-")
         token = secrets.token_hex(16)
         self._store = EmbeddedStore(self._loop, Path(self._folder.name), checked_token(token), job)
-        self._thread = threading.Thread(target=self._loop.run, name="ft-store", daemon=True)
+        self._thread = RankThread(target=self._loop.run, name="ft-store", daemon=True)
         self._thread.start()
         checkpoints = os.environ.get("FTHSDP_CHECKPOINTS", "")
         if saves and not checkpoints:

@@ -7,7 +7,6 @@ device-agnostic interface, and has not been run on a GPU yet (docs/results.md).
 from __future__ import annotations
 
 import functools
-import gc
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -27,13 +26,13 @@ from ftruntime.observe import say
 from ftruntime.protocol.config import Ftar
 from ftruntime.rank_memory import slot_bytes
 from ftruntime.seams import AllReduce
+from ftruntime.threads import choose_device
 
 from .pinned_memory import pinned
 from .stand_in import emulated
 
 NORM_ELEMENTS: Final = 1 << 24  # summed in float32, as torch's own clipping does
 VECTOR_BYTES: Final = 64  # no kernel loads more at once
-THREAD_PREFIXES: Final = ("ft-", "ftar-")  # of the names of the runtime's threads
 
 
 def local_device() -> torch.device:
@@ -82,29 +81,8 @@ def place_of(device: torch.device) -> ComputeMemory:
     if device.type == "cpu":
         return OnHost()
     if device.index:
-        _collect_garbage_on(device)
+        choose_device(functools.partial(torch.accelerator.set_device_index, device))
     return OnDevice(device)
-
-
-@functools.cache
-def _collect_garbage_on(device: torch.device) -> None:
-    """Make ``device`` the current device of each runtime thread before that thread first collects garbage.
-
-    Python collects on whichever thread allocates, and freeing an object of torch's can switch devices. A
-    thread that never uses the device would then switch back to device 0, and create a context there. The
-    script's threads are left alone, and so are forked loader workers, which cannot use a device.
-    """
-    pid = os.getpid()
-    of_thread = threading.local()
-
-    def before_collection(phase: str, counts: object) -> None:
-        if hasattr(of_thread, "was_seen"):
-            return
-        of_thread.was_seen = True
-        if threading.current_thread().name.startswith(THREAD_PREFIXES) and os.getpid() == pid:
-            torch.accelerator.set_device_index(device)
-
-    gc.callbacks.append(before_collection)
 
 
 @contextmanager

@@ -13,12 +13,14 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from typing import Any, Protocol, TypeAlias
 
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
+
+from ftruntime.threads import thread_pool
 
 from .pinned_memory import pinned_tensor
 
@@ -58,7 +60,7 @@ class ThreadCopyQueue:
     """Runs copies on a background thread, for a rank that computes on the CPU."""
 
     def __init__(self) -> None:
-        self._thread = ThreadPoolExecutor(1, "ft-offload")
+        self._thread = thread_pool(1, "ft-offload")
 
     def home(self, tensor: Tensor) -> Tensor:
         """Return ``tensor`` itself, which is in host memory already."""
