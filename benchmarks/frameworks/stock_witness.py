@@ -77,7 +77,7 @@ def remove_downloads_and_chance() -> None:
     """Replace the two packages that download code or data for a metric, and seed ``group_by_length``."""
     evaluate = Mock(__spec__=ModuleSpec("evaluate", None), **{"load.return_value.compute": checksum})
     nltk = Mock(__spec__=ModuleSpec("nltk", None), sent_tokenize=str.splitlines)
-    sys.modules.update(evaluate=evaluate, nltk=nltk)
+    sys.modules.update({"evaluate": evaluate, "nltk": nltk, "nltk.translate.bleu_score": Mock()})
     grouped = trainer_pt_utils.get_length_grouped_indices
     trainer_pt_utils.get_length_grouped_indices = lambda lengths, size, **unused: grouped(
         lengths, size, generator=torch.Generator().manual_seed(0)
