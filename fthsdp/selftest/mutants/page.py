@@ -57,7 +57,7 @@ def _after(hunted: Hunted) -> str:
 INTRODUCTION = """\
 # Mutants: which safeguards are noticed when they are gone
 
-Each mutant takes one safeguard out of the protocol ([how](../../docs/test.md#mutants)). Its witness is the
+Each mutant takes one safeguard out of the protocol ([how](../../CONTRIBUTING.md#mutants)). Its witness is the
 case that has caught it before: a drawn schedule, the exploration of a small job, or one of
 the exhibits of the [museum](../../fthsdp/selftest/museum/README.md) and of
 [the emulator's museum](../../emulator/museum/README.md).
