@@ -184,10 +184,14 @@ def test_a_node_whose_rank_cannot_be_killed_is_replaced_in_its_replica(site):
     del stuck.kill
 
 
-def test_a_launcher_that_is_cut_off_from_all_nodes_restarts_nothing(site):
+@pytest.mark.parametrize("head_start_ticks", [0, 2])
+def test_a_launcher_that_is_cut_off_from_all_nodes_restarts_nothing(site, head_start_ticks):
     site.mute("abcde")
     site.wait_out_silence()
-    site.unmute("abcde")
+    site.unmute("e")  # the spare, which may be the first to be heard again
+    goal = site.pool._tick + head_start_ticks
+    turn_until(site.loop, lambda: site.pool._tick >= goal, 30)
+    site.unmute("abcd")
     site.wait_out_silence()
     assert [process.poll() for _, _, process in site.started] == [None] * 8
 

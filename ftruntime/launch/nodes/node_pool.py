@@ -61,6 +61,7 @@ class _Node:
     host: str
     joined_tick: int
     seen_tick: int
+    silent_tick: int = 0  # the last one at which it was silent, and was kept only because it is new
     home: Replica | None = None  # the replica for which it is kept
     sent: NodeOrder | None = None
 
@@ -513,11 +514,16 @@ class NodePool:
                 # A new node imports torch, which holds its interpreter's lock while the libraries load.
                 if name in self._busy:
                     self._busy[name].seen_tick = self._tick
+                if node.seen_tick < long_ago:
+                    node.silent_tick = self._tick
             elif node.seen_tick < long_ago:
                 node.connection.lose(f"silent for {SILENT_TICKS * HEARTBEAT_S:g} s")
         # A spare that has been heard all the while shows that the launcher itself is not cut off.
         recently = self._tick - SILENT_TICKS // 3
-        spares = sum(node.joined_tick <= long_ago and node.seen_tick >= recently for node in self._free())
+        spares = sum(
+            max(node.joined_tick, node.silent_tick) <= long_ago and node.seen_tick >= recently
+            for node in self._free()
+        )
         for part in [part for parts in self._parts.values() for part in parts if _alive(part)]:
             if part.action == "kill" and (part.node not in self._nodes or part.action_tick < long_ago):
                 self._give_up(part)
