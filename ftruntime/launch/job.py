@@ -282,7 +282,9 @@ class LaunchedJob:
         self._machine.families.add(replica, process.pid)
         return process
 
-    def _prepare(self, then: Callable[[], object]) -> None:
+    def _prepare(self, start: Callable[[], object]) -> None:
+        # A life that saw the stop of an earlier launch would end as done, and the job would lack its replica.
+        then = partial(self._launcher.earlier_stop.when_lifted, start)
         if self._pool is None:
             self._warm.prepare(job_variables(self._spec, self._token, self._address), self._spec.ranks, then)
         else:

@@ -24,15 +24,15 @@ from ftruntime.observe import Failure, Report, say
 from ftruntime.observe.holdup import Activity
 from ftruntime.observe.report import HOSTS, LEFT, spares_report
 from ftruntime.protocol import store as s
-from ftruntime.protocol.head import Head, Status
+from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId, Position, Replica
 from ftruntime.protocol.leader import GROWS
-from ftruntime.protocol.steering import proceed
 from ftruntime.stalled_disk import RUN_FOLDER
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
 from ftruntime.wire import Loop, PeerIdentity, Timer
 
 from .inquest import Inquest
+from .orders.earlier_stop import EarlierStop
 from .orders.leader_requests import tell_leader
 from .ranks.processes import KILL_S, Hosts, Process, ThisMachine, kill_all
 from .rules.blame import describe_exit
@@ -139,9 +139,9 @@ class Launcher:
         self.on_first_join: Callable[[], object] | None = None  # called when the first replica has a lease
         self.min_replicas = len(replicas)  # while so many have hosts, it is no problem that others lack them
         self.noticed = False  # once set, no replica is started any more
-        callbacks = StoreCallbacks(lambda call, answer: None, self._watched, self._found_leaders)
+        self.earlier_stop: EarlierStop = EarlierStop(loop, self._ask, lambda: self._client.reason)
+        callbacks = StoreCallbacks(self.earlier_stop.answered, self._watched, self._found_leaders)
         self._client = connect(loop, store, token, PeerIdentity("launcher", job), callbacks)
-        self._continues = False  # whether it is taking back the stop that ended an earlier launch
         self._store_has_reports = False
         self._spares: tuple[list[str], dict[str, str]] | None = None
         loop.soon(self._start_all)
@@ -412,8 +412,7 @@ class Launcher:
         self._hosts.sweep(number, lambda: None)  # frees the GPUs even if no further life follows
         incarnation = self.incarnation(number)
         if incarnation:
-            self._calls += 1
-            self._client.ask(self._calls, s.Expire(MemberId(number, incarnation)))
+            self._ask(s.Expire(MemberId(number, incarnation)))
         self._log("exit", number, incarnation, verdict.reason, restarts)
         self._note_failure(replica, verdict, LEFT if has_left else "")
         replica.leaves = False
@@ -502,13 +501,18 @@ class Launcher:
 
     # -- the store, the log --------------------------------------------------------------------
 
+    def _ask(self, request: s.Request) -> None:
+        self._calls += 1
+        self._client.ask(self._calls, request)
+
     def _watched(self, change: s.Change) -> None:
         if isinstance(change, s.HeadChanged):
             before = self.head
             self.head = change.head
             for number in filter(self.incarnation, self._deadlines.awaited()):
                 self._deadlines.joined(number)
-            self._follow_orders(before, change.head)
+            if before is not None:
+                self._follow_orders(before, change.head)
         elif isinstance(change, s.LeaseChanged) and change.member.replica in self._replicas:
             self._lease_changed(self._replicas[change.member.replica], change)
         elif isinstance(change, s.RecordChanged) and (change.record.leaving or change.record.growing):
@@ -516,18 +520,8 @@ class Launcher:
             if number in self._replicas and 0 < incarnation == self.incarnation(number):
                 self._replicas[number].leaves = True
 
-    def _follow_orders(self, before: Head | None, head: Head) -> None:
-        """Act on the operator's orders in ``head`` to stop the job or revive replicas. If the first head
-        shows that the job was stopped before this launch, continue it."""
-        stopped = head.finished and head.steering.goal is not None and head.status is not Status.LOST
-        self._continues = stopped and (before is None or self._continues)
-        if self._continues:  # repeated for each new head, because a replica's registration may come first
-            self._calls += 1
-            self._client.ask(self._calls, s.Cas(*head.order, proceed(head)))
-        if before is None:
-            if stopped:
-                say(f"the job was told to stop after step {head.end.step}, and now continues")
-            return
+    def _follow_orders(self, before: Head, head: Head) -> None:
+        """Act on the operator's new orders in ``head`` to stop the job or revive replicas."""
         if head.steering.goal is not None and head.until != before.until:
             say(f"the job was told to stop after step {head.until}")
         if head.steering.revive is not None and head.steering.revive != before.steering.revive:

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
+import sys
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from emulator.workers.ports import free_port
 from fthsdp.commands.check import check_run
 from fthsdp.commands.tell import tell
 from ftruntime.checkpoints.catalogue import WITHDRAWN, folder_of, write_shard
+from ftruntime.protocol import steering
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.stores.durable import register_in
 from ftruntime.stores.query import Connect
-from tests.observe.test_run_status import leave_behind
+from tests.observe.test_run_status import leave_behind, training
 from tests.stores.served import TOKEN
 
 from .launched import Launched
@@ -95,6 +99,33 @@ def test_an_order_that_cannot_work_changes_nothing(idle, words, status, line):
     before = head_of(idle[0])
     answer = told(idle[0], *words)
     assert (answer.exit_code, head_of(idle[0])) == (status, before) and line in answer.output
+
+
+LAUNCH_AND_LOOK = """
+import subprocess, sys
+from pathlib import Path
+from ftruntime.launch.job import LaunchedJob, Options
+from ftruntime.stores.durable import register_in
+
+folder = Path(sys.argv[1])
+
+def start_rank(command, environment, stderr):
+    print(register_in(folder / "store").head.finished)
+    return subprocess.Popen(["true"], start_new_session=True)
+
+LaunchedJob(Options(("-m", "json"), folder=folder), start_rank).run()
+"""
+
+
+@pytest.mark.slow
+def test_no_rank_of_a_stopped_job_starts_before_the_stop_is_taken_back(tmp_path):
+    stopped = replace(steering.stop(training()), until=35)
+    assert stopped.finished
+    leave_behind(tmp_path, stopped)
+    command = [sys.executable, "-c", LAUNCH_AND_LOOK, tmp_path]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert done.stdout.split() == ["False", "False"], done.stderr
+    assert done.stderr.count("after step 35, and now continues") == 1
 
 
 @pytest.mark.slow
