@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+from collections import namedtuple
+from dataclasses import dataclass
 from types import SimpleNamespace
 
 import pytest
@@ -115,6 +117,29 @@ def test_a_copy_of_the_model_and_sums_that_no_loss_uses_are_named_once(capfd):
     said = capfd.readouterr().err
     assert said.count("training changes") == 1
     assert "it.teacher.weight" in said and "it.held['centre']" in said
+
+
+def averaged_in_the_body(it, x):
+    move_centre(it)
+    it.held["inputs"] = 2 * x
+    return plain(it, x)
+
+
+@pytest.mark.parametrize("script", [(plain, move_centre), (averaged_in_the_body,)])
+def test_an_average_that_is_a_new_tensor_in_each_step_is_named_once(script, capfd):
+    train(*script)
+    assert capfd.readouterr().err.count("training changes it.held['centre'], which") == 1
+
+
+def test_the_search_looks_into_classes_slots_and_named_tuples():
+    @dataclass(slots=True)
+    class Bank:
+        shared = torch.ones(2)
+        own: torch.Tensor
+
+    roots = {"bank": Bank(torch.ones(2)), "pair": namedtuple("Pair", "mean count")(torch.ones(2), 1)}
+    found = reachable_tensors(nn.Identity(), roots)
+    assert {"Bank.shared", "bank.own", "pair[0]"} <= found.keys()
 
 
 def test_the_search_leaves_a_scripts_locals_as_they_are():

@@ -8,6 +8,7 @@ A restart would reset them. What happens depends on what they are:
     it changes in every step, and its old value goes into the loss    a centre, a queue    refused
     it is overwritten before the step reads it, or is a single number a buffer for inputs  nothing
     any other that changes in place, also a copy of the model         sums for a log       named once
+    any other that a hook replaces, or that is made of its old value  an average           named once
 """
 
 from __future__ import annotations
@@ -78,8 +79,9 @@ class ForgottenState:
         self._steps = 0
         self._seen: dict[str, _Seen] = {}
         self._changing: set[str] = set()  # the names that every step so far has changed
-        self._in_place: dict[str, None] = {}  # the names that are yet to be mentioned
+        self._kept: dict[str, None] = {}  # the names of changed tensors that outlast a step
         self._mentioned: set[str] = set()
+        self._after_body: dict[str, _Seen] = {}  # at the end of the followed step, before its hooks
         self._flow = _Flow()
 
     @contextmanager
@@ -92,8 +94,19 @@ class ForgottenState:
         follows = number == FOLLOWED and self._changing and not has_compiled()
         with self._flow.following(self._alive(self._changing)) if follows else nullcontext():
             yield
+        if number == FOLLOWED and self._changing:
+            self._look_after_body()
         if number <= FOLLOWED:
             self._check_parameters(in_body=True)
+
+    def _look_after_body(self) -> None:
+        """Note the variables that the body has made of their own old values. It replaces many others, such as
+        the batch, and a restart loses nothing with those."""
+        for name, tensor in self._outside_the_state().items():
+            if name in self._changing and tensor.numel() > 1:
+                self._after_body[name] = _Seen(tensor)
+                if name in self._flow.sources_of(tensor):
+                    self._kept[name] = None
 
     def _alive(self, names: Iterable[str]) -> dict[str, Tensor]:
         return {name: tensor for name in names if (tensor := self._seen[name].tensor()) is not None}
@@ -105,12 +118,15 @@ class ForgottenState:
         changed = {name for name in found.keys() & self._seen.keys() if self._seen[name].differs(found[name])}
         for name, tensor in found.items():
             if name in changed and self._seen[name].is_of(tensor) and tensor.numel() > 1:
-                self._in_place[name] = None
+                self._kept[name] = None
+            elif name in self._after_body and self._after_body[name].has_other_values(tensor):
+                self._kept[name] = None  # a hook has replaced it
+        self._after_body = {}
         self._changing = changed & self._changing if number > 1 else changed
         self._seen = {name: _Seen(tensor) for name, tensor in found.items()}
         if number == FOLLOWED + 1 and (used := sorted(self._changing & self._flow.used)):
             raise _forgotten(used, "and the next step's loss depends on it")
-        names = [name for name in self._in_place if name not in self._flow.overwritten | self._mentioned]
+        names = [name for name in self._kept if name not in self._flow.overwritten | self._mentioned]
         if number > FOLLOWED and names and self._trainee.address[1] == 0:
             self._mentioned.update(names)
             say(f"fthsdp: training changes {some(names)}, which a restart resets: {REMEDY}")
@@ -142,7 +158,7 @@ class ForgottenState:
         refused = []
         for name, tensor in changed.items():
             self._seen[name] = seen = _Seen(tensor)
-            self._in_place[name] = None
+            self._kept[name] = None
             if not ((in_body and tensor.requires_grad) or self._is_copy(tensor, seen.elements)):
                 refused.append(name)
         if refused:
@@ -188,6 +204,7 @@ class _Flow:
         self.used: set[str] = set()
         self.overwritten: set[str] = set()
         self._marked: dict[int, tuple[weakref.ref[Tensor], frozenset[str]]] = {}  # by id, with its sources
+        self._were_marked = dict(self._marked)  # the same, once the step has ended
         self._entries: dict[Any, frozenset[str]] = {}  # the nodes of the autograd graph at which values enter
 
     @contextmanager
@@ -202,8 +219,13 @@ class _Flow:
             for reference, _ in self._marked.values():
                 if (marked := reference()) is not None:
                     marked.__class__ = Tensor
-            self._marked = {}
+            self._were_marked, self._marked = self._marked, {}
             self._entries = {}
+
+    def sources_of(self, tensor: Tensor) -> frozenset[str]:
+        """Return the names of the followed tensors whose old values have gone into ``tensor``."""
+        reference, names = self._were_marked.get(id(tensor), (None, frozenset[str]()))
+        return names if reference is not None and reference() is tensor else frozenset()
 
     def _mark(self, tensor: Tensor, names: frozenset[str]) -> None:
         if type(tensor) is Tensor and not tensor.requires_grad:

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from functools import partial
 from itertools import islice
-from types import FrameType, FunctionType, MethodType, ModuleType
+from types import FrameType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, Final
 
 from torch import Tensor, nn
@@ -28,7 +28,7 @@ RUNTIME: Final = (
     "torch",
 )  # their objects hold no tensors of the script, except for modules
 STANDARD: Final = sysconfig.get_path("stdlib")
-PLAIN: Final = (str, bytes, int, float, type(None), type, Dataset, Optimizer)
+PLAIN: Final = (str, bytes, int, float, type(None), Dataset, Optimizer)
 OF_EVERY_MODULE: Final = frozenset(vars(nn.Module()))
 
 
@@ -78,7 +78,10 @@ def _inside(name: str, value: Any) -> Iterator[tuple[str, Any]]:
             for key, item in islice(dict.items(value), MOST_ITEMS)
             if isinstance(key, str | int)
         )
-    elif kind in (list, tuple, deque):
+    elif issubclass(kind, type):
+        if _is_own_class(value):
+            yield from ((f"{name}.{key}", item) for key, item in _public(vars(value)))
+    elif getattr(kind, "__iter__", None) in (list.__iter__, tuple.__iter__, deque.__iter__):
         yield from ((f"{name}[{index}]", item) for index, item in enumerate(islice(value, MOST_ITEMS)))
     elif kind is FunctionType and _is_own_code(value.__globals__):
         for variable, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
@@ -94,11 +97,19 @@ def _inside(name: str, value: Any) -> Iterator[tuple[str, Any]]:
             attributes = object.__getattribute__(value, "__dict__")
             if not issubclass(kind, ModuleType) or _is_own_code(attributes):
                 yield from ((f"{name}.{key}", item) for key, item in _public(attributes))
+        for key, slot in _public(vars(kind)) if _is_own_class(kind) else ():
+            if type(slot) is MemberDescriptorType:
+                with contextlib.suppress(AttributeError):  # it has no value yet
+                    yield f"{name}.{key}", slot.__get__(value)
 
 
 def _is_foreign(kind: type) -> bool:
+    return kind.__module__ not in ("builtins", "collections") and not _is_own_class(kind)
+
+
+def _is_own_class(kind: type) -> bool:
     module = sys.modules.get(kind.__module__)
-    return kind.__module__ not in ("builtins", "collections") and not (module and _is_own_code(vars(module)))
+    return module is not None and _is_own_code(vars(module))
 
 
 def _public(attributes: Mapping[str, Any]) -> list[tuple[str, Any]]:
