@@ -6,6 +6,8 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import re
 import secrets
 import socket
 from collections.abc import Sequence
@@ -14,6 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from ftruntime.protocol.description import differing
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import MILESTONE
 from ftruntime.protocol.ids import Step
@@ -38,16 +41,32 @@ from .runs import read_run
 ELSEWHERE: Final = "checkpoints-at"  # in a run's folder: the value of --checkpoints, if that was given
 OWNER: Final = "checkpoints-of"  # beside it: the path that the folder had when it was last launched
 JOB_ID: Final = "job-id"  # in a run's folder
+READ_VARIABLE: Final = re.compile(rb"""(?:environ\[|environ\.get\(|getenv\()\s*["'](\w+)["']""")
+_IMPORT: Final = re.compile(rb"^[ \t]*(?:from|import) (\w[\w.]*)", re.MULTILINE)
+# These are secret, or change when the same job is submitted again.
+_PASSING_VARIABLE: Final = re.compile(
+    r"^(FTHSDP|TORCHELASTIC|KUBERNETES|AWS|SLURM)_(?!ARRAY_TASK_ID)|TOKEN$|KEY|SECRET|PASSWORD|JOB_?ID|HOST|NODE"
+    r"|^(LOCAL_)?RANK|POD_|ADDR|PORT$|DEVICES|WORLD|TMP|SCRATCH|HOME|RESTART|ATTEMPT"
+)
 
 
 class JobHome(msgspec.Struct, frozen=True):
     """Where a job was last launched, and where its checkpoints are. It is stored as ``job-ID.json`` in a
-    place that jobs may share. ``command`` is only a checksum, because a command line may hold secrets."""
+    place that jobs may share. ``command`` and the values of the ``variables`` that its script reads are only
+    checksums, because they may hold secrets."""
 
     host: str
     folder: str
     place: str = ""
     command: str = ""
+    variables: tuple[tuple[str, str], ...] = ()
+
+    def has_variables_of(self, other: JobHome) -> bool:
+        return not differing(dict(self.variables), dict(other.variables))
+
+    def is_same(self, other: JobHome) -> bool:
+        """Whether both are of one job. Containers on one host may have the same paths."""
+        return (self.host, self.folder) == (other.host, other.folder) and self.has_variables_of(other)
 
 
 class Entry(NamedTuple):
@@ -104,7 +123,30 @@ def job_id_of(folder: Path) -> str:
 
 def _home(folder: Path, place: Path, command: Sequence[str] = ()) -> JobHome:
     words = checksum_of(msgspec.json.encode(command))
-    return JobHome(socket.gethostname(), str(folder.resolve()), str(place.resolve()), words)
+    return JobHome(
+        socket.gethostname(), str(folder.resolve()), str(place.resolve()), words, _variables(command)
+    )
+
+
+def _variables(command: Sequence[str]) -> tuple[tuple[str, str], ...]:
+    """Return checksums of the environment variables that the script of ``command`` reads by name, itself or
+    in the modules that it imports from its folder."""
+
+    def source(folder: Path, module: str) -> bytes:
+        try:
+            return (
+                folder / (module if module.endswith(".py") else f"{module.replace('.', '/')}.py")
+            ).read_bytes()
+        except OSError:  # an option, or an installed module
+            return b""
+
+    texts = []
+    for word in command:
+        script = source(Path(), word)
+        texts += [script, *(source(Path(word).parent, name.decode()) for name in _IMPORT.findall(script))]
+    names = {name.decode() for text in texts for name in READ_VARIABLE.findall(text)}
+    lasting = sorted(name for name in names if not _PASSING_VARIABLE.search(name))
+    return tuple((name, checksum_of(os.fsencode(os.environ.get(name, "")))[-8:]) for name in lasting)
 
 
 def _note_home(home: JobHome, place: Path, jobs: set[str]) -> None:
@@ -112,18 +154,29 @@ def _note_home(home: JobHome, place: Path, jobs: set[str]) -> None:
         write_note(place / f"job-{job}.json", home)
 
 
-def other_jobs(folder: Path, place: Path) -> dict[str, JobHome]:
+def are_separate(place: Path, *jobs: str) -> bool:
+    """Whether launchers have noted in ``place`` that neither of two ``jobs`` continues the other. Raises
+    ConfigError."""
+    try:
+        one, other = (read_note(place / f"job-{job}.json", JobHome) for job in jobs)
+    except OSError as error:
+        raise ConfigError(f"{place} cannot be read: {error}") from None
+    return one is not None and other is not None and not one.is_same(other)
+
+
+def other_jobs(folder: Path, place: Path, launch: JobHome | None = None) -> dict[str, JobHome]:
     """Return, by id, the other jobs that keep checkpoints in ``place``. A job that last ran at the path of
-    ``folder`` on this host is not among them: the job in ``folder`` continues it, even if the original folder
-    was lost. Raises OSError and ConfigError."""
-    here = _home(folder, place)
+    ``folder`` on this host, with the same variables, is not among them: the job in ``folder`` continues it,
+    even if the original folder was lost. ``launch`` is this job's home, if that is not noted yet. Raises
+    OSError and ConfigError."""
     homes = {file.name[4:-5]: read_note(file, JobHome) for file in place.glob("job-*.json")}
+    here = launch or homes.get(read_note(folder / JOB_ID, str) or "") or _home(folder, place)
     if not is_url(place) and _uses(place.parent, place) and (owner := read_note(place.parent / JOB_ID, str)):
         homes[owner] = _home(place.parent, place)  # a job writes no note into its own folder
     is_inside = place.resolve().parent == folder.resolve()  # then every host that sees it sees this folder
 
     def is_here(home: JobHome) -> bool:
-        return home.folder == here.folder and (is_inside or home.host == here.host)
+        return home.folder == here.folder if is_inside else home.is_same(here)
 
     others = {job: home for job, home in homes.items() if home is not None and not is_here(home)}
     # Releases without ids allowed one job in a place, so their checkpoints belong to the first one there.
@@ -132,7 +185,7 @@ def other_jobs(folder: Path, place: Path) -> dict[str, JobHome]:
 
 def _inherited(folder: Path, place: Path, here: JobHome) -> set[str]:
     """Return the ids of jobs that last ran elsewhere, and that the job in ``folder`` now continues."""
-    others = other_jobs(folder, place)
+    others = other_jobs(folder, place, here)
     has_id = (folder / JOB_ID).exists()  # then it was moved, or the launcher runs on another host
     former = others.get(job_id_of(folder)) if has_id else _lost_home(here, place, others)
     return {job for job, home in others.items() if job and home == former}
@@ -143,8 +196,9 @@ def _lost_home(here: JobHome, place: Path, others: dict[str, JobHome]) -> JobHom
     candidates are ``others``, the jobs that keep checkpoints in ``place``."""
     homes = set(others.values())
     # A pod that is made anew has the same paths on another host. So has each job of a sweep, which only its
-    # command tells apart.
+    # command and its variables tell apart.
     alike = [home for home in homes if (home.folder, home.command) == (here.folder, here.command)]
+    alike = list(filter(here.has_variables_of, alike))
     if len(alike) == 1:
         return alike[0]
     if len(homes) != 1 or not _jobs_in(place) <= others.keys():
@@ -153,7 +207,8 @@ def _lost_home(here: JobHome, place: Path, others: dict[str, JobHome]) -> JobHom
     if only.place != here.place:  # the checkpoints were copied here
         return only
     with contextlib.suppress(PermissionError):  # another user's folder
-        if only.host == here.host and not _uses(Path(only.folder), place):  # its folder is gone
+        is_alike = only.host == here.host and only.has_variables_of(here)
+        if is_alike and not _uses(Path(only.folder), place):  # its folder is gone
             return only
     return None
 

@@ -9,7 +9,7 @@ import pytest
 
 from ftruntime.checkpoints import BadCheckpoint, Manifest
 from ftruntime.checkpoints.catalogue import RECORDED, durable
-from ftruntime.checkpoints.inventory import checkpoints_of, choose_checkpoints, job_id_of
+from ftruntime.checkpoints.inventory import are_separate, checkpoints_of, choose_checkpoints, job_id_of
 from ftruntime.checkpoints.runs import Run, read_run, write_run
 from ftruntime.launch.first_checkpoint import first_checkpoint, forget_lost_store
 from ftruntime.protocol.config import JobConfig
@@ -60,6 +60,28 @@ def test_jobs_with_the_same_paths_on_different_hosts_take_only_their_own_checkpo
     assert begins_with(place, folder, "--lr=0.2", "--steps=30") == fast
     go_to("d")
     assert begins_with(place, folder, "--lr=0.1") == slow
+
+
+@pytest.mark.parametrize("hosts", ["abc", "aaa"])
+def test_jobs_that_differ_only_in_a_variable_take_only_their_own_checkpoints(tmp_path, monkeypatch, hosts):
+    place, folder, script = tmp_path / "shared", tmp_path / "run", tmp_path / "train.py"
+    script.write_text("import settings")
+    (tmp_path / "settings.py").write_text("os.environ['SEED'], os.getenv('SLURM_JOB_ID')")
+
+    def submit(number, seed):
+        monkeypatch.setattr("socket.gethostname", lambda: hosts[number])
+        monkeypatch.setenv("SLURM_JOB_ID", str(number))
+        monkeypatch.setenv("SEED", seed)
+        shutil.rmtree(folder, ignore_errors=True)
+        return begins_with(place, folder, str(script))
+
+    submit(0, "1")
+    first, first_id = saved_in(place, folder, 4, str(script)), job_id_of(folder)
+    assert submit(1, "2") == "" and are_separate(place, first_id, job_id_of(folder))
+    second = saved_in(place, folder, 9, str(script))
+    monkeypatch.setenv("SEED", "3")
+    assert begins_with(place, folder, str(script)) == second, "its folder shows which job it is"
+    assert submit(2, "1") == first and not are_separate(place, first_id, job_id_of(folder))
 
 
 def test_a_job_takes_no_checkpoint_of_another_in_the_same_place(tmp_path):
