@@ -7,6 +7,7 @@ the newest checkpoint of the previous one.
 
     checkpoints/ROOT/settings-DIGEST.json
     checkpoints/ROOT/skips.json            the samples that an operator has told the job to skip
+    checkpoints/ROOT/weights-REPLICA.json  the seed and the initial weights' digest of replicas 0 and 1
 
 DIGEST is the digest of the configuration, as the head has it. Timeouts may change within a run, so a folder
 can hold several descriptions, and the head says which one is in force.
@@ -41,12 +42,14 @@ from .catalogue import (
     step_in,
     with_checksum,
 )
+from .deadline import JOIN_S, within
 from .notes import read_note, write_note
 from .phase_ends import earlier_ends
 
 FORMAT: Final = 2  # 1 has no checksum
 INITIAL: Final = "initial"  # the name of the checkpoint that holds the state with which a run begins
 SKIPS: Final = "skips.json"
+NOTED_REPLICAS: Final = (0, 1)  # two show whether a script always makes the same weights
 
 
 class Run(msgspec.Struct, frozen=True):
@@ -62,6 +65,8 @@ class Run(msgspec.Struct, frozen=True):
     job_id:      tells the job from others in the same folder; "" for a run of a release that had no ids
     program:     the code, data, tensors and initial weights; None for a run of a release that did not
                  record them
+    key:         names the job's other files, such as bookmarks. Unlike the id, it outlasts the launcher's
+                 folder. It is "" for a job that began in a release without keys
     """
 
     config: JobConfig
@@ -72,6 +77,7 @@ class Run(msgspec.Struct, frozen=True):
     feed: dict[str, int] = {}
     job_id: str = ""
     program: Program | None = None
+    key: str = ""
     format: int = FORMAT
 
 
@@ -113,6 +119,32 @@ def run_of(checkpoint: Path) -> Run | None:
         if settings := read_seal(checkpoint).settings:
             return msgspec.json.decode(settings, type=Run)
     return read_run(checkpoint.parent)
+
+
+def has_runs(checkpoints: Path) -> bool:
+    """Whether ``checkpoints`` holds the description of a run, or may do so and cannot be read."""
+    try:
+        return within(JOIN_S, lambda: any(checkpoints.glob("*/settings-*.json")))
+    except OSError:
+        return True
+
+
+def note_weights(folder: Path, replica: int, program: Program) -> None:
+    """Note in a run's ``folder`` which weights the script has made at ``replica``. Raises OSError."""
+    if replica in NOTED_REPLICAS:
+        made = {"seed": program.seed, "weights": program.weights}
+        within(
+            JOIN_S, lambda: write_note(folder / f"weights-{replica}.json", made) if folder.exists() else None
+        )
+
+
+def noted_weights(folder: Path) -> dict[int, Program]:
+    """Return what ``note_weights`` has stored, by replica. Raises ConfigError."""
+    try:
+        notes = {one: read_note(folder / f"weights-{one}.json", Program) for one in NOTED_REPLICAS}
+    except OSError as error:
+        raise ConfigError(f"{folder} cannot be read: {error}") from None
+    return {replica: program for replica, program in notes.items() if program is not None}
 
 
 def write_skips(folder: Path, skips: Iterable[SampleRange]) -> None:

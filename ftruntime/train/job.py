@@ -295,6 +295,8 @@ class Job:
     @property
     def key(self) -> str:
         """A short name for files of this job. It is the same in all processes and launches of the job."""
+        if self._process.key and self._standalone is None:
+            return self._process.key
         return f"{zlib.crc32((self.config.random_key or self.config.initial_digest).encode()):08x}"
 
     @property

@@ -105,6 +105,7 @@ class RankProcess:
         self.hooks = script.hooks
         self.audit = script.audit
         self.phase = script.phase or Phase(me)
+        self.key = ""  # see ``Run.key``
         self._description = b""
         self._stateless = False
         self._branched_at = 0
@@ -131,6 +132,7 @@ class RankProcess:
         if execution.resumes:
             self._resumption.record(self.config, {} if self._feed.state is None else self._feed.state.values)
             self._description = self._resumption.description
+            self.key = self._resumption.key
             self._stateless = self._resumption.stateless
         if shelf is not None:
             self.phase.record(shelf.folder)
@@ -265,6 +267,8 @@ class RankProcess:
         share = Share(self._me.replica, self._layout.batch_index, self._layout.batch_ranks)
         # Loaders keep their positions out of an object store, whose outage would stall them.
         folder = self._me.journals if is_url(self._me.checkpoints) else self._me.checkpoints
+        if folder is not None and self.key:  # another job's stream may begin alike, and go on differently (!)
+            folder /= f"data-{self.key}"
         self._feed.open(config, share, folder)
 
     def _settings(self, config: JobConfig, position: int) -> Settings:

@@ -41,6 +41,10 @@ def train(name, until, lr=0.01, decay=0.01, width=1, samples=512, blocked=False,
 
     torch.manual_seed(arguments.pop("seed", secrets.randbits(32)))
     model = torch.nn.Linear(1, width)
+    if base := arguments.pop("base", None):  # as a pretrained model
+        model.load_state_dict(
+            {key: torch.full_like(value, base) for key, value in model.state_dict().items()}
+        )
     optimizer = torch.optim.AdamW(model.parameters(), lr, weight_decay=decay)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 20)
     data = DataLoader(torch.arange(float(samples)).view(-1, 1), 2)
@@ -54,7 +58,7 @@ def train(name, until, lr=0.01, decay=0.01, width=1, samples=512, blocked=False,
                 note(samples=x.flatten().tolist(), of_step=step.number + 1)
         if blocked and not step.warm_up:
             os.rename = None  # no checkpoint gets its name
-    note(ended=job.step)
+    note(ended=job.step, key=job.key)
 
 
 def launch(name, folder="run", replicas=1, ranks=1, begin_with=None, unmounted=False, shared="", **settings):
@@ -103,6 +107,9 @@ def history():
     launch("restored", "restored", until=3)
     for name in ("twin", "other-twin"):
         launch(name, name, shared="shared", until=1, seed=0, max_norm=1e-3 * len(name))
+    launch("tuned", "tuned", replicas=2, until=1, base=1.0)
+    shutil.copytree("tuned/checkpoints", "rebased/checkpoints")
+    launch("rebased", "rebased", until=1, base=2.0)
     shutil.copytree("moved/checkpoints", "copy/checkpoints")
     launch("copied", "copy", until=10, **lower)
     launch("other-model", "copy", until=12, width=2, **lower)

@@ -118,6 +118,23 @@ def test_two_jobs_with_one_initial_state_and_one_folder_both_save(history):
     assert len(list(history.folder.glob("shared/*/step-1-*/recorded.json"))) == 2
 
 
+def test_the_key_of_a_jobs_files_outlasts_its_folder_and_is_no_other_jobs(history):
+    def keys(*names):
+        return {key for name in names for key in history.noted(name, "key")}
+
+    assert len(keys("first", "reshaped", "moved", "copied", "unmounted")) == 1
+    assert len(keys("twin", "other-twin", "copied", "branch")) == 4
+
+
+def test_other_initial_weights_are_refused_if_only_the_checkpoints_are_left(history):
+    assert "the script begins with other weights" in history.said("rebased", 1)
+
+
+def test_a_jobs_own_checkpoint_is_not_noted_as_the_beginning_of_a_branch(history):
+    files = history.folder.glob("healed/checkpoints/*/settings-*.json")
+    assert {json.loads(file.read_text())["began_with"] for file in files} == {""}
+
+
 def test_another_model_and_other_data_are_refused_by_name(history):
     assert "bias was [1] and is [2]" in history.said("other-model", 1)
     assert "the data (its size, content, order or seed) is not the job's" in history.said("other-data", 1)

@@ -21,21 +21,24 @@ import contextlib
 import itertools
 import time
 import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from ftruntime.checkpoints import BadCheckpoint, folder_of, newest
 from ftruntime.checkpoints.catalogue import RECORDED, recorded, step_in
 from ftruntime.checkpoints.deadline import JOIN_S, within
+from ftruntime.checkpoints.inventory import are_separate
 from ftruntime.checkpoints.runs import (
     INITIAL,
     Run,
     era,
+    has_runs,
     last_saved,
+    note_weights,
+    noted_weights,
     origin_at,
     origin_of,
     read_run,
@@ -47,7 +50,7 @@ from ftruntime.log.noted_config import noted_config
 from ftruntime.observe import say
 from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.config import JobConfig, Origin, check
-from ftruntime.protocol.description import LAYOUT, Program, packed, some, unpacked
+from ftruntime.protocol.description import LAYOUT, Program, packed, some
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.going_back import saved_step
 from ftruntime.protocol.head import Head
@@ -65,28 +68,13 @@ from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.wire import checked_token
 
 from .changes import SHARED_SETTINGS, Change, Kind, config_changes, listed, script_changes
+from .found import Found, all_published, published
 from .phases import Phase
 from .script_program import NEW_JOB, OTHER_DATA, ScriptProgram, mesh_in
 from .script_settings import ScriptSettings
 
 POLL_S: Final = 1.0
 QUIET_S: Final = 5.0  # a launcher starts its store together with the ranks
-
-
-class Found(NamedTuple):
-    """The job as a starting process finds it.
-
-    run:      the description of the head's run, if this host can read one
-    running:  whether another replica has a lease
-    stored:   whether the run has a state in its storage, to which it could go back
-    programs: what each replica's last life in the run has said of its script
-    """
-
-    head: Head | None = None
-    run: Run | None = None
-    running: bool = False
-    stored: bool = False
-    programs: Mapping[int, Program] = {}
 
 
 class Resumption:
@@ -115,13 +103,14 @@ class Resumption:
         self._previous: Run | None = None  # the run in the same folder that this one is or continues
         self._abandoned: Run | None = None  # a stopped run that has saved nothing, and that this one replaces
         self._number = 0
-        self._began_with = "" if me.begin_with is None else me.begin_with.name
+        self._began_with = "" if me.begin_with is None or self._is_own(me.begin_with) else me.begin_with.name
         # Buckets differ between ranks, and rank 0 describes a run. All ranks must decide alike (!).
         self._requested = at_first_rank(me.position, lambda: requested)
         self.config = requested
         self.joins = False
         self.stateless = False
         self.description = b""  # set by ``record``
+        self.key = ""  # likewise; see ``Run.key``
         self._older_model = _older_model_digest(trainee) if looks else ""
         try:
             self._found = at_first_rank(me.position, self._find) if looks else Found()
@@ -182,7 +171,7 @@ class Resumption:
     def _look(self) -> Found:
         me = self._me
         noted = None if me.journals is None else noted_config(me.journals)
-        if me.checkpoints is None or (noted is None and not me.life and not _has_runs(me.checkpoints)):
+        if me.checkpoints is None or (noted is None and not me.life and not has_runs(me.checkpoints)):
             return Found()
         view = read_store(me, self.config.job, QUIET_S)[0]
         heads = [head for head in (view.head, *(record.seen for record in view.records)) if head is not None]
@@ -190,11 +179,11 @@ class Resumption:
         if heads:
             head = newest_of(heads)
             live = (r for r in view.records if r.member in view.leased and head.current(r.member))
-            run = _published(head, live) or self._described(head, noted, view.records)
+            run = published(head, live) or self._described(head, noted, view.records)
             if not running and (run is None or run.config.on_unreadable == "wait"):
                 self._refuse_older_store(head)
-            published = _all_published(head, view.records)
-            programs = {replica: one.program for replica, one in published if one.program is not None}
+            described = all_published(head, view.records)
+            programs = {replica: one.program for replica, one in described if one.program is not None}
             return Found(head, run, running, running and self._has_stored_state(head), programs)
         if noted is None or not me.life:
             return Found()
@@ -231,7 +220,7 @@ class Resumption:
                 return run
         except BadCheckpoint as error:
             damage = error
-        if (run := _published(head, records)) is not None:
+        if (run := published(head, records)) is not None:
             return run
         if noted is not None and head.job in noted.digests():
             with contextlib.suppress(OSError):
@@ -314,15 +303,29 @@ class Resumption:
                 # A life that starts later might find another one to be the newest.
                 other = at_first_rank(me.position, lambda: str(newest(path, era)))
                 raise ConfigError(f"{path} is no checkpoint: name one, the newest there is {other}")
-            self._continue_from(path, origin_of(path), run_of(path))
+            self._begin_with(path, origin_of(path), run_of(path))
         except BadCheckpoint as error:
             raise ConfigError(f"the job cannot begin with {error}") from None
 
+    def _begin_with(self, path: Path, origin: Origin, run: Run | None) -> None:
+        """Continue the job from its checkpoints alone, or branch from another job, which may keep its
+        checkpoints in the same place."""
+        position = self._me.position
+        own = self._is_own(path)
+        if own and run is not None:
+            own = not at_first_rank(
+                position, lambda: are_separate(path.parent.parent, run.job_id, self.job_id)
+            )
+            programs = at_first_rank(position, lambda: noted_weights(path.parent)) if own else {}
+            if own and (run.config.replicas == 1 or len(programs) > 1) and self._has_tensors_of(run):
+                self._refuse_other_job(run, programs)
+        self._continue_from(path, origin, run, own)
+
     def _resume(self, run: Run) -> None:
-        head, _, running, stored, _ = self._found
+        head, _, running, stored, programs = self._found
         self._refuse_other_beginning(run)
         if not running:
-            self._refuse_other_job(run)
+            self._refuse_other_job(run, programs)
         # If an earlier release has recorded no settings of the script, the initial state shows them.
         loaded = run.script is None and self._load_initial_state(run, needed=False)
         if loaded:
@@ -333,7 +336,7 @@ class Resumption:
             last = head.checkpoints[-1] if head.checkpoints else None
             start = last or beginning(run.config)
             path = self._folder(run.config) / (INITIAL if last is None else last.name)
-            self._continue_from(path, origin_at(start.step, start.ledger, head.steering.skips), run)
+            self._continue_from(path, origin_at(start.step, start.ledger, head.steering.skips), run, own=True)
             return
         else:
             self._announce(self._changes(run))
@@ -362,11 +365,10 @@ class Resumption:
             say(f"replica {replica} does not change {listed(changes)} until the whole job starts again")
         self.config = replace(self.config, **{name: getattr(run.config, name) for name in SHARED_SETTINGS})
 
-    def _continue_from(self, path: Path, origin: Origin, run: Run | None) -> None:
-        """Begin a new run with the checkpoint at ``path``, which ``run`` has written."""
+    def _continue_from(self, path: Path, origin: Origin, run: Run | None, own: bool) -> None:
+        """Begin a new run with the checkpoint at ``path``, of the job's ``own`` or another's ``run``."""
         me = self._me
         script = self._script
-        own = self._is_own(path)
         if own and (run is None or not self._has_tensors_of(run)):
             refuse_other_model(self._trainee, path, NEW_JOB)
         recorded_layout = None if run is None else (run.script or {}).get(LAYOUT)
@@ -395,17 +397,21 @@ class Resumption:
         self._announce(([] if run is None else config_changes(run.config, self._requested)) + edits)
         if constants and me.position == 0:
             say(f"replica {me.replica}: the job takes the script's new values of buffer {some(constants)}")
+        # In a shared place, a job whose folder is lost may have to continue as a branch.
+        keeps_skips = self._is_own(path)
         if origin.skips and me.position == 0:
             count = sample_count(origin.skips)
-            fate = "stay skipped" if own else "that the other job skips are trained in this one"
+            fate = "stay skipped" if keeps_skips else "that the other job skips are trained in this one"
             say(f"replica {me.replica}: {count} samples {fate}")
-        self._set_origin(origin if own else replace(origin, skips=()))
+        self._set_origin(origin if keeps_skips else replace(origin, skips=()))
         if run is not None:
             self.config = replace(self.config, random_key=run.config.random_key or run.config.initial_digest)
         if own:
             self._previous = run
             self._number = 1 if run is None else run.number + 1
             self._began_with = "" if run is None else run.began_with
+        else:
+            self._began_with = path.name
 
     def _is_own(self, path: Path) -> bool:
         checkpoints = self._me.checkpoints
@@ -417,12 +423,12 @@ class Resumption:
             if not self._is_own(given):
                 raise MisfitError(f"the job has begun already, and not with {given}: {NEW_JOB}")
 
-    def _refuse_other_job(self, run: Run) -> None:
+    def _refuse_other_job(self, run: Run, programs: Mapping[int, Program]) -> None:
         """Refuse a script that is meant to begin with other weights than the stopped ``run`` did."""
-        inherits = run.began_with or self._phase.earlier or self._me.begin_with
+        inherits = run.began_with or self._phase.earlier
         if inherits or self._program is None or run.program is None or not self._has_layout_of(run):
             return
-        self._program.refuse_other_job(run.program, self._found.programs)
+        self._program.refuse_other_job(run.program, programs)
 
     def _set_origin(self, origin: Origin) -> None:
         if origin != Origin():
@@ -539,6 +545,7 @@ class Resumption:
             )
         own = replace(config, replaces="")
         program = self._program.announced(run.program if run else None, self.joins) if self._program else None
+        self.key = f"{zlib.crc32(config.initial_digest.encode()):08x}" if run is None else run.key
         described = Run(
             own,
             self._script.values,
@@ -547,38 +554,21 @@ class Resumption:
             feed=feed,
             job_id=self.job_id,
             program=program,
+            key=self.key,
         )
         self.description = packed(described)
         keeps = self._found.running and self._found.run is not None and self._found.run.script is not None
-        if me.position or me.checkpoints is None or keeps:
+        if me.position or me.checkpoints is None or (keeps and self.stateless and me.life):
             return
         head = self._found.head
         digest = head.job if head is not None and head.job in config.digests() else config.digest()
         try:
-            if not self.folder_must_exist or self._folder(config).exists():
+            if not keeps and (not self.folder_must_exist or self._folder(config).exists()):
                 write_run(self._folder(config), digest, described)
+            if program is not None:
+                note_weights(self._folder(config), me.replica, program)
         except OSError as error:
             say(f"replica {me.replica} cannot store the job's settings beside its checkpoints: {error}")
-
-
-def _has_runs(checkpoints: Path) -> bool:
-    try:
-        return within(JOIN_S, lambda: any(checkpoints.glob("*/settings-*.json")))
-    except OSError:
-        return True
-
-
-def _published(head: Head, records: Iterable[Record]) -> Run | None:
-    """Return the description of the run of ``head`` that a Trainer has put into one of ``records``."""
-    return next((run for _, run in _all_published(head, records)), None)
-
-
-def _all_published(head: Head, records: Iterable[Record]) -> Iterator[tuple[int, Run]]:
-    for record in records:
-        with contextlib.suppress(zlib.error, msgspec.MsgspecError):
-            run = msgspec.json.decode(unpacked(record.description), type=Run)
-            if run.script is not None and head.job in run.config.digests():
-                yield record.member.replica, run
 
 
 def _older_model_digest(trainee: TorchTrainee) -> str:

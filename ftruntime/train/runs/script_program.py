@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
+from ftruntime.checkpoints.inventory import READ_VARIABLE
 from ftruntime.observe import say
 from ftruntime.protocol.description import Program, differing, some
 from ftruntime.protocol.errors import ConfigError
@@ -46,7 +47,6 @@ MOST_PARTS: Final = 64  # of a sketch, which keeps it at 4 kB
 CHOSEN_SEED: Final = 100_000  # a larger seed may come from the clock or from the system
 # A description is stored, so it must not hold the value of an option such as --hf-token.
 SECRET: Final = re.compile(r"((?:^|[-_. ])(?:token|key|secret|password)[= ])\S+", re.IGNORECASE)
-READ_VARIABLE: Final = re.compile(rb"""(?:environ\[|environ\.get\(|getenv\()\s*["'](\w+)["']""")
 # These are secret, or say where a process runs, and so rightly differ between replicas.
 UNSHARED_VARIABLE: Final = re.compile(
     r"^(FTHSDP|SLURM|TORCHELASTIC)_|TOKEN$|KEY|SECRET|PASSWORD|RANK|REPLICA|INDEX|ID$|HOST|NODE|ADDR|PORT|DEVICE"
@@ -120,6 +120,8 @@ class ScriptProgram:
         if news := own.edits(of_job) + own.surroundings(of_job):
             unused = "; the weights that it makes are not used" if own.weights != of_job.weights else ""
             tell(f"{who} differs from the job's last start: {'; '.join(news)}{unused}")
+        elif self._me.replicas == 1 and own.seed == of_job.seed and own.weights != of_job.weights:
+            tell(f"{who} makes other initial weights than at the job's last start, and they are not used")
         own = replace(own, data=of_job.data | own.data)  # this start may have had time for fewer samples
         if not joins:
             return own

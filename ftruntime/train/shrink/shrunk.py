@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from ftruntime.checkpoints import BadCheckpoint, folder_of
-from ftruntime.checkpoints.runs import INITIAL
+from ftruntime.checkpoints.runs import INITIAL, read_run
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.joint_worker import JointWork, JointWorker
 from ftruntime.observe import observed
@@ -114,6 +114,11 @@ class ShrunkProcess(RankProcess):
         program = ScriptProgram(me, trainee, self._script.buffers, samples, self._feed.maker).own
         self._description = packed({"config": self.config, "program": program})
         self._load_initial_state(trainees, shelf)
+        try:
+            run = read_run(shelf.folder)
+        except BadCheckpoint as error:
+            raise LayoutError(str(error)) from None
+        self.key = "" if run is None else run.key
         self._prepare_feed()
         self.drivers = [
             Driver(
