@@ -30,11 +30,22 @@ def scaled_dot_product(
     if not (fused and fits and q.dtype == k.dtype == v.dtype != torch.float64):
         unfused = aten._scaled_dot_product_attention_math
         return unfused(q, k, v, mask, dropout, causal, scale=scale, enable_gqa=enable_gqa)[0]
-    if mask is None and q.itemsize == 2 and q.size(3) == v.size(3) <= FLASH_HEAD_SIZE:
+    if _suits_flash(q, v, mask):
         return aten._scaled_dot_product_flash_attention(q, k, v, dropout, causal, scale=scale)[0]
     k, v = for_each_head(k, q), for_each_head(v, q)
     mask = None if mask is None else mask.expand(*q.shape[:3], k.size(2))
     return aten._scaled_dot_product_efficient_attention(q, k, v, mask, True, dropout, causal, scale=scale)[0]
+
+
+def _suits_flash(q: Tensor, v: Tensor, mask: Tensor | None) -> bool:
+    return mask is None and q.itemsize == 2 and q.size(-1) == v.size(-1) <= FLASH_HEAD_SIZE
+
+
+def can_use_flash(call: Any, debug: bool = False) -> bool:
+    """Tell torch whether FlashAttention takes a call on jagged tensors, whose kernel it chooses in Python."""
+    return bool(call.query.is_nested and call.query.is_cuda) and _suits_flash(
+        call.query, call.value, call.attn_mask
+    )
 
 
 def _check(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None) -> None:

@@ -53,6 +53,8 @@ def copy(machine: Machine, target: Tensor, source: Tensor | float, non_blocking:
 def _work(target: Tensor, source: Tensor) -> Work:
     if target.is_cuda != source.is_cuda:
         return Work("copy_", "host_copy", bytes=target.nbytes)
+    if target.device != source.device:  # It passes the link between two GPUs, as a broadcast does.
+        return Work("copy_", "broadcast", bytes=target.nbytes, ranks=2, per_host=2)
     return workloads.memory_work(
         "copy_", [source], [target], target.nbytes + workloads.distinct_bytes(source)
     )

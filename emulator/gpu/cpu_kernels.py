@@ -17,11 +17,13 @@ from .calls import Call, leaves
 
 # GPUs accumulate these in float32 and keep their statistics in it.
 IN_FLOAT32 = re.compile(r"^(add|b|badd?b|_grouped_)?mm$|(layer|group|rms)_norm|softmax|convolution|attention")
+# These work in place, and torch has no meta kernels for them.
+WITHOUT_RESULT = ("_amp_", "_fused_sgd_", "_fused_adagrad_")
 aten = torch.ops.aten
 
 
-def _grouped_mm(a: Tensor, b: Tensor, offs: Tensor | None = None, *_: Any) -> Any:
-    return aten._grouped_mm(a, b, offs)
+def _product_in_type(op: Any, added: Tensor, a: Tensor, b: Tensor, dtype: torch.dtype, **factors: Any) -> Any:
+    return op(added.to(dtype), a.to(dtype), b.to(dtype), **factors)
 
 
 def _lstm_cell(given: Tensor, hidden: Tensor, cell: Tensor, *biases: Tensor | None) -> tuple[Tensor, ...]:
@@ -67,6 +69,8 @@ def _gru_cell_backward(d: Tensor, saved: Tensor, bias: bool) -> tuple[Tensor | N
 # These give the shapes too.
 WITH_SHAPES: dict[Any, Callable[..., Any]] = {
     **sync_batch_norm.KERNELS,
+    aten.addmm.dtype: partial(_product_in_type, aten.addmm),
+    aten.baddbmm.dtype: partial(_product_in_type, aten.baddbmm),
     aten._thnn_fused_lstm_cell.default: _lstm_cell,
     aten._thnn_fused_lstm_cell_backward_impl.default: _lstm_cell_backward,
     aten._thnn_fused_gru_cell.default: _gru_cell,
@@ -81,7 +85,7 @@ REPLACED: dict[Any, Callable[..., Any]] = {
     aten.histc.default: lambda x, *rest: aten.histc(x.double(), *rest).to(x.dtype),
     aten.mm.dtype: lambda a, b, _: a @ b,
     aten.bmm.dtype: lambda a, b, _: a @ b,
-    aten._grouped_mm.default: _grouped_mm,
+    aten._grouped_mm.default: lambda a, b, offsets=None, *_: aten._grouped_mm(a, b, offsets),
     aten._scaled_dot_product_flash_attention.default: attention.flash,
     aten._scaled_dot_product_flash_attention_backward.default: attention.flash_backward,
     aten._scaled_dot_product_efficient_attention.default: attention.efficient,
@@ -100,10 +104,12 @@ def cpu_kernel(op: Any) -> Callable[..., Any] | None:
 
 def meta_kernel(op: Any) -> Callable[..., Any]:
     """Return a function that gives the shapes and types of the results of ``op``, from meta tensors."""
-    if op._opname.startswith("_amp_") and op._schema.is_mutable:  # in place, and torch has no meta kernels
-        return lambda *args: None
+    if op._opname.startswith(WITHOUT_RESULT) and op._schema.is_mutable:
+        return lambda *args, **kwargs: None
     if op is aten.convolution.default:
         return _convolution_shape
+    if op is aten._grouped_mm.default:
+        return _grouped_product_shape
     if functional := _without_out(op):
         return partial(_resize_outs, op, functional)
     kernel: Callable[..., Any] = WITH_SHAPES.get(op, op)
@@ -115,6 +121,15 @@ def _convolution_shape(given: Tensor, weight: Tensor, *options: Any) -> Tensor:
     result: Tensor = aten.convolution.default(given, weight, *options)
     formats = {suggest_memory_format(given), suggest_memory_format(weight)} - {torch.contiguous_format}
     return result.contiguous(memory_format=formats.pop()) if formats else result
+
+
+def _grouped_product_shape(a: Tensor, b: Tensor, offsets: Tensor | None = None, *_: Any) -> Tensor:
+    """Return a grouped product's meta result. CUDA takes three types, but torch's meta kernel only one."""
+
+    def retyped(tensor: Tensor, dtype: torch.dtype) -> Tensor:
+        return tensor.new_empty_strided(tensor.shape, tensor.stride(), dtype=dtype)
+
+    return retyped(aten._grouped_mm(retyped(a, torch.bfloat16), retyped(b, torch.bfloat16), offsets), a.dtype)
 
 
 def _without_out(op: Any) -> Any:

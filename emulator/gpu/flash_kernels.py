@@ -19,7 +19,7 @@ from .attention import FLASH_HEAD_SIZE
 from .cuda_module import refused, replace
 from .machine import Machine, PlainTorch
 from .triton_kernels import skip_kernel
-from .workloads import attention_flops, attention_kind
+from .workloads import HOW_PACKED, attention_flops, attention_kind, unpacked
 
 MODULE = "flash_attn_2_cuda"
 
@@ -65,21 +65,19 @@ class _Kernels:
 
     def fwd(self, q: Tensor, k: Tensor, v: Tensor, *options: Any) -> list[Tensor]:
         causal, window = options[4:6]
-        return self._forward((q, k, v), (len(q), q.size(2), q.size(1)), len(q), causal, window)
+        return self._forward((q, k, v), (len(q), q.size(2), q.size(1)), len(q), q.size(1), causal, window)
 
     def varlen_fwd(self, q: Tensor, k: Tensor, v: Tensor, *options: Any) -> list[Tensor]:
         causal, window = options[12:14]
-        return self._forward((q, k, v), (q.size(1), len(q)), len(options[1]) - 1, causal, window)
+        return self._forward((q, k, v), (q.size(1), len(q)), len(options[1]) - 1, options[7], causal, window)
 
     def bwd(self, *args: Any) -> list[Tensor]:
-        return self._backward(args, len(args[0]), *args[12:14])
+        return self._backward(args, len(args[0]), args[0].size(1), *args[12:14])
 
     def varlen_bwd(self, *args: Any) -> list[Tensor]:
-        return self._backward(args, len(args[9]) - 1, *args[17:19])
+        return self._backward(args, len(args[9]) - 1, args[12], *args[17:19])
 
-    def _forward(
-        self, qkv: tuple[Tensor, ...], rows: tuple[int, ...], sequences: int, causal: bool, window: int
-    ) -> list[Tensor]:
+    def _forward(self, qkv: tuple[Tensor, ...], rows: tuple[int, ...], *packing: Any) -> list[Tensor]:
         q, k, v = qkv
         if not q.dtype == k.dtype == v.dtype or q.dtype not in (torch.float16, torch.bfloat16):
             found = f"{q.dtype}, {k.dtype} and {v.dtype}"
@@ -87,29 +85,17 @@ class _Kernels:
         if q.size(-1) > FLASH_HEAD_SIZE or q.size(-2) % k.size(-2) or k.shape != v.shape:
             raise RuntimeError(f"FlashAttention cannot take the shapes {[list(t.shape) for t in qkv]}")
         made = [torch.empty_like(q), q.new_empty(rows, dtype=torch.float32)]
-        self._skip("flash", (qkv, made), sequences, causal, window)
+        self._skip("flash", (qkv, made), *packing)
         return [*made, q.new_empty(0), q.new_zeros(2, dtype=torch.int64)]
 
-    def _backward(self, args: tuple[Any, ...], sequences: int, causal: bool, window: int) -> list[Tensor]:
+    def _backward(self, args: tuple[Any, ...], *packing: Any) -> list[Tensor]:
         made = [*args[6:9], torch.empty_like(args[5])]
-        self._skip("flash_backward", ([*args[1:6], args[0]], made), sequences, causal, window)
+        self._skip("flash_backward", ([*args[1:6], args[0]], made), *packing)
         return made
 
-    def _skip(
-        self,
-        kind: str,
-        tensors: tuple[Sequence[Tensor], Sequence[Tensor]],
-        sequences: int,
-        causal: bool,
-        window: int,
-    ) -> None:
-        """Queue a skipped attention kernel. Packed sequences are timed as if they had one length."""
+    def _skip(self, kind: str, tensors: tuple[Sequence[Tensor], Sequence[Tensor]], *packing: Any) -> None:
+        """Queue a skipped attention kernel. ``packing`` holds the last four arguments of ``unpacked``."""
         q, k = tensors[0][:2]
-        length, keys = (t.shape[:-2].numel() // max(1, sequences) for t in (q, k))
-        if 0 <= window < keys // 2:
-            keys = window * (1 if causal else 2)
-            causal = False
-        self._machine.substitute("flash-attn", "skipped; packed sequences were timed as equally long")
-        skip_attention(
-            self._machine, kind, tensors, ((sequences, q.size(-2), length, q.size(-1)), keys), causal
-        )
+        shape, keys, causal = unpacked(q, k, *packing)
+        self._machine.substitute("flash-attn", f"skipped; {HOW_PACKED}")
+        skip_attention(self._machine, kind, tensors, (shape, keys), causal)

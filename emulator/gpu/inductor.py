@@ -6,6 +6,7 @@ the Triton kernels that it generates are skipped.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable
 from functools import cache, partial
@@ -32,6 +33,7 @@ from .workloads import distinct_bytes, guessed_product_flops
 
 PART = "torch.compile"
 FLEX_SIZES = re.compile(r"^ +(ZQ|HQ|Q_LEN|KV_LEN|QK_HEAD_DIM)(?: ?: tl.constexpr)? = (\w+)$", re.MULTILINE)
+LOOP_SIZE = re.compile(r"([xyz]|r\d_)numel$")
 FLEX_WRITES = {
     "flex": re.compile(r"out_ptr|arg_(LSE|MAX)"),
     "flex_backward": re.compile(r"out_ptr|arg_D[QV]"),
@@ -146,6 +148,10 @@ class _SkippedKernel:
             moved = sum(distinct_bytes(t) * (2 if "in_out" in name else 1) for name, t in tensors.items())
             kind = "triton" if self._multiplies else "memory"
             flops = guessed_product_flops(list(tensors.values())) if self._multiplies else 0
+            # A fused broadcast, as in pairwise distances, visits far more elements than its tensors hold.
+            visits = math.prod(size for name, size in named.items() if LOOP_SIZE.match(name))
+            if visits > moved and not flops:
+                kind, flops = "arithmetic", 2 * visits
             skip_kernel(machine, self._name, accesses, Work(self._name, kind, flops, moved))
 
     def _flex_shape(self, named: dict[str, Any]) -> tuple[list[int], int] | None:

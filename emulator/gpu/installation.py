@@ -10,7 +10,7 @@ import torch
 
 from ftruntime.protocol.errors import ConfigError
 
-from . import operators
+from . import attention, operators
 from .compilers import patch_compilers
 from .cuda_module import patch_cuda, replace
 from .distributed import patch_distributed
@@ -18,7 +18,7 @@ from .flash_kernels import provide_flash_kernels
 from .foreign_operators import adopt_foreign_operators
 from .graphs import patch_graphs
 from .legacy_types import patch_legacy_types
-from .machine import Machine
+from .machine import Machine, PlainTorch
 from .management import load_nvml
 from .models import COMPUTE_BYTES, EXPERT_SKEW, VISIBLE_DEVICES, parse_gpus
 from .steps import watch_optimizers
@@ -59,6 +59,10 @@ def install(
     patch_compilers(machine, eager)
     load_nvml(model, count, machine.used_bytes)
     patch_legacy_types()
+    # The fast path runs a frozen transformer layer as one operator, which would hide its work and memory.
+    torch.backends.mha.set_fastpath_enabled(False)
+    replace(torch._C, _can_use_flash_attention=attention.can_use_flash)
+    replace(torch.UntypedStorage, clone=_clone_storage)
     random_fills = {name: partialmethod(_initialize, machine, name) for name in ("uniform_", "normal_")}
     replace(torch.nn.Parameter, **random_fills)
     return machine
@@ -67,6 +71,13 @@ def install(
 def installed() -> Machine | None:
     """Return the mock GPUs of this process, or None if it has none."""
     return _installed[0][0] if _installed else None
+
+
+def _clone_storage(storage: Any) -> Any:
+    """Copy a storage into a tensor's memory, in which large zeros take no memory of the host."""
+    with PlainTorch():
+        target: Any = torch.empty(storage.nbytes(), dtype=torch.uint8, device=storage.device)
+        return target.untyped_storage().copy_(storage)
 
 
 def _initialize(parameter: torch.Tensor, machine: Machine, name: str, *args: Any, **kwargs: Any) -> Any:

@@ -130,6 +130,8 @@ class Kernel:
             for _, block, writes in accesses:
                 if block is not None:
                     block.invented |= writes
+        if workloads.PACKED_ATTENTION.match(self._name):
+            machine.substitute("varlen_attn", workloads.HOW_PACKED)
         machine.count_flops(shapes.model_flops)
         machine.enqueue(self._name, stream, accesses, workloads.as_configured(shapes.work, machine.model))
         if self._name in ("fill_", "zero_") and not read:  # It forgets what the block held before.
@@ -274,9 +276,10 @@ class Kernel:
         copies = {id(tensor): self._readable(tensor).clone() for tensor in written}
         on_cpu = call.on("cpu", lambda t: copies[id(t)] if id(t) in copies else self._stand_in(t))
         result = self._on_cpu(on_cpu, self._seeds(named, device))
-        for tensor in written:
-            tensor.resize_(copies[id(tensor)].shape).copy_(copies[id(tensor)])
-        result = None if self._returned else map_tensors(lambda tensor: tensor.to(device), result)
+        with machine.recorder.as_one_kernel(self._name):  # On a GPU the results do not come from the host.
+            for tensor in written:
+                tensor.resize_(copies[id(tensor)].shape).copy_(copies[id(tensor)])
+            result = None if self._returned else map_tensors(lambda tensor: tensor.to(device), result)
         made = [leaf for leaf in leaves(result) if isinstance(leaf, Tensor)]
         spread_invented(accesses + [machine.access(tensor, True) for tensor in written + made])
         return result

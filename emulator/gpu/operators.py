@@ -63,6 +63,9 @@ def register(machine: Machine) -> torch.library.Library:
         library.impl("scaled_dot_product_attention", attention.scaled_dot_product, "AutogradCUDA")
         for name in ("empty.memory_format", "_sparse_coo_tensor_with_dims_and_tensors"):
             library.impl(name, refused("a sparse tensor"), "SparseCUDA", allow_override=True)
+        # Autograd would abort the process at the first use of such a tensor.
+        strided = refused("a strided nested tensor, which jagged attention needs unless it is in 16 bits,")
+        library.impl("_nested_tensor_from_tensor_list", strided, "CUDA", allow_override=True)
     return library
 
 

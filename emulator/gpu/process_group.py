@@ -21,7 +21,7 @@ from torch.distributed._functional_collectives import AsyncCollectiveTensor
 from ..timing import recording
 from ..timing import work as timing
 from .collectives import Collective, store
-from .exchange import POINT_TO_POINT, Absent, Exchange, Message
+from .exchange import POINT_TO_POINT, Absent, Exchange, Message, real_ranks
 from .in_flight import InFlight
 from .machine import Machine, PlainTorch, Unsupported, host_view, stream_key
 from .places import program_place
@@ -234,7 +234,11 @@ class MockGroup(_Group):  # type: ignore[misc]
         return self._run(call, tensors, outputs, opts, Collective.all_reduce, _op(opts))
 
     def broadcast(self, tensors: Tensors, opts: Any) -> Work:
+        """Copy the root's tensors to all ranks. For a folded root, the real rank before it sends its own."""
         root, process_of = opts.rootRank, self.exchange.process_of
+        if not real_ranks([self.exchange.ranks[root]]):
+            instead = "the data of a real rank stood for it; --unfold the sender if the program needs its own"
+            self._machine.substitute("a broadcast from a folded rank", instead)
         inputs, outputs = (tensors, []) if process_of[root] == process_of[self._own] else ([], tensors)
         return self._run(
             _call("broadcast", tensors, root), inputs, outputs, opts, Collective.scatter, root, 0

@@ -145,6 +145,13 @@ def _convolution(named: dict[str, Any]) -> None:
     _require(named["bias"] is None or named["bias"].shape == (made,), f"{given} a bias of {made} elements")
 
 
+def _grouped_mm(named: dict[str, Any]) -> None:
+    _require(named.get("bias") is None, "_grouped_mm takes no bias: add it to the result")
+    dtypes = {named["self"].dtype, named["mat2"].dtype, named.get("out_dtype")} - {None}
+    valid = dtypes in ({torch.bfloat16}, {torch.float16}, {torch.float32})
+    _require(valid, f"_grouped_mm needs one floating-point dtype of 16 or 32 bits, but got {dtypes}")
+
+
 def _batch_norm(named: dict[str, Any]) -> None:
     dtype = named["input"].dtype
     allowed = (dtype, torch.float32) if dtype.itemsize == 2 else (dtype,)
@@ -236,6 +243,7 @@ _RULES: dict[str, Callable[[dict[str, Any]], None]] = {
     "cat": _cat,
     "bucketize": _bucketize,
     "_scaled_mm": _scaled_mm,
+    "_grouped_mm": _grouped_mm,
     "aminmax": lambda named: _outs_have_type(named, named["self"].dtype, "min", "max"),
     **dict.fromkeys(("median", "nanmedian", "kthvalue", "mode", "topk"), _selects_along_dim),
     **dict.fromkeys(("_softmax", "_log_softmax", "sort"), _dim_in_range),

@@ -17,8 +17,10 @@ from .models import Model
 PRODUCTS = re.compile(r"(add|b|b?addb|_scaled_|_int_)?mm(_v2|_)?$|_addmm_activation")
 GROUPED_PRODUCTS = re.compile(r"_(scaled_)?grouped_mm")
 PACKED_ATTENTION = re.compile(r"_(?:flash|efficient)_attention_(forward|backward)")
+HOW_PACKED = "packed sequences other than the longest were timed as equally long"
 # These touch only the selected elements of their first argument.
-SELECTS = re.compile(r"(index|index_select|gather|take|nll_loss(2d)?_forward|_embedding_bag.*)$")
+SELECTS = re.compile(r"(index|index_select|gather|take|nll_loss(2d)?_forward)$")
+BAGS = ("_embedding_bag", "_embedding_bag_forward_only")
 UPDATES_SELECTED = re.compile(r"(_index_put_impl|index_add|index_copy|scatter|scatter_add|scatter_reduce)_$")
 OVERWRITES = ("fill_", "zero_", "normal_", "uniform_", "bernoulli_", "copy_")
 # These make one pass over their inputs for the statistics, and another for the result.
@@ -29,6 +31,11 @@ FACTORIZATIONS = {
     re.compile(r"_?linalg_(eig|svd|pinv|lstsq|matrix_exp|polar|matrix_sqrth)"): 20,
     re.compile(r"_?linalg_(?!vector_norm|cross)|cholesky|geqrf|ormqr|triangular_solve"): 2,
 }
+# A radix sort makes one pass over its tensors for each byte of a key.
+SORTS = re.compile(r"(sort|topk|kthvalue|(nan)?median|mode|randperm|isin|_unique2?|unique_dim)$")
+# Scattered reads, atomic writes or serial loops limit these, so their bytes give only a guess of their time.
+IRREGULAR = re.compile(r"searchsorted|bucketize|grid_sampler|_ctc_loss|_embedding_bag|multilabel|.*bicubic")
+CACHED_READS = 4  # A pooling that reads each element more often is no longer limited by memory.
 NAMED_LIKE_A_PRODUCT = re.compile(r"gemm|gemv|matmul|mm(_|$)|(^|_)linear($|_[a-z])|conv(?!ert)|att(entio)?n")
 NARROWEST_GROUP = 32  # Tensor cores multiply so many channels at once, even if a group has fewer.
 CUDNN_CAPABILITIES = (9, 10)  # on these, torch prefers cuDNN's attention to FlashAttention 2
@@ -46,8 +53,13 @@ def describe(
         query = named["query"]
         backward = "backward" in name
         kind = attention_kind("efficient" if "efficient" in name else "flash", query, backward)
-        work = attention(name, kind, query.shape, named["key"].size(2), bool(named.get("is_causal")))
-        return work, attention_flops(query.shape, named["key"].size(2), backward)
+        # Half of the products have the head size of the query, and half that of the value.
+        shape = *query.shape[:3], (query.size(3) + named["value"].size(3)) // 2
+        work = attention(name, kind, shape, named["key"].size(2), bool(named.get("is_causal")))
+        if (mask := named.get("attn_bias")) is not None:
+            # Under this name it stays a guess on every GPU, because cuDNN's timings have no masks.
+            work = work._replace(name="attention with a mask", bytes=work.bytes + distinct_bytes(mask))
+        return work, attention_flops(shape, named["key"].size(2), backward)
     if found := PACKED_ATTENTION.match(name):
         return _packed_attention(name, named, backward=found[1] == "backward")
     matrices = [t for key, t in named.items() if isinstance(t, Tensor) and t.ndim > 1 and key != "out"]
@@ -68,9 +80,11 @@ def describe(
 def computing_work(
     name: str, named: dict[str, Any], read: Sequence[Tensor], written: Sequence[Tensor]
 ) -> Work | None:
-    """Describe a kernel that computes much more than it moves, such as a factorization, or return None."""
+    """Describe a kernel that takes longer than moving its tensors, such as a sort, or return None."""
     flops = _arithmetic(name, named, read, written)
-    return Work(name, "arithmetic", flops, moved_bytes(name, read, written)) if flops else None
+    if flops or SORTS.match(name) or IRREGULAR.match(name):
+        return Work(name, "arithmetic", flops, moved_bytes(name, read, written))
+    return None
 
 
 def _product(name: str, left: Tensor, right: Tensor) -> tuple[Work, int]:
@@ -114,7 +128,12 @@ def _arithmetic(name: str, named: dict[str, Any], read: Sequence[Tensor], writte
     if name.startswith(("_cdist", "_pdist")):
         points: Tensor = named["x1"] if "x1" in named else named["self"]
         others: Tensor = named.get("x2", points)
-        return 3 * points.numel() * others.size(-2)
+        return 3 * max(points.numel() * others.size(-2), others.numel() * points.size(-2))
+    if pooling := re.match(r"(?:max|avg)_pool(\d)d", name):
+        sides = named["kernel_size"]
+        window: int = math.prod(sides) if len(sides) > 1 else sides[0] ** int(pooling[1])
+        reads = window * min(tensor.numel() for tensor in (*read, *written))
+        return reads if reads > CACHED_READS * largest.numel() else 0
     if name == "_trilinear":  # nn.Bilinear: each weight meets each row
         return 2 * largest.numel() * len(read[0])
     return guessed_product_flops([*read, *written]) if NAMED_LIKE_A_PRODUCT.search(name) else 0
@@ -142,15 +161,37 @@ def attention_kind(kernel: str, query: Tensor, backward: bool) -> str:
 
 
 def _packed_attention(name: str, named: dict[str, Any], backward: bool) -> tuple[Work, int]:
-    """Describe the kernels behind ``varlen_attn``. Packed sequences are timed as if they had one length."""
+    """Describe the kernels behind ``varlen_attn``."""
     q = named["query"]
     starts = named.get("cum_seq_q", named.get("cu_seqlens_q"))
     sequences = max(1, len(starts) - 1 if starts is not None and starts.numel() else len(q))
-    length, keys = (t.shape[:-2].numel() // sequences for t in (q, named["key"]))
-    shape = sequences, q.size(-2), length, q.size(-1)
+    longest = named.get("max_q", named.get("max_seqlen_q")) or 0
     causal = bool(named.get("is_causal", named.get("custom_mask_type")))
+    shape, keys, causal = unpacked(q, named["key"], sequences, longest, causal, named.get("window_size_left"))
     work = attention(name, attention_kind("flash", q, backward), shape, keys, causal)
     return work, attention_flops(shape, keys, backward)
+
+
+def unpacked(
+    q: Tensor, k: Tensor, sequences: int, longest: int, causal: bool, window: int | None
+) -> tuple[Sequence[int], int, bool]:
+    """Find the attention on equally long sequences that has as many scores as a call of FlashAttention.
+
+    Returns the shape of its query, its number of keys, and whether it is causal.
+    """
+    tokens, all_keys = (t.shape[:-2].numel() for t in (q, k))
+    length = tokens // max(1, sequences)
+    if length < longest < tokens:  # Scores grow with the square of a length, so the longest may have most.
+        scores = longest**2 + (tokens - longest) ** 2 // (sequences - 1)
+        sequences = round(tokens**2 / scores)
+        length = math.isqrt(scores // sequences)
+    shape = sequences, q.size(-2), length, q.size(-1)
+    keys = length * all_keys // max(1, tokens)
+    if window is not None and 0 <= window < keys // 2:
+        return shape, window * (1 if causal else 2), False
+    if causal and keys > length:  # FlashAttention aligns the last query with the last key.
+        return shape, keys - length // 2, False
+    return shape, keys, causal
 
 
 def attention_flops(query: Sequence[int], keys: int, backward: bool) -> int:
@@ -179,6 +220,11 @@ def moved_bytes(name: str, read: Sequence[Tensor], written: Sequence[Tensor]) ->
     written_bytes = sum(map(distinct_bytes, written))
     if SELECTS.match(name):
         return sum(read_bytes[1:]) + 2 * written_bytes
+    if name in BAGS:
+        table, indices = read[:2]
+        return indices.numel() * table.size(-1) * table.itemsize + written_bytes
+    if SORTS.match(name):
+        return (read or written)[0].itemsize * (sum(read_bytes) + written_bytes)
     if UPDATES_SELECTED.match(name):
         return 3 * sum(read_bytes)
     if TWO_PASSES.match(name):

@@ -18,6 +18,9 @@ FILE = Path(__file__).with_name("costs.json")
 HOST = "host"  # the family of the time that the host needs to queue work
 NETWORK_SHARE = 0.85  # of the line rate, which NCCL reaches between hosts
 NETWORK_HOP_S = 8e-6
+# The peak of tensor cores in 8 bits and in TF32, as a multiple of that in 16 bits.
+PEAK_FACTORS = {"product_8": 2, "product_tf32": 0.5, "convolution_32": 0.5}
+WIDE_SHARE = 0.8  # The rates of products in float32 and float64 are this share of the data sheet's.
 
 
 class Rate(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -74,7 +77,9 @@ class Costs(msgspec.Struct, frozen=True):
 
     def _least_seconds(self, work: Work) -> float:
         """Return the duration of ``work`` at the GPU's peak rates. No prediction's interval begins lower."""
-        flops_per_s = self.peak.flops_per_s * (2 if work.kind == "product_8" else 1)
+        flops_per_s = self.peak.flops_per_s * PEAK_FACTORS.get(work.kind, 1)
+        if work.kind in ("product_32", "product_64"):
+            flops_per_s = self.rates[work.kind].flops_per_s / WIDE_SHARE
         return max(work.flops / flops_per_s, work.bytes / self.peak.bytes_per_s)
 
     def _collective_seconds(self, work: Work, rate: Rate) -> float:

@@ -136,7 +136,7 @@ def predict(
         busy[family] += costs.seconds(span.work)
         if family == "guessed":
             guessed[span.work.name] += costs.seconds(span.work)
-    communicates = any(work.group for each in recordings for work in each.works)
+    communicates = any(FAMILY_OF[work.kind] == "collectives" for each in recordings for work in each.works)
     alone_s = step_seconds(recordings, costs.scaled({"collectives": 0})) if communicates else seconds
     # The time in which a GPU waits for its host rests on an assumed cost of a launch, so it is a guess too.
     guessed[HOST] = max(0.0, seconds - step_seconds(recordings, costs.scaled({HOST: 0})))

@@ -96,14 +96,14 @@ class Recorder:
                 self._finish()
 
     def add_work(self, action: int, stream: int, work: Work) -> None:
-        if self._fused is not None:
+        if self._fused is not None and not work.flops:
             self._fused.append((stream, work.bytes))
         elif self.active:
             self.add(action, stream, self._works.setdefault(work, len(self._works)))
 
     @contextlib.contextmanager
     def as_one_kernel(self, name: str) -> Iterator[None]:
-        """Record the kernels of this context as one that moves all their bytes."""
+        """Record the memory-bound kernels of this context as one that moves all their bytes."""
         outer = self._fused
         parts: list[tuple[int, int]] = []
         self._fused = parts

@@ -67,7 +67,8 @@ def attention(
     if share is not None:
         scores = round(share * scores)
     elif causal:  # the tiles on the diagonal are computed whole
-        scores = min(scores, batch * heads * length * (min(keys, length) + TILE) // 2)
+        side = min(keys, length)  # Queries below this triangle see all keys.
+        scores = min(scores, batch * heads * (side * (side + TILE) + 2 * (length - side) * keys) // 2)
     repeats = BACKWARD_ATTENTION if kind.endswith("backward") else 1
     item_bytes = 4 if kind.startswith("attention_32") else 2
     moved = item_bytes * 2 * batch * heads * size * (length + keys)

@@ -199,11 +199,13 @@ def case_a_folded_job_passes_the_barrier_of_a_new_group_and_compiles_checkpointe
         "os.environ['TORCH_DIST_INIT_BARRIER'] = '1'\n"
         "dist.init_process_group('nccl', timeout=__import__('datetime').timedelta(seconds=20))\n"
         "dist.new_group([0, 1])\n"
+        "dist.broadcast(torch.ones(1, device='cuda'), 1)\n"
         "attend = lambda q: torch.nn.functional.scaled_dot_product_attention(q, q, q).sin()\n"
         "q = torch.empty(4, 8, 1024, 64, device='cuda', dtype=torch.half, requires_grad=True)\n"
         "torch.compile(lambda q: checkpoint(attend, q, use_reentrant=False))(q).sum().backward()\n"
     )
-    rehearse(f"--fold -- {root}/barrier.py", 0, "Inductor planned", "no optimizer has stepped twice")
+    said = "Inductor planned", "no optimizer has stepped twice", "a broadcast from a folded rank"
+    rehearse(f"--fold -- {root}/barrier.py", 0, *said)
 
 
 def case_imports_see_the_programs_arguments():

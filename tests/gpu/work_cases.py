@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import ctypes
 import importlib
 import itertools
@@ -18,10 +19,12 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from benchmarks.rehearsal.operator_database import OUT_OF_SCOPE, until_failure
 from emulator.gpu import install, placeholders
+from emulator.gpu.inductor import _SkippedKernel
 from emulator.gpu.machine import Unsupported
 from emulator.gpu.models import GIB, MIB, MODELS
 from emulator.timing.costs import costs_of
 from emulator.timing.recording import LAUNCH, Recorder
+from emulator.timing.work import FAMILY_OF
 
 from .cases import run_cases
 
@@ -85,7 +88,12 @@ def case_no_operator_of_the_database_is_free_or_does_less_than_torch_counts():
 def case_work_that_torch_does_not_count_takes_the_time_of_its_operations():
     n = 8192
     square = empty(n, n)
+    frozen = nn.TransformerEncoderLayer(512, 8, batch_first=True, device="cuda").eval().requires_grad_(False)
     least_flops = [
+        (lambda: frozen(empty(1, n, 512)), 4 * n * n * 512),
+        (lambda: torch._foreach_mm([square], [square]), 2 * n**3),
+        (lambda: F.avg_pool2d(square[None], 31, 1, 15), 31 * 31 * n * n),
+        (lambda: torch.cdist(square[None], empty(8, n, n), p=1), 16 * n**3),
         (lambda: torch.addbmm(square, square[None], square[None]), 2 * n**3),
         (lambda: square.addmm_(empty(n, n), empty(n, n)), 2 * n**3),
         (lambda: empty(n, n, dtype=torch.complex64) @ empty(n, n, dtype=torch.complex64), 8 * n**3),
@@ -117,6 +125,74 @@ def case_a_grouped_convolution_costs_its_share_and_channels_first_cost_more():
 def case_attention_in_float32_is_slower_than_its_products_in_tf32():
     q = empty(4, 16, 8192, 128)
     assert seconds_of(lambda: F.scaled_dot_product_attention(q, q, q)) > 4 * q.numel() * 8192 / 156e12
+
+
+def case_attention_of_uneven_shapes_costs_all_its_scores():
+    def flops(call, *args, **kwargs):
+        return sum(work.flops for work in works_of(lambda: call(*args, **kwargs)))
+
+    n = 8192
+    short, long, wide = (empty(1, 1, *shape).half() for shape in [(n, 128), (8 * n, 128), (n, 512)])
+    assert flops(F.scaled_dot_product_attention, short, short, wide) == 2 * n * n * (128 + 512)
+    assert flops(F.scaled_dot_product_attention, long, short, short, is_causal=True) > 4 * 7 * n * n * 128
+    flash = torch.ops.aten._flash_attention_forward
+    q, k = short.transpose(1, 2), long.transpose(1, 2)
+    assert flops(flash, q, k, k, None, None, n, 8 * n, 0, True, False) > 4 * 7 * n * n * 128
+    starts = torch.tensor([0, *range(n - 64, n + 1)], dtype=torch.int32, device="cuda")
+    packed = flops(flash, q[0], q[0], q[0], starts, starts, n - 64, n - 64, 0, False, False)
+    assert packed == pytest.approx(4 * (n - 64) ** 2 * 128, rel=0.01)
+
+
+def case_attention_on_jagged_tensors_runs_or_is_refused_by_name():
+    def backward(dtype):
+        parts = [empty(length, 8, 64, dtype=dtype) for length in (900, 2000)]
+        q = torch.nested.nested_tensor(parts, layout=torch.jagged, requires_grad=True).transpose(1, 2)
+        F.scaled_dot_product_attention(q, q, q).values().sum().backward()
+
+    assert {"flash", "flash_backward"} < {work.kind for work in works_of(lambda: backward(torch.half))}
+    with pytest.raises(Unsupported, match="nested tensor"):
+        backward(torch.float32)
+
+
+def case_a_compiled_broadcast_costs_the_elements_that_it_visits():
+    kernel = _SkippedKernel(machine, "fused", "def fused(in_ptr0, out_ptr0, xnumel, r0_numel):")
+    x = empty(4096, 4096)
+    summed, pairwise = (works_of(partial(kernel.run, x, empty(n), n, 4096))[0] for n in (4096, 4096**2))
+    assert (summed.kind, pairwise.kind, pairwise.flops) == ("memory", "arithmetic", 2 * 4096**3)
+
+
+def case_work_without_timings_is_a_guess_of_at_least_its_bytes():
+    q, mask, table = empty(1, 8, 4096, 64).half(), empty(1, 8, 4096, 4096).half(), empty(4096, 4096)
+    bags = torch.zeros(4, 1024, dtype=torch.int64, device="cuda")
+    for call, least_bytes in [
+        (lambda: F.scaled_dot_product_attention(q, q, q, mask), mask.nbytes),
+        (lambda: F.embedding_bag(bags, table), table.nbytes),
+        (table.flatten().sort, 8 * table.nbytes),
+    ]:
+        assert sum(w.bytes for w in works_of(call) if FAMILY_OF[w.kind] == "guessed") >= least_bytes
+
+
+def case_bytes_pass_a_link_only_between_devices():
+    x = empty(GIB)
+    assert seconds_of(lambda: x.to("cuda:1"), "rtx4090") > x.nbytes / 32e9
+    assert {work.kind for work in works_of(torch.ones(8, device="cuda").nonzero)} == {"memory"}
+    weight = nn.Parameter(empty(MIB))
+    weight.grad = empty(MIB)
+    for optimizer in (torch.optim.SGD, torch.optim.Adagrad):
+        skipped = works_of(optimizer([weight], fused=True).step)
+        assert len([work for work in skipped if work.bytes >= weight.nbytes]) == 1, skipped
+
+
+def case_products_take_the_types_that_cuda_takes_at_any_size():
+    for n, dtype in itertools.product((16, 2048), (torch.bfloat16, torch.float16, torch.float32)):
+        x = torch.ones(2, n, n, dtype=dtype, device="cuda")
+        assert torch._grouped_mm(x, x).dtype == dtype
+        for wrong in ({"bias": x[:, 0]}, {"out_dtype": torch.float64}):
+            with pytest.raises(RuntimeError, match=r"bias|dtype"):
+                torch._grouped_mm(x, x, **wrong)
+        for op, given in ((torch.addmm, x[0]), (torch.baddbmm, x)):
+            result = op(given, given, given, out_dtype=torch.float32, beta=2)
+            assert result.dtype == torch.float32 and (n > 16 or (result == 18).all())
 
 
 def case_the_products_of_a_triton_kernel_are_counted_or_guessed():
@@ -167,6 +243,7 @@ def case_copies_and_casts_of_weights_take_no_memory_of_the_host():
     weight = nn.Linear(16384, 16384, dtype=torch.bfloat16).weight.data
     copies = [weight.float(), weight.clone(), weight.T.contiguous(), weight.pin_memory(), weight.cuda().cpu()]
     copies += [torch.cat([weight, torch.ones(1, 16384)]), torch.stack([weight] * 2), torch.zeros(GIB)]
+    copies.append(copy.deepcopy(weight))
     assert peak_bytes() - before < 64 * MIB
     assert copies[5][-1].sum() == 16384 and not copies[5][-2].any()
 
@@ -184,8 +261,12 @@ def case_a_large_tensor_of_the_host_keeps_any_value_that_it_has():
 def case_no_gpu_exceeds_its_data_sheet_with_a_large_product():
     x = empty(16384, 16384, dtype=torch.bfloat16)
     assert all(seconds_of(lambda: x @ x, gpu) > 2 * 16384**3 / MODELS[gpu].peak_flops for gpu in MODELS)
+    (work,) = works_of(lambda: x @ x)
+    fastest = costs_of("a100").scaled({"products": 0.1, "guessed": 0.1})
+    for kind, peak in {"product_tf32": 156e12, "product_32": 19.5e12, "product_64": 19.5e12}.items():
+        assert fastest.seconds(work._replace(kind=kind)) == pytest.approx(work.flops / peak, rel=0.01)
 
 
 if __name__ == "__main__":
-    machine = install("h100")
+    machine = install("h100:2")
     run_cases(globals())
