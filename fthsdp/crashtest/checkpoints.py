@@ -13,10 +13,12 @@ from typing import Final, NamedTuple
 from faultinject.vocabulary import CheckpointDamaged
 from ftruntime.checkpoints.catalogue import RECORDED, sums_of
 
+from .history import Whole, whole_of
 from .records import Operation, Record, Rested, Update, Wrote
 
 # The header of a tensor's elements in an archive of ``torch.save``. It ends with the lengths of what follows.
 ELEMENTS: Final = re.compile(rb"PK\x03\x04.{22}(.{4})(?=\w+/data/0)", re.DOTALL)
+NUMBERED: Final = re.compile(r"(?:step|iter|epoch|ckpt|checkpoint|model|state)s?[-_=]?(\d+)", re.IGNORECASE)
 
 
 class Save(NamedTuple):
@@ -79,16 +81,29 @@ def saves(records: Sequence[Record], with_optimizer: bool) -> list[Save]:
 
 def step_in_name(file: Path, updates: int) -> int:
     """Return the step number that the script gives to a checkpoint of so many ``updates``. Some scripts name
-    a checkpoint after the index of its last update, which is one less."""
+    a checkpoint after the index of its last update, which is one less, and some count in other units."""
     numbers = {int(number) for number in re.findall(r"\d+", f"{file.parent.name}/{file.name}")}
-    return updates - 1 if updates - 1 in numbers - {0} and updates not in numbers else updates
+    if not (numbers - {0}) & {updates, updates - 1}:
+        named = NUMBERED.findall(file.parent.name) or NUMBERED.findall(file.name)
+        return next(filter(None, map(int, reversed(named))), updates)
+    return updates if updates in numbers else updates - 1
 
 
 def exports(records: Sequence[Record], folder: Path) -> set[Path]:
     """Return the files that the script has left after its last update, relative to ``folder``."""
-    last = max((place for place, record in enumerate(records) if isinstance(record, Update)), default=0)
-    paths = [Path(record.path) for record in records[last:] if isinstance(record, Wrote)]
+    paths = [Path(record.path) for record in after_training(records) if isinstance(record, Wrote)]
     return {path.relative_to(folder) for path in paths if path.is_relative_to(folder) and has_content(path)}
+
+
+def after_training(records: Sequence[Record]) -> Sequence[Record]:
+    last = max((place for place, record in enumerate(records) if isinstance(record, Update)), default=0)
+    return records[last:]
+
+
+def exported_weights(records: Sequence[Record], folder: Path) -> dict[str, Whole]:
+    """Return the weights that the first rank has last written to each path, relative to ``folder``."""
+    written = (each for each in records if isinstance(each, Wrote) and not each.position)
+    return {each.path.removeprefix(str(folder)): whole_of([each.weights]) for each in written if each.weights}
 
 
 def has_content(path: Path) -> bool:

@@ -28,9 +28,9 @@ from ftruntime.observe import short
 
 from . import compare, noise, restarts, samples
 from .averages import moving_averages
-from .checkpoints import exports, has_content, kind_of_file, saves_optimizer
+from .checkpoints import after_training, exported_weights, exports, has_content, kind_of_file, saves_optimizer
 from .compare import Comparison, scheduled_rate_differs
-from .findings import UNDISTURBED, Aspect, Finding, Held, Leeway
+from .findings import UNDISTURBED, Aspect, Finding, Held, Leeway, describe
 from .history import History, Step, history_of
 from .records import AWAITED_STEPS, Ended, Refused, Saved, Struck, Update, Wrote
 from .restores import Restores, replicas_differ
@@ -108,6 +108,7 @@ class Judge:
         self.saves_optimizer = saves_optimizer(undisturbed.records)
         self._tolerance = tolerance
         self._exports = exports(undisturbed.records, undisturbed.folder)
+        self._exported = exported_weights(after_training(undisturbed.records), undisturbed.folder)
         steps = self.expected.steps
         self._averages = moving_averages(steps)
         paths: set[str] = set()
@@ -126,6 +127,9 @@ class Judge:
         unsteady = self.leeway.unsteady | frozenset(noise.unrepeatable(self.expected.steps, steps))
         self.leeway = dataclasses.replace(self.leeway, unsteady=unsteady)
         self._exports &= exports(second.records, second.folder)
+        self._exported = dict(
+            self._exported.items() & exported_weights(second.records, second.folder).items()
+        )
         if self._tolerance is None:
             comparison = self._comparison(self.expected.steps, UNDISTURBED)
             comparison.differences(steps)
@@ -159,6 +163,8 @@ class Judge:
         )
         findings += _not_finite(run, history)
         findings += self._bad_end(run, history)
+        if not (findings or history.is_elastic or run.submissions[-1].cut):  # which explain other weights
+            findings += self._other_exports(run)
         findings += [Finding(Aspect.OPERATOR, None, problem) for problem in told if problem]
         for finding in dict.fromkeys(findings):
             if self.leeway.is_allowed(finding):
@@ -202,9 +208,16 @@ class Judge:
         any wrong samples, sums or rates. Steps that pass are added to ``held``."""
         comparable = _same_plans(run, history, self.expected.steps)
         pairs = [(UNDISTURBED, self.expected.steps, comparable), *self._redone(run, history)]
+        # Until its first fault, a case is a third undisturbed run, and may show more noise than two did.
+        # The steps that differ for that reason count as not compared.
+        onsets = (place for place, record in enumerate(run.records) if isinstance(record, Struck))
+        onset = next(onsets, len(run.records)) if self.leeway.noise and run.faults else 0
+        unstruck = {step.number for step in comparable if step.place < onset}
         for name, expected, steps in pairs:
             comparison = self._comparison(expected, name)
-            yield from comparison.differences(steps)
+            for finding in comparison.differences(steps):
+                if finding.step not in unstruck or finding.aspect in compare.INDEPENDENT:
+                    yield finding
             for aspect, equal in comparison.held.items():
                 held[aspect] |= equal
         if history.trainer is not None:
@@ -289,6 +302,15 @@ class Judge:
                     held.add(step)
 
     # -- the end -------------------------------------------------------------------------------
+
+    def _other_exports(self, run: Run) -> Iterator[Finding]:
+        """Compare the exported weights. No update shows what a job has loaded after its last save."""
+        tolerance = self.tolerance(self._may_reorder())
+        for path, mine in exported_weights(run.records, run.folder).items():
+            theirs = self._exported.get(path, mine)
+            if mine.distance(theirs) > tolerance * theirs.norm:
+                text = describe(f"the content of {Path(path).name}", mine, theirs, UNDISTURBED).text
+                yield Finding(Aspect.END, None, text)
 
     def _bad_end(self, run: Run, history: History) -> Iterator[Finding]:
         if why := why_unfinished(run):

@@ -167,9 +167,9 @@ class Update(Record):
     rates:       for each parameter, the numeric settings of its optimizer group, such as ``lr``
     rate_factor: the factor by which a Trainer has multiplied ``lr`` for a batch that has shrunk
     buffers:     the trained models' buffers, as they were before the step's forward passes
-    other:       frozen parameters, untrained models, and the objects in a Trainer's state
-    objects:     what the script's other objects have in their ``state_dict``, as "CLASS.KEY in PATH"
-    unread:      the objects whose ``state_dict`` raised an error
+    other:       frozen parameters, and the objects in a Trainer's state
+    objects:     the ``state_dict`` of the script's untrained models and other objects, as "CLASS.KEY in PATH"
+    unread:      the objects whose ``state_dict`` raised an error, or is not safe to call
     generators:  the global random generators and the script's own
     copies:      the script's tensors that have the shape of a parameter, by the path that leads to them
     sums:        the buckets that a Trainer on a CPU has got from the all-reduce
@@ -235,6 +235,7 @@ class Wrote(Record):
     step:    the updates that the checkpoint contains
     source:  the path from which the file is renamed, if it is
     thread:  identifies the thread that writes, unless that is the main one
+    weights: all matrices that ``torch.save`` writes, unless they come with an optimizer
     """
 
     path: str
@@ -243,11 +244,12 @@ class Wrote(Record):
     source: str = ""
     thread: int = 0
     has_optimizer: bool = False
+    weights: Summary | None = None
 
 
 @dataclass(kw_only=True)
 class Rested(Record):
-    """A thread that wrote files of a checkpoint has ended, or waits for more work."""
+    """A thread or a fork that wrote files of a checkpoint has ended, or waits for more work."""
 
     thread: int
 

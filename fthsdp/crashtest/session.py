@@ -130,6 +130,8 @@ class CrashTest:
                 f"no fault can strike this job of {self.report.steps} steps: let it train and save more"
             )
         sweep = menu.sweep()
+        if "job_killed" in menu.kinds and not any(getattr(case[0], "operation", 0) for case in sweep):
+            self.report.notes.append("no file of a checkpoint was recognised, so no save is interrupted")
         if count is None:
             return sweep + menu.cases(CASES, seed, taken=sweep)
         taken = sweep[: count // 2]

@@ -24,6 +24,7 @@ from fthsdp.crashtest.records import (
     Saved,
     Struck,
     Update,
+    Wrote,
     append,
 )
 from fthsdp.crashtest.run import Run, Submission
@@ -366,3 +367,30 @@ def test_after_a_flipped_bit_the_replicas_must_be_equal_again_at_the_end(tmp_pat
     judge = Judge(Run(tmp_path, (), [Submission()], [TRAINER, *steps(range(STEPS))]))
     found = judge.judge(Run(tmp_path, (flip,), [Submission()], records)).findings
     assert [(each.aspect, each.step) for each in found] == ([] if holds else [(Aspect.REPLICAS, STEPS - 1)])
+
+
+def plain_run(folder, faults=(), off_from=STEPS, exported=1.0):
+    """A plain job with a fault before step 4. Its weights are others from step ``off_from`` on."""
+    records = [
+        Update(index=n, step=n, weights={"w": summarise(n + (n >= off_from) / 2)}) for n in range(STEPS)
+    ]
+    records[4:4] = [STRUCK] * len(faults)
+    export = Wrote(path=str(folder / "final.pt"), index=STEPS - 1, weights=summarise(exported))
+    return Run(folder, faults, [Submission()], [*records, export])
+
+
+@pytest.mark.parametrize(
+    ("noisy", "off_from", "fails"), [(True, 1, False), (True, 4, True), (False, 1, True)]
+)
+def test_noise_before_the_first_fault_is_not_blamed_on_it(tmp_path, noisy, off_from, fails):
+    judge = Judge(plain_run(tmp_path))
+    judge.leeway = dataclasses.replace(judge.leeway, noise={("weights", ""): [1e-3]} if noisy else {})
+    assert bool(judge.judge(plain_run(tmp_path, (KILLED,), off_from)).findings) == fails
+
+
+def test_export_must_have_the_same_weights_unless_they_vary_anyway(tmp_path):
+    judge = Judge(plain_run(tmp_path))
+    wrong = plain_run(tmp_path, (KILLED,), exported=2.0)
+    assert "the content of final.pt differs" in judge.judge(wrong).findings[0].text
+    judge.learn_from(plain_run(tmp_path, exported=3.0))
+    assert judge.judge(wrong).findings == []

@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import errno
 import os
+import pickle
 import re
 import sys
 import threading
@@ -21,14 +22,17 @@ import torch
 
 from ftruntime.after_import import when_imported
 
-from ..records import HOME, LIBRARY_CACHES, SAVED, SAVING, Read, Refused
+from ..records import HOME, LIBRARY_CACHES, SAVED, SAVING, Read, Refused, Summary, Wrote
+from .copies import is_readable
 from .injector import Injector
 from .links import make_private
 from .recorder import Recorder
 from .saving import Saves
+from .tensors import combined, summarise, tensors_in
 from .training import TrainingProbe, wrap
 
 CHECKPOINT: Final = re.compile(r"checkpoint|ckpt|\.(pt|pth|safetensors|distcp)$", re.IGNORECASE)
+EXPORT: Final = re.compile(r"\.(onnx|gguf|pt2)$|(model|weight|final|export).*\.(bin|np[yz]|pkl)$")
 LOG_FILE: Final = re.compile(r"\.(log|txt|csv|jsonl|lock|py|pyc|yaml|png|jpg)$|tfevents")
 LIBRARY_CACHE: Final = re.compile(rf"/{HOME}/(\.triton|\.cache/({'|'.join(LIBRARY_CACHES)}))/")
 REMOVALS: Final = ("os.remove", "os.rmdir", "shutil.rmtree")
@@ -51,6 +55,8 @@ class FileProbe:
         """Hook into Python's file operations, and into those of torch and safetensors."""
         sys.addaudithook(self._audit)
         wrap(torch, "save", self._torch_save)
+        wrap(pickle, "dump", self._pickle)
+        wrap(os, "_exit", self._saves.leave)
         wrap(torch.optim.Optimizer, "state_dict", self._saves.take_state)
         self._training.on_update = self._saves.note_rested_threads
         atexit.register(self._exit, os.getpid())
@@ -65,10 +71,14 @@ class FileProbe:
         if not (is_named or self._training.managed) and _has_optimizer(obj):
             path = _absolute(getattr(f, "name", None))  # of a file that is open already
         if path is not None:
-            self._guarded(self._saving, path, is_named, _has_optimizer(obj))
+            weights = None if self._training.managed or _has_optimizer(obj) else _matrices(obj)
+            self._guarded(self._saving, path, is_named, _has_optimizer(obj), weights)
         save(obj, f, *args, **kwargs)
         if path is not None:
             self._saved()
+
+    def _pickle(self, dump: Callable[..., None], /, obj: Any, file: Any, *args: Any, **kwargs: Any) -> None:
+        self._torch_save(dump, obj, file, *args, **kwargs)
 
     def _save_safetensors(
         self, save: Callable[..., None], /, data: Any, filename: Any, **kwargs: Any
@@ -77,11 +87,20 @@ class FileProbe:
         save(data, filename, **kwargs)
         self._saved()
 
-    def _saving(self, path: Path, truncates: bool, has_optimizer: bool) -> None:
+    def _saving(
+        self, path: Path, truncates: bool, has_optimizer: bool, weights: Summary | None = None
+    ) -> None:
         self._prepare(path, with_content=True)
         if not (path.resolve().is_relative_to(self._recorder.folder) or path.is_char_device()):
             self._refuse(path)
-        self._change(path, "write", is_checkpoint=True, truncates=truncates, has_optimizer=has_optimizer)
+        self._change(
+            path,
+            "write",
+            is_checkpoint=True,
+            truncates=truncates,
+            has_optimizer=has_optimizer,
+            weights=weights,
+        )
 
     def _saved(self) -> None:
         if not self._training.managed and (step := self._saves.moment()[1]) >= 0:
@@ -125,6 +144,7 @@ class FileProbe:
             self._change(target, "rename to", moves_checkpoint or self._is_checkpoint(target), source=path)
         elif path.exists() == (event in REMOVALS):
             self._prepare(path / "entry" if event == "shutil.rmtree" else path)  # it refuses a link
+            self._protect(path)
             self._change(path, "remove" if event in REMOVALS else "create", is_checkpoint=False)
 
     def _name_in_job(self, path: Path) -> str:
@@ -161,6 +181,7 @@ class FileProbe:
         *,
         truncates: bool = False,
         has_optimizer: bool = False,
+        weights: Summary | None = None,
         source: Path | None = None,
     ) -> None:
         """Record that the job is about to change ``path``, and inject the faults that are due. A save may
@@ -178,11 +199,13 @@ class FileProbe:
                     path.write_bytes(b"")
                 self._injector.reached(SAVING, step, operation)
         if not is_checkpoint:
+            if EXPORT.search(name) and not self._training.managed:
+                self._recorder.write(Wrote(path=str(path), index=-1))  # it belongs to no save
             return
         if self._injector.active("disk_full"):
             raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)} (injected)", str(path))
         if not (self._training.managed and name):  # of a Trainer, only the script's own exports
-            self._saves.record_file(path, source, has_optimizer)
+            self._saves.record_file(path, source, has_optimizer, weights)
         for fault in self._injector.active("disk_slow"):
             time.sleep(fault.seconds)
 
@@ -193,17 +216,31 @@ class FileProbe:
         """Make sure that a change of ``path`` reaches no file of the user's. Raises PermissionError."""
         if "__pycache__" not in path.parts:
             make_private(path, self._recorder.folder, self._is_writable, with_content)
+        if not self._is_writable(path.parent.resolve() / path.name):
+            self._refuse(path)
+        self._protect(path)
+
+    def _protect(self, path: Path) -> None:
+        """Raise PermissionError if ``path`` is a checkpoint of the user's, or a folder that holds one."""
         real = path.parent.resolve() / path.name
         # A library's cache is the user's real one. It may grow, but a checkpoint in it may be precious.
-        is_checkpoint = CHECKPOINT.search(path.name) and not LOG_FILE.search(path.name)
-        is_users = is_checkpoint and not real.is_relative_to(self._recorder.folder) and real.exists()
-        if is_users or not self._is_writable(real):
-            self._refuse(path)
+        if not real.is_relative_to(self._recorder.folder) and real.exists():
+            names = (each.name for each in (real, *real.rglob("*")))
+            if any(CHECKPOINT.search(name) and not LOG_FILE.search(name) for name in names):
+                self._refuse(path)
 
     def _refuse(self, path: Path) -> None:
         if "__pycache__" not in path.parts:
             self._recorder.write(Refused(path=str(path)))
         raise PermissionError(errno.EACCES, "outside the crash test's scratch folder", str(path))
+
+
+def _matrices(content: Any) -> Summary | None:
+    """Return one summary of the matrices in ``content``. A vector may be a log of losses."""
+    plain = (each for each in tensors_in(content) if type(each) in (torch.Tensor, torch.nn.Parameter))
+    dense = (each for each in plain if each.layout is torch.strided and not each.is_nested)
+    found = [each for each in dense if each.ndim > 1 and each.is_floating_point() and is_readable(each)]
+    return combined(list(map(summarise, found))) if found else None
 
 
 def _has_optimizer(content: Any, depth: int = 3) -> bool:

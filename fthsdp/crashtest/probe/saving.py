@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 import threading
@@ -11,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from ..records import Operation, Rested, Wrote
+from ..records import Operation, Rested, Summary, Wrote
 from .recorder import Recorder
 from .training import TrainingProbe
 
@@ -33,6 +34,7 @@ class Saves:
         self._in_background = (-1, -1)  # the same of the state that threads write
         self._writers: set[int] = set()
         self._trainers_step = -1
+        self._writing_pid = 0
         self.paths: set[Path] = set()
 
     def take_state(self, state_dict: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -72,15 +74,27 @@ class Saves:
         self._recorder.write(Operation(step=step, number=self._operations[step], text=text))
         return self._operations[step]
 
-    def record_file(self, path: Path, source: Path | None, has_optimizer: bool) -> None:
+    def record_file(
+        self, path: Path, source: Path | None, has_optimizer: bool, weights: Summary | None
+    ) -> None:
         """Record that the script writes a file of a checkpoint, or renames ``source`` to it."""
         index, step = self.moment()
         self._training.is_past_warm_up |= index >= 0
         self.paths.add(path)
+        self._writing_pid = os.getpid()
         thread = threading.get_ident() if threading.get_ident() in self._writers else 0
         record = Wrote(path=str(path), index=index, step=step, thread=thread, has_optimizer=has_optimizer)
+        record.weights = weights
         record.source = str(source or "")
         self._recorder.write(record)
+
+    def leave(self, leave: Callable[[int], None], /, status: int) -> None:
+        """End a fork. If it has written a checkpoint for its parent, that is now complete."""
+        try:
+            if status == 0 and self._writing_pid == os.getpid():
+                self._recorder.write(Rested(thread=0))
+        finally:
+            leave(status)
 
     def note_rested_threads(self) -> None:
         """Wait briefly for the threads that write a checkpoint, and record those that have finished.

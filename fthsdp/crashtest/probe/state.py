@@ -7,9 +7,9 @@ import math
 import random
 import re
 import weakref
-from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import Any, Final
 
 from torch import Tensor, nn
@@ -17,10 +17,9 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, dataloader
 
 from ..records import Summary, Update
-from .copies import in_script, is_readable
+from .copies import in_script, is_of_script, is_readable
 from .tensors import (
     GENERATORS,
-    combined,
     global_generators,
     summarise,
     summarise_content,
@@ -33,7 +32,7 @@ WRAPPERS: Final = re.compile(r"^module\.|(_orig_mod|_checkpoint_wrapped_module|_
 STATISTICS: Final = re.compile("running_(mean|var)")  # of BatchNorm: they are averages, but of the data
 # Models and optimizers are read directly. The samples show the state of a loader, whose ``state_dict`` may
 # start workers and draw random numbers.
-NOT_ASKED: Final = (nn.Module, Optimizer, DataLoader, Dataset, dataloader._BaseDataLoaderIter)
+LOADERS: Final = (DataLoader, Dataset, dataloader._BaseDataLoaderIter)
 # A scheduler that is made anew with ``last_epoch=`` is right, although these notes of torch's differ.
 NOTES: Final = re.compile(r"\.(_step_count|_last_lr|_get_lr_called_within_step|_is_initial)$")
 
@@ -51,11 +50,14 @@ class StateFinder:
         self._names: dict[int, str] = {}  # by the id of a tensor
         self._named: list[Tensor] = []  # keeps those ids in use
         self._trained: list[tuple[str, weakref.ref[nn.Module]]] = []  # with the prefix of their names
-        self._copies: list[tuple[str, weakref.ref[nn.Module]]] = []
+        self._untrained: list[weakref.ref[nn.Module]] = []  # also those to which no variable leads
         self._before_forward: dict[int, dict[str, Summary]] = {}  # buffers, by the id of their module
 
     def live_optimizers(self) -> list[Any]:
         return [one for reference in self.optimizers if (one := reference()) is not None]
+
+    def is_trained(self, module: nn.Module) -> bool:
+        return not self._names.keys().isdisjoint(map(id, module.parameters()))
 
     def record_state(self, update: Update, optimizers: Sequence[Any], modules: Sequence[Any] = ()) -> None:
         """Add the weights and the optimizer state to ``update``. ``modules``: the models, if known."""
@@ -75,6 +77,10 @@ class StateFinder:
                         update.optimizer[f"step of {name}"] = _summarise_count(value)
                     elif isinstance(value, Tensor | int | float):
                         update.optimizer[f"{key} of {name}"] = summarise(value)
+                    elif isinstance(value, list | tuple | dict):  # as the preconditioners of Shampoo are
+                        for part, each in summarise_content(str(key), value):
+                            summary = each if isinstance(each, Summary) else summarise(each)
+                            update.optimizer[f"{part} of {name}"] = summary
 
     def note_buffers(self, module: nn.Module) -> None:
         """Remember the buffers of a module before its first forward pass of a step changes them.
@@ -88,10 +94,12 @@ class StateFinder:
         self._before_forward.clear()
 
     def record_modules(self, update: Update, local: Collection[str] | None = None) -> None:
-        """Add the trained modules' buffers and frozen parameters, and untrained models, to ``update``.
+        """Add the trained modules' buffers, and the parameters that no optimizer moves, to ``update``.
 
         local: name patterns of the buffers to leave out; by default the non-persistent ones are left out
         """
+        groups = (group for one in self.live_optimizers() for group in getattr(one, "param_groups", ()))
+        moved = {id(param) for group in groups for param in group["params"]}
         for prefix, reference in self._trained:
             for path, module in _submodules(reference()):
                 buffers = self._before_forward.get(id(module)) or _own_buffers(module)
@@ -102,22 +110,13 @@ class StateFinder:
                     if not any(fnmatchcase(name, pattern) for pattern in local or ()):
                         update.buffers[f"buffer {prefix}{name}"] = summary
                 for name, param in module.named_parameters(path, recurse=False):
-                    if not param.requires_grad and _has_values(param):
+                    # While FSDP has gathered a parameter, the module holds another tensor, which has no name.
+                    is_left_out = id(param) in self._names and id(param) not in moved
+                    if (is_left_out or not param.requires_grad) and is_readable(param):
                         update.other[f"frozen {prefix}{WRAPPERS.sub('', name)}"] = summarise(param)
                 if type(module).get_extra_state is not nn.Module.get_extra_state:
                     kind = type(module).__name__
                     self._record_object(update, kind, module.get_extra_state, f" in {prefix}{path or kind}")
-        copies = defaultdict(list)
-        for kind, reference in self._copies:
-            for path, module in _submodules(reference()):
-                for name, param in module.named_parameters(path, recurse=False):
-                    if id(param) not in self._names and _has_values(param):
-                        copies[f"{name} of the untrained {kind}"].append(summarise(param))
-                for attribute, summary in _own_buffers(module).items():
-                    if attribute not in module._non_persistent_buffers_set:
-                        name = f"{path}.{attribute}".lstrip(".")
-                        copies[f"buffer {name} of the untrained {kind}"].append(summary)
-        update.other |= {name: combined(namesakes) for name, namesakes in copies.items()}
 
     def record_given(self, update: Update, objects: Mapping[str, Any]) -> None:
         """Add the dicts and objects that a Trainer was given as its state to ``update``."""
@@ -140,7 +139,9 @@ class StateFinder:
         known += [id(buffer) for module in modules for buffer in module.buffers(recurse=False)]
         has_trainer = given is not None  # which seeds each microbatch, so that generators are no state
         update.generators = {} if has_trainer else global_generators()
-        for path, value in list(in_script(known)):
+        found = list(in_script(known))
+        self._record_untrained(update, found, given)
+        for path, value in [*found, *((f"optimizer {n}", one) for n, one in enumerate(optimizers, 1))]:
             kind = type(value)
             if issubclass(kind, Tensor):
                 fits = is_readable(value) and value.is_floating_point() and value.shape in shapes
@@ -148,8 +149,43 @@ class StateFinder:
                     update.copies[path] = summarise(value)
             elif issubclass(kind, GENERATORS) and kind is not random.SystemRandom and not has_trainer:
                 update.generators[f"the random generator in {path}"] = summarise_generator(value)
-            elif _may_be_asked(value, has_trainer) and not any(value is one for one in given or ()):
+            elif not callable(getattr(kind, "state_dict", None)) or any(value is one for one in given or ()):
+                continue
+            elif issubclass(kind, Optimizer):  # a library's ``state_dict`` may gather from other ranks
+                if not has_trainer and is_of_script(getattr(kind.state_dict, "__globals__", {})):
+                    self._record_object(update, kind.__name__, partial(_additions, value), f" in {path}")
+            elif issubclass(kind, LOADERS):
+                update.unread += [] if has_trainer else [f"{kind.__name__} in {path}"]
+            elif _may_be_asked(value, has_trainer):
                 self._record_object(update, kind.__name__, value.state_dict, f" in {path}")
+
+    def _record_untrained(
+        self, update: Update, found: Sequence[tuple[str, Any]], given: Collection[Any] | None
+    ) -> None:
+        """Add the modules that no optimizer trains, such as a teacher. A script may make one at any step."""
+        candidates = [*found, *((f"memory ({n})", one()) for n, one in enumerate(self._untrained, 1))]
+        modules = [(path, one) for path, one in candidates if _is_module(one)]
+        recorded = [*(root() for _, root in self._trained), *filter(_is_module, given or ())]
+        seen = {id(module) for root in recorded for _, module in _submodules(root)}
+        modules = [(path, one) for path, one in modules if id(one) not in seen and not self.is_trained(one)]
+        seen |= {id(child) for _, one in modules for child in one.children()}
+        for where, root in modules:
+            if id(root) in seen:
+                continue
+            seen.add(id(root))
+            owner = f"the untrained {type(root).__name__} in {where}"
+            # Whether FSDP has gathered it depends on its last use, which a returning replica has missed.
+            if given is not None and any(hasattr(module, "unshard") for module in root.modules()):
+                update.unread.append(owner)
+                continue
+            for path, module in root.named_modules():
+                for name, param in module.named_parameters(path, recurse=False):
+                    if is_readable(param):
+                        update.objects[f"{name} of {owner}"] = summarise(param)
+                for attribute, summary in _own_buffers(module).items():
+                    if attribute not in module._non_persistent_buffers_set:
+                        name = f"{path}.{attribute}".lstrip(".")
+                        update.objects[f"buffer {name} of {owner}"] = summary
 
     def _record_object(self, update: Update, kind: str, state_dict: Any, where: str) -> None:
         self.reading = True
@@ -185,8 +221,7 @@ class StateFinder:
             else:
                 self._named.append(param)
                 self._names[id(param)] = f"tensor {len(self._named)} outside the model"
-        untrained = [root for root in roots if self._names.keys().isdisjoint(map(id, root.parameters()))]
-        self._copies = [(type(root).__name__, weakref.ref(root)) for root in untrained]
+        self._untrained = [weakref.ref(root) for root in roots if not self.is_trained(root)]
 
     def _name_module(self, root: nn.Module) -> None:
         prefix = f"model {len(self._trained) + 1}: " if self._trained else ""
@@ -211,10 +246,19 @@ def _own_buffers(module: nn.Module) -> dict[str, Summary]:
     return {name: summarise(buffer) for name, buffer in buffers if is_readable(buffer)}
 
 
+def _additions(optimizer: Any) -> dict[str, Any]:
+    """Return what a script's own optimizer adds to the ``state_dict`` of torch's."""
+    return {key: each for key, each in optimizer.state_dict().items() if key not in ("state", "param_groups")}
+
+
+def _is_module(value: Any) -> bool:
+    return issubclass(type(value), nn.Module) and "_modules" in vars(value)
+
+
 def _may_be_asked(value: Any, has_trainer: bool) -> bool:
-    """Return whether ``value`` has a ``state_dict`` that can be called without changing the training."""
+    """Return whether the ``state_dict`` of ``value`` can be called without changing the training."""
     kind = type(value)
-    if not callable(getattr(kind, "state_dict", None)) or isinstance(value, NOT_ASKED):
+    if issubclass(kind, nn.Module):
         return False
     # torch's helpers for a wrapper of model and optimizer step the optimizer if it has no gradients.
     wraps_optimizer = any(isinstance(part, Optimizer) for part in getattr(value, "__dict__", {}).values())
@@ -225,16 +269,10 @@ def _submodules(root: nn.Module | None) -> list[tuple[str, nn.Module]]:
     return [] if root is None else list(root.named_modules())
 
 
-def _has_values(param: Tensor) -> bool:
-    return not (nn.parameter.is_lazy(param) or param.is_meta)
-
-
 def _root_modules() -> list[nn.Module]:
     """Return the modules of this process that are part of no other module."""
     gc.collect()
-    modules = [
-        one for one in gc.get_objects() if issubclass(type(one), nn.Module) and "_modules" in vars(one)
-    ]
+    modules = list(filter(_is_module, gc.get_objects()))
     children = {id(child) for module in modules for child in module.children()}
     return [module for module in modules if id(module) not in children]
 

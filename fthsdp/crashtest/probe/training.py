@@ -171,10 +171,12 @@ class TrainingProbe:
             known.append(weakref.ref(optimizer))
         return next(number for number, reference in enumerate(known) if reference() is optimizer)
 
-    def _load(self, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        self.has_loaded = True
+    def _load(self, load: Callable[..., Any], owner: Any, /, *args: Any, **kwargs: Any) -> Any:
+        # To refresh a target network is no restore.
+        if self.index < 0 or not isinstance(owner, nn.Module) or self.finder.is_trained(owner):
+            self.has_loaded = True
         self.finder.forget_buffers()
-        return load(*args, **kwargs)
+        return load(owner, *args, **kwargs)
 
     def _before_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         """Record the state before an optimizer steps. Gradients come later, as a closure may compute them."""

@@ -1,0 +1,160 @@
+"""The probes find a script's state and files wherever it keeps them. No process is started here."""
+
+import copy
+import dataclasses
+import pickle
+from collections import deque, namedtuple
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import torch
+from torch import nn
+
+from fthsdp.crashtest.checkpoints import exported_weights, exports, saves, step_in_name
+from fthsdp.crashtest.probe import copies
+from fthsdp.crashtest.probe.files import WRITING, FileProbe
+from fthsdp.crashtest.probe.state import StateFinder
+from fthsdp.crashtest.probe.training import TrainingProbe
+from fthsdp.crashtest.records import Update
+
+GLOBAL = object()
+
+
+@dataclasses.dataclass(slots=True)
+class Holder:
+    held: object
+
+    def step(self):
+        pass
+
+
+def in_module(held, file="/project/settings.py"):
+    module = ModuleType("settings")
+    vars(module).update(held=held, __file__=file)
+    return module
+
+
+HOLDERS = {
+    "slot": Holder,
+    "named tuple": namedtuple("State", "held"),
+    "deque": lambda held: deque([held]),
+    "closure": lambda held: lambda: held,
+    "method": lambda held: Holder(held).step,
+    "partial": lambda held: partial(print, held),
+    "module": in_module,
+    "beside data": lambda held: ([[[n]] for n in range(200)], [[[held]]]),
+    "library": lambda held: in_module(held, "/lib/site-packages/settings.py"),
+}
+
+
+@pytest.fixture
+def variables(monkeypatch):
+    found = {}
+    monkeypatch.setattr(copies, "_variables", found.items)
+    return found
+
+
+@pytest.mark.parametrize("name", HOLDERS)
+def test_object_is_found_in_any_holder_but_a_library(variables, monkeypatch, name):
+    monkeypatch.setattr(copies, "OBJECTS", 100)
+    variables["holder"] = HOLDERS[name](GLOBAL)
+    assert any(one is GLOBAL for _, one in copies.in_script([])) == (name != "library")
+
+
+def test_loop_may_run_in_an_imported_module_and_in_a_thread():
+    with ThreadPoolExecutor(1) as pool:
+        names = pool.submit(lambda in_thread: dict(copies._variables()), 1).result()
+    assert {"GLOBAL", "in_thread"} <= names.keys()
+
+
+@pytest.mark.parametrize("given", [None, ()], ids=["plain", "trainer"])
+def test_state_outside_the_usual_places_is_recorded_or_listed(variables, given):
+    class Counting(torch.optim.SGD):
+        def state_dict(self):
+            return super().state_dict() | {"count": 3}
+
+    class Rows(torch.utils.data.Dataset):
+        state_dict = dict
+
+    model = nn.Linear(2, 2)
+    optimizer = Counting([model.weight])
+    optimizer.state[model.weight]["factors"] = [torch.ones(2)]
+    finder = StateFinder()
+    finder.optimizers.append(lambda: optimizer)
+    update = Update(index=0)
+    finder.record_state(update, [optimizer], [model])
+    variables.update(model=model, late=copy.deepcopy(model), rows=Rows())
+    finder.record_modules(update)
+    finder.record_variables(update, [optimizer], given)
+    assert list(update.optimizer) == ["factors[0] of weight"] and list(update.other) == ["frozen bias"]
+    late = [f"{name} of the untrained Linear in late" for name in ("weight", "bias")]
+    assert list(update.objects) == late + ["Counting.count in optimizer 1"] * (given is None)
+    assert update.unread == ["Rows in rows"] * (given is None)
+
+
+@pytest.fixture
+def job(tmp_path):
+    """The probes of a plain job after its fourth update."""
+    (folder := tmp_path / "run").mkdir()
+    records = []
+    settings = SimpleNamespace(work=folder, writable=[tmp_path])
+    recorder = Mock(folder=folder, settings=settings, write=records.append)
+    injector = Mock(active=lambda kind: [], due=lambda *onset: [])
+    training = TrainingProbe(recorder, injector)
+    training.index, training.step = 3, 4
+    files = FileProbe(recorder, injector, training)
+    return SimpleNamespace(folder=folder, records=records, training=training, files=files)
+
+
+def test_refreshing_a_target_network_is_no_restore(job):
+    job.training._load(Mock(), nn.Linear(2, 2))
+    assert not job.training.has_loaded
+
+
+@pytest.mark.parametrize("status", [0, 1])
+def test_pickle_with_an_optimizer_is_a_save_that_is_complete_if_its_fork_ends_well(job, status):
+    with (job.folder / "state").open("wb") as file:
+        job.files._pickle(pickle.dump, [{"param_groups": []}], file)
+    job.files._saves.leave(Mock(), status)
+    (save,) = saves(job.records, with_optimizer=True)
+    assert save.step == 4 and bool(save.finished_at) == (status == 0)
+
+
+def test_export_in_another_format_is_no_checkpoint(job):
+    (job.folder / "net.onnx").write_text("weights")
+    job.files._audit("open", (job.folder / "net.onnx", "w", WRITING))
+    assert exports(job.records, job.folder) == {Path("net.onnx")} and not saves(job.records, False)
+
+
+def test_exported_matrices_are_recorded_and_a_log_of_losses_is_not(job):
+    job.files._torch_save(Mock(), {"weight": torch.ones(2, 2)}, job.folder / "final.pt")
+    job.files._torch_save(Mock(), torch.ones(2), job.folder / "losses.pt")
+    assert list(exported_weights(job.records, job.folder)) == ["/final.pt"]
+
+
+@pytest.mark.parametrize("event", ["shutil.rmtree", "os.rename"])
+def test_folder_with_the_users_checkpoint_in_a_librarys_cache_may_not_go(job, tmp_path, event):
+    (folder := tmp_path / "torch/experiment").mkdir(parents=True)
+    arguments = (folder, tmp_path / "torch/old", None)
+    job.files._audit(event, arguments)
+    (folder / "last.pt").touch()
+    with pytest.raises(PermissionError):
+        job.files._audit(event, arguments)
+
+
+@pytest.mark.parametrize(
+    ("file", "step"),
+    [
+        ("a/ckpt_6.pt", 6),
+        ("a/5.pt", 5),
+        ("a/ckpt_12.pt", 12),
+        ("step-3/__0_0.distcp", 3),
+        ("gpt2/last.pt", 6),
+    ],
+)
+def test_step_is_the_number_that_the_script_gave_its_checkpoint(file, step):
+    assert step_in_name(Path(file), updates=6) == step
