@@ -83,7 +83,8 @@ def _tensors(node: Node) -> list[Tensor]:
 
 
 def _memories(node: Node) -> set[StorageWeakRef]:
-    return {StorageWeakRef(t.untyped_storage()) for t in _tensors(node) if t.layout == torch.strided}
+    plain = map(torch.func.debug_unwrap, _tensors(node))  # The wrappers of ``vmap`` have no storage.
+    return {StorageWeakRef(t.untyped_storage()) for t in plain if t.layout == torch.strided}
 
 
 def _integers(user: Node) -> list[Node]:

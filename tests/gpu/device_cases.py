@@ -283,7 +283,9 @@ def case_flex_attention_is_timed_by_the_blocks_that_its_mask_visits():
         return flex_attention(x, x, x, block_mask=mask), counts.sum()
 
     x = torch.empty(1, 2, 65536, 64, dtype=torch.bfloat16, device="cuda", requires_grad=True)
-    flex_attention(x, x, x, block_mask=torch.compile(create_block_mask)(window, None, None, 65536, 65536))
+    with torch._dynamo.config.patch(suppress_errors=False):
+        mask = torch.compile(create_block_mask)(window, None, None, 65536, 65536)
+    flex_attention(x, x, x, block_mask=mask)
     out, blocks = torch.compile(with_own_mask)(x, torch.tensor(3, dtype=torch.int32, device="cuda"))
     out.sum().backward()
     assert blocks.item() == 3 * 512 - 3 and torch.cuda.max_memory_allocated() < GIB
