@@ -86,11 +86,11 @@ class Losses:
                 "a part of the loss, such as that of router_aux_loss_coef, is not divided by the number of "
                 "labels; it has its stock weight only where microbatches have equally many labels"
             )
-        if self._kind in (Kind.IGNORES, Kind.MIXED) and job_size().replicas > 1:
-            self._announce(
-                "eval_loss is that of one replica's processes; with average_tokens_across_devices, stock "
-                "multiplies this kind of loss by the number of all"
-            )
+        if self._kind != Kind.UNKNOWN and args.average_tokens_across_devices and job_size().replicas > 1:
+            stock = "multiplies this kind of loss by the number of all"
+            if self._kind == Kind.DIVIDES:
+                stock = "weighs each batch by its share of the labels that all evaluate at once"
+            self._announce(f"eval_loss is that of one replica's processes; stock {stock}")
         if self._kind >= Kind.DIVIDES and self._processes > 1 and not args.average_tokens_across_devices:
             self._announce("all labels of a step weigh alike, although average_tokens_across_devices is off")
 

@@ -160,6 +160,15 @@ def test_shards_that_begin_again_alone_are_announced_once_for_each_length(wait, 
     assert list(tmp_path.rglob("1-of-3/3.bookmark"))
 
 
+@pytest.mark.parametrize(("wait", "times"), [(None, 1), (True, 0), (False, 0)])
+def test_a_loop_without_fillers_is_told_before_its_first_step_that_shards_do_not_wait(
+    wait, times, monkeypatch, capfd
+):
+    monkeypatch.setattr("ftruntime.train.feeds.feed.Feed.takes_fillers", False)
+    FedJob(unequal((8, 4), wait=wait))
+    assert capfd.readouterr().err.count("begins again alone") == times
+
+
 def test_a_web_loader_is_trained_as_its_plain_loop():
     class Pipeline(IterableDataset):
         """Has the one attribute of WebDataset's loader by which it is known."""

@@ -187,6 +187,13 @@ def test_a_balancing_loss_has_its_stock_weight_and_the_limit_is_announced(tmp_pa
     assert capsys.readouterr().err.count("router_aux_loss_coef") == 1
 
 
+def test_the_evaluation_of_one_replica_is_announced_for_an_ordinary_loss(tmp_path, monkeypatch, capsys):
+    size = SimpleNamespace(replicas=2, data_ranks=2)
+    monkeypatch.setattr("fthsdp.adapters.huggingface_loss.job_size", lambda: size)
+    trainer_of(TolerantTrainer, tmp_path, max_steps=1, save_strategy="no").train()
+    assert capsys.readouterr().err.count("eval_loss is that of one replica's processes; stock weighs") == 1
+
+
 def test_lora_trains_as_with_the_stock_trainer_and_its_export_loads(tmp_path):
     model = peft.get_peft_model(llama(), peft.LoraConfig(r=2, target_modules=["q_proj", "v_proj"]))
     stock = trainer_of(transformers.Trainer, tmp_path / "stock", copy.deepcopy(model), max_steps=3)

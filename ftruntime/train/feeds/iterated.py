@@ -226,6 +226,12 @@ class IteratedFeed(Feed):
                 f"fthsdp: each of {self._shards} shards reads all the iterable data and keeps its part; to "
                 "read it once, give Sharded(lambda shard, shards: <the loader of that shard>, batch_size)"
             )
+        if self._announces and not self._waits and self._data.wait is None and not self.takes_fillers:
+            say(
+                "fthsdp: in a pipeline or a Job, a shard that ends begins again alone, so rows of a short "
+                "one are trained more often; to train each once in an epoch, begin the job with one "
+                "DataLoader over all the data, or with Sharded(wait=True) and a loop that expects fillers"
+            )
         if self._folder is None and config.replicas > 1:
             say("fthsdp: FTHSDP_CHECKPOINTS is not set: a restarted replica reads its shards from the start")
 
