@@ -87,8 +87,8 @@ def test_state_outside_the_usual_places_is_recorded_or_listed(variables, given):
     finder.optimizers.append(lambda: optimizer)
     update = Update(index=0)
     finder.record_state(update, [optimizer], [model])
-    variables.update(model=model, late=copy.deepcopy(model), rows=Rows())
-    finder.record_modules(update)
+    variables.update(model=model, late=copy.deepcopy(model), scratch=copy.deepcopy(model), rows=Rows())
+    finder.record_modules(update, local=["scratch.*"])
     finder.record_variables(update, [optimizer], given)
     assert list(update.optimizer) == ["factors[0] of weight"] and list(update.other) == ["frozen bias"]
     late = [f"{name} of the untrained Linear in late" for name in ("weight", "bias")]

@@ -51,6 +51,7 @@ class StateFinder:
         self._named: list[Tensor] = []  # keeps those ids in use
         self._trained: list[tuple[str, weakref.ref[nn.Module]]] = []  # with the prefix of their names
         self._untrained: list[weakref.ref[nn.Module]] = []  # also those to which no variable leads
+        self._local: Collection[str] = ()  # patterns of what a Trainer's script lets a restart reset
         self._before_forward: dict[int, dict[str, Summary]] = {}  # buffers, by the id of their module
 
     def live_optimizers(self) -> list[Any]:
@@ -98,6 +99,7 @@ class StateFinder:
 
         local: name patterns of the buffers to leave out; by default the non-persistent ones are left out
         """
+        self._local = local or ()
         groups = (group for one in self.live_optimizers() for group in getattr(one, "param_groups", ()))
         moved = {id(param) for group in groups for param in group["params"]}
         for prefix, reference in self._trained:
@@ -107,7 +109,7 @@ class StateFinder:
                     name = WRAPPERS.sub("", f"{path}.{attribute}".lstrip("."))
                     if local is None and attribute in module._non_persistent_buffers_set:
                         continue
-                    if not any(fnmatchcase(name, pattern) for pattern in local or ()):
+                    if not self._is_local(name):
                         update.buffers[f"buffer {prefix}{name}"] = summary
                 for name, param in module.named_parameters(path, recurse=False):
                     # While FSDP has gathered a parameter, the module holds another tensor, which has no name.
@@ -117,6 +119,9 @@ class StateFinder:
                 if type(module).get_extra_state is not nn.Module.get_extra_state:
                     kind = type(module).__name__
                     self._record_object(update, kind, module.get_extra_state, f" in {prefix}{path or kind}")
+
+    def _is_local(self, name: str) -> bool:
+        return any(fnmatchcase(name, pattern) for pattern in self._local)
 
     def record_given(self, update: Update, objects: Mapping[str, Any]) -> None:
         """Add the dicts and objects that a Trainer was given as its state to ``update``."""
@@ -180,11 +185,12 @@ class StateFinder:
                 continue
             for path, module in root.named_modules():
                 for name, param in module.named_parameters(path, recurse=False):
-                    if is_readable(param):
+                    if is_readable(param) and not self._is_local(f"{where}.{name}"):
                         update.objects[f"{name} of {owner}"] = summarise(param)
                 for attribute, summary in _own_buffers(module).items():
-                    if attribute not in module._non_persistent_buffers_set:
-                        name = f"{path}.{attribute}".lstrip(".")
+                    name = f"{path}.{attribute}".lstrip(".")
+                    is_persistent = attribute not in module._non_persistent_buffers_set
+                    if is_persistent and not self._is_local(f"{where}.{name}"):
                         update.objects[f"buffer {name} of {owner}"] = summary
 
     def _record_object(self, update: Update, kind: str, state_dict: Any, where: str) -> None:
