@@ -29,7 +29,8 @@ RUNTIME: Final = (
 )  # their objects hold no tensors of the script, except for modules
 STANDARD: Final = sysconfig.get_path("stdlib")
 PLAIN: Final = (str, bytes, int, float, type(None), Dataset, Optimizer)
-OF_EVERY_MODULE: Final = frozenset(vars(nn.Module()))
+# Attributes of a module that are not the script's: torch's own, and the gradients of a mocked model.
+NOT_THE_SCRIPTS: Final = frozenset((*vars(nn.Module()), "_fthsdp_mocked"))
 
 
 def reachable_tensors(model: nn.Module, roots: Mapping[str, object]) -> dict[str, Tensor]:
@@ -48,7 +49,7 @@ def reachable_tensors(model: nn.Module, roots: Mapping[str, object]) -> dict[str
             found.setdefault(name, value)
         elif issubclass(type(value), nn.Module):
             tables = [value._modules, *(() if value in own else (value._parameters, value._buffers))]
-            tables.append({key: item for key, item in vars(value).items() if key not in OF_EVERY_MODULE})
+            tables.append({key: item for key, item in vars(value).items() if key not in NOT_THE_SCRIPTS})
             waiting += [(f"{name}.{key}", item, 0) for table in tables for key, item in table.items()]
         elif (foreign := foreign + _is_foreign(type(value))) <= MOST_FOREIGN:
             with contextlib.suppress(RuntimeError):  # another thread has changed a container
