@@ -88,7 +88,6 @@ nav:
           - benchmarks/training/checkpoints.md
           - benchmarks/training/differences.md
           - benchmarks/training/plain_loop.md
-          - benchmarks/training/checkpoints.md
           - benchmarks/training/shrink.md
   - Internals:
       - docs/design.md

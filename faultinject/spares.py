@@ -1,4 +1,4 @@
-"""Turns the failures that break hardware into GPUs that stay broken until their repair."""
+"""Rewrites a fault schedule so that after a hardware crash the GPU stays unusable until it is repaired."""
 
 from __future__ import annotations
 

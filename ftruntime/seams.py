@@ -1,7 +1,8 @@
-"""Interfaces of back ends (design 2). ``Device``, ``Exchange`` and ``HeldRound`` are the emulator's.
+"""Defines the interfaces that back ends implement (design 2).
 
-Their operations that take time return the second at which they are done (infinity: never), on the clock of
-``now``. The interfaces of real jobs are:
+Only the emulator uses ``Device``, ``Exchange`` and ``HeldRound``. A method of theirs that takes time gets
+the virtual time ``now``, and returns the time at which it finishes, or infinity if it never does.
+Real jobs use these interfaces:
 
 | part of a real job | interface |
 |---|---|

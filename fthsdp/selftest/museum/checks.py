@@ -168,7 +168,8 @@ def _living(world: World, head: Head) -> list[Replica]:
 
 
 def _took_part(world: World, replica: Replica, commit: Commit) -> bool:
-    """Whether ``replica`` contributed to ``commit`` and is not past it, and so has its sums or state."""
+    """Whether ``replica`` contributed to ``commit``, and one of its ranks has applied no later step. It then
+    holds either that commit's summed gradients or the state that results from them."""
     steps = [device.state[0] for at, device in world.devices.items() if at[0] == replica]
     return world.member(replica) in commit.contributors and min(steps) <= commit.step
 

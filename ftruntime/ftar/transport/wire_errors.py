@@ -60,9 +60,9 @@ def error_class(status: str) -> ErrorClass:
 
 
 def is_dead(status: str, replaced: bool = False) -> bool:
-    """Return whether ``status`` shows that the peer's process has ended. After other failures the peer may
-    still write here (!), unless it was ``replaced`` by a later incarnation, which starts only once it has
-    ended."""
+    """Return whether the transport's error ``status`` proves that the peer's process has ended, so that it
+    can no longer write into this rank's memory (!). A lost connection proves that only if the peer was
+    ``replaced``, because a replica's next life starts after the previous one has ended."""
     return _name(status) in DEAD or (replaced and error_class(status) is ErrorClass.PEER_LOST)
 
 

@@ -78,7 +78,7 @@ sys.meta_path.insert(0, _PrivateFinder())
 
 
 def load(name: str) -> ModuleType:
-    """Import one of our modules under its private name."""
+    """Import fthsdp's module ``name`` under ``PREFIX``, so that the script may have a module of that name."""
     return importlib.import_module(PREFIX + name)
 
 

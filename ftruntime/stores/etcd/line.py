@@ -30,8 +30,8 @@ OPTIONS: Final = (
 
 
 class Line:
-    """A connection to etcd. It begins with number ``first`` of ``endpoints``, and moves on after a
-    failure."""
+    """A connection to one server of an etcd cluster: to ``endpoints[first]`` at the start, and to the next
+    server after each failure."""
 
     def __init__(self, endpoints: Sequence[Endpoint], first: int) -> None:
         self._endpoints, self._turn = endpoints, first

@@ -76,7 +76,8 @@ def sampled(read: Callable[[Key], Any], keys: Iterable[Key]) -> dict[Key, str]:
 
 
 def _comparable(leaf: Any) -> Any:
-    """Return the pixels of an image, and of a path only the file's name, since data may be moved."""
+    """Return the value by which one field of a sample is compared: an image's pixels, an absolute path's
+    file name (the data may be moved), and otherwise the field itself."""
     if isinstance(leaf, str) and leaf.startswith("/") and " " not in leaf:
         return leaf.rpartition("/")[2]
     is_image = hasattr(leaf, "tobytes") and not isinstance(leaf, np.ndarray | np.generic)

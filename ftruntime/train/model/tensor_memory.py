@@ -68,7 +68,8 @@ def _attribute_tensors(holder: object, name: str, depth: int) -> Iterator[tuple[
 
 
 def zeros_maker(tensor: Any) -> Callable[[], Tensor]:
-    """Return a function that makes a tensor like ``tensor`` from zero bytes. It keeps no memory alive."""
+    """Return a function that makes a zero-filled tensor with the class, shape and layout of ``tensor``. The
+    function holds no reference to ``tensor``, whose memory can therefore be freed."""
     shape = tensor.shape
     if not hasattr(tensor, "__tensor_flatten__"):
         order = memory_order(tensor) if is_dense(tensor) else list(range(tensor.ndim))
