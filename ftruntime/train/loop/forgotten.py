@@ -81,7 +81,7 @@ class ForgottenState:
         self._changing: set[str] = set()  # the names that every step so far has changed
         self._kept: dict[str, None] = {}  # the names of changed tensors that outlast a step
         self._mentioned: set[str] = set()
-        self._after_body: dict[str, _Seen] = {}  # at the end of the followed step, before its hooks
+        self._after_body: dict[str, weakref.ref[Tensor]] = {}  # of the followed step, before its hooks
         self._flow = _Flow()
 
     @contextmanager
@@ -104,7 +104,7 @@ class ForgottenState:
         the batch, and a restart loses nothing with those."""
         for name, tensor in self._outside_the_state().items():
             if name in self._changing and tensor.numel() > 1:
-                self._after_body[name] = _Seen(tensor)
+                self._after_body[name] = weakref.ref(tensor)
                 if name in self._flow.sources_of(tensor):
                     self._kept[name] = None
 
@@ -119,7 +119,7 @@ class ForgottenState:
         for name, tensor in found.items():
             if name in changed and self._seen[name].is_of(tensor) and tensor.numel() > 1:
                 self._kept[name] = None
-            elif name in self._after_body and self._after_body[name].has_other_values(tensor):
+            elif name in self._after_body and self._after_body[name]() is not tensor:
                 self._kept[name] = None  # a hook has replaced it
         self._after_body = {}
         self._changing = changed & self._changing if number > 1 else changed
