@@ -27,7 +27,9 @@ if "plain" in BUGS:
 
 max_norm = 0.0 if "no-clipping" in BUGS else 0.1
 batch = "elastic" if "elastic" in BUGS else "constant"
-job = Trainer(model, optimizer, data=loader, max_norm=max_norm, save_every=4, batch=batch)
+# A replica that returned a step late would count differently, and the bug would show in another step.
+config = {"min_replicas": 2} if "counter" in BUGS else {}
+job = Trainer(model, optimizer, data=loader, max_norm=max_norm, save_every=4, batch=batch, config=config)
 counter = 0
 for step in job.steps(until=STEPS):
     counter += not step.warm_up
