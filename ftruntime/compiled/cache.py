@@ -30,8 +30,8 @@ LOG = "build.log"
 
 @contextlib.contextmanager
 def cached_core() -> Iterator[None]:
-    """Use the cached core in this block and in child processes. If there is none and the block has taken
-    long, start a build for later runs."""
+    """Use the cached compiled modules in this ``with`` block and in child processes. If the cache has none
+    and the block ran for long, start compiling them for later runs."""
     if finder.VARIABLE in os.environ or any(name in sys.modules for name in finder.CORE):
         yield
         return
@@ -65,7 +65,8 @@ def missing_tool() -> str:
 
 
 def start_build(folder: Path, opt_level: str = "3") -> subprocess.Popen[bytes] | None:
-    """Start a build that outlives this process. None if a build is running, failed lately or cannot work."""
+    """Start compiling the core into ``folder`` in a detached process, and return that process. Return None if
+    a build is running, failed recently or cannot work."""
     if missing_tool():
         return None
     command = ["nice", "-n19", sys.executable, "-m", "ftruntime.build", str(folder), "--opt-level", opt_level]

@@ -57,8 +57,8 @@ def chosen(config: JobConfig, dtype: str, host: str, device: str) -> Callable[[M
 
 
 def missing_modules(name: str) -> list[str]:
-    """Return the modules that the back end ``name`` needs and that are not installed. None is imported,
-    because nixl must not be loaded before its log level is set."""
+    """Return the modules that the back end ``name`` needs and that are not installed. The check imports
+    nothing, because nixl must not be loaded before its log level is set."""
     return [module for module in NEEDS.get(name, ()) if importlib.util.find_spec(module) is None]
 
 

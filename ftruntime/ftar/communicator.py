@@ -277,8 +277,9 @@ class Communicator:
             idle = 0 if moved else idle + 1
 
     def _hand_over_late_writes(self, exchange: Exchange) -> None:
-        """Tell the new round which send slots are still read by late writes to its right neighbour.
-        Disconnect from the targets of other late writes, which are probably lost."""
+        """Deal with writes of earlier rounds that are still in flight. Tell a Python ``exchange`` which send
+        slots the writes to its right neighbour still read. Disconnect from the targets of all other such
+        writes, which are probably lost."""
         kept = {exchange.right} if isinstance(exchange, PythonExchange) else set()
         for peer in {write.peer for write in self._late_writes.values()} - kept:
             self._part(peer)
@@ -421,8 +422,8 @@ class Communicator:
     # -- the end of a round --------------------------------------------------------------------
 
     def _clean_up(self, exchange: Exchange) -> None:
-        """Wait for the round's kernels to end, and arrange that the right neighbour gets Quiet once all
-        writes to it have ended, which may be rounds later."""
+        """Wait for the round's kernels to end. Also arrange to send the right neighbour a ``Quiet`` message
+        once all writes to it have ended, which may be several rounds later."""
         if isinstance(exchange, PythonExchange):
             self._end_writes(exchange)
         elif exchange.finished:  # each chunk was written once and has arrived, here and at the neighbour

@@ -138,16 +138,16 @@ class Exchange(abc.ABC):
         """Carry out an effect of the ring that concerns chunks or credits."""
 
     def doze(self, wait: Callable[[], bool]) -> bool:
-        """Call ``wait``, the kernel launcher's ``doze``, but only while no bucket is launched, since chunks
-        need this thread afterwards. Returns whether it has waited."""
+        """Sleep by calling ``wait`` if no bucket's kernel is launched yet, and return whether it slept. After
+        the first launch this thread must stay awake to move chunks."""
         return self.ready == 0 and wait()
 
     def replay(self, now: float) -> None:  # noqa: B027
         """Bring the protocol's ring up to date with the native loop. Without that loop, do nothing."""
 
     def probed_from(self, peer: MemberId, round: Round, now: float) -> None:
-        """Answer a member that waits for this rank in a later ``round``, now and whenever the answer changes.
-        It would otherwise accuse this rank, which only waits for the real culprit (!)."""
+        """Register a probe from ``peer``, which waits for this rank in a later ``round``. The peer is told
+        which replica holds this rank up, and again if that changes, or it would blame this rank (!)."""
         self.replay(now)
         self._ahead[peer] = (round, None)
 

@@ -49,7 +49,7 @@ class LogError(Exception):
 
 
 class EventLog:
-    """Writes entries to ``path`` (None: nowhere, only hashed) and keeps the last ``keep`` in ``kept``.
+    """Hashes log entries, writes them to ``path`` if given, and keeps the last ``keep`` in ``kept``.
 
     Call it with an entry; ``close`` it at the end. Raises LogError from either when the disk fails;
     blocks are written while the next ones fill, so the error may come a few blocks late.

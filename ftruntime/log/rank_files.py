@@ -16,7 +16,7 @@ PREFIX: Final = "ranks-"
 
 
 def rank_name(replica: Replica, position: Position) -> str:
-    """Return how the paths of a rank's files begin, such as "2-0" or "ranks-2-64/2-100"."""
+    """Return the path prefix of a rank's files, such as "2-0" or "ranks-2-64/2-100"."""
     first = position - position % POSITIONS
     return f"{PREFIX}{replica}-{first}/{replica}-{position}" if first else f"{replica}-{position}"
 

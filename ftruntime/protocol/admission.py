@@ -1,4 +1,4 @@
-"""Lets a life contribute only when it has computed what another replica computes (design 3.13).
+"""Tests that a newly started replica computes the same gradients as another before it trains (design 3.13).
 
 While the job trains, the *witness* is the contributor whose results new lives compare with their own.
 
@@ -73,7 +73,8 @@ class Trial(NamedTuple):
 
 
 class Admission:
-    """Runs the admission of a leader's replica, and as the witness supplies the results that admit others.
+    """Runs the test that this replica must pass before it trains: it must compute the same gradients as a
+    training replica, the *witness*. As the witness, it supplies the results for other replicas' tests.
     ``proof`` is published in the replica's record, unless it is None."""
 
     __slots__ = (
@@ -128,16 +129,16 @@ class Admission:
             self._leave_if_job_waits(head, own, members, out)
 
     def _learn_from_others(self, head: Head, members: Members) -> None:
-        """Learn from other records whether replicas compute equal results, which a life that began alone
-        cannot know. It keeps the answer, since it may be the only replica left when a third one joins."""
+        """Copy from another replica's record whether replicas compute equal gradients, which a replica that
+        started alone cannot know. The answer is kept, as that replica may be gone when a third joins."""
         assert self.proof is not None
         if not self.proof.standard.is_settled:
             settled = _settled_standard(members.live_records(head))
             self.proof = replace(self.proof, standard=settled or self.proof.standard)
 
     def _admit_as_founder(self, head: Head, me: MemberId, members: Members, out: list[Effect]) -> None:
-        """Admit this life, because a plan has made it a contributor. It adopts the other contributors'
-        ``Standard`` (how closely results repeat), or derives one from their results like the planner."""
+        """Mark this replica as admitted, because a plan has made it a contributor. It adopts the other
+        contributors' ``Standard`` (how closely results repeat), or derives one as the planner does."""
         assert self.proof is not None
         plan = head.plan
         records = [record for record in members.live_records(head) if record.member in plan.contributors]
@@ -152,7 +153,8 @@ class Admission:
         self._admit(standard)
 
     def _listen(self, head: Head, own: Record, records: list[Record], out: list[Effect]) -> None:
-        """Compare this life's result with the witness's newest, or their descriptions if none will come."""
+        """Compare this replica's test result with that of the witness, a training replica. If no comparable
+        result will come, admit or refuse this replica by comparing the descriptions of the two scripts."""
         contributors = [record for record in records if record.member in head.plan.contributors]
         witness = witness_of(self._config, head.plan, contributors)
         theirs = Proof() if witness is None or witness.proof is None else witness.proof
@@ -185,8 +187,8 @@ class Admission:
             del self._heard[next(iter(self._heard))]
 
     def _leave_if_job_waits(self, head: Head, own: Record, members: Members, out: list[Effect]) -> None:
-        """Exit if this life's result differs from the reference's, and too few replicas agree to train a step
-        that would give it another chance."""
+        """Exit if this replica's test result differs from the reference result, and fewer than
+        ``min_replicas`` agree with the reference. No step can then run, so there will be no second test."""
         founding = members.founding(self._config, head, head.plan.base)
         claim = founding.claims.get(own.member)
         more_may_come = head.round == 1 and len(founding.claims) < self._config.replicas
@@ -237,7 +239,8 @@ class Admission:
         return Prove(ranges, 2) if is_wanted else None
 
     def _own_order(self, head: Head, held: Lineage) -> Prove | None:
-        """Return an order to compute the witness's samples, from its published result or the open round."""
+        """Return an order to recompute the witness replica's samples on the state ``held``, or None if it is
+        not due. The samples come from the witness's published result or from the open round's plan."""
         assert self.proof is not None
         plan = head.plan
         if self._own is not None and self._own.result.step + 1 >= plan.base.step:
@@ -255,15 +258,15 @@ class Admission:
         return Prove(ranges, passes, with_state=doubts, early=claim is None and not doubts)
 
     def awaits_witness(self, head: Head, held: Lineage) -> bool:
-        """Whether to delay the next update of the state ``held`` until another round commits, because the
-        witness's result for that state, which this life needs for its test, may still be on its way."""
+        """Whether to postpone updating the state ``held`` until another round commits. This replica's
+        admission test needs the witness replica's result for that state, which may not have arrived yet."""
         if self.proof is None or self.proof.admitted or self._trial is not None or held == self._tried:
             return False
         trains = head.status is Status.RUNNING and head.plan.kind is Kind.TRAIN
         return trains and len(head.chain) > 1 and head.chain[-2].lineage == held
 
     def attests(self, head: Head, me: MemberId, members: Members) -> Attest:
-        """Return what this replica should publish of its work in the open round."""
+        """Return which result of this round to publish for joining replicas: none, a microbatch or all."""
         if self.proof is None or not head.plan.catchers or self.proof.standard.is_erratic:
             return Attest.NOTHING
         catchers = [members.record(catcher.member) for catcher in head.plan.catchers]
@@ -277,7 +280,7 @@ class Admission:
         return Attest.STEP if wants_all else Attest.MICROBATCH
 
     def attested(self, result: Result) -> None:
-        """Keep a result of this replica's ordinary training, so that its record offers it to catchers."""
+        """Put a training ``result`` into ``proof``, so that joining replicas can compare theirs with it."""
         if self.proof is not None:
             self.proof = replace(self.proof, result=result)
 
@@ -337,8 +340,8 @@ class Admission:
 
 
 def _settled_standard(records: list[Record]) -> Standard | None:
-    """Return the ``Standard`` of an admitted life that has learnt whether replicas compute equal results, or
-    None if ``records`` has no such life."""
+    """Return the ``Standard`` (how closely gradients repeat) of the first admitted replica that knows whether
+    replicas compute equal results, or None if ``records`` has no such replica."""
     admitted = (record.proof for record in records if record.proof is not None and record.proof.admitted)
     return next((proof.standard for proof in admitted if proof.standard.is_settled), None)
 

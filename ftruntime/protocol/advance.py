@@ -31,7 +31,8 @@ class Next(msgspec.Struct, frozen=True):
 
 
 class Settled(msgspec.Struct, frozen=True):
-    """Says that the round has already ended, as ``fate``. A late caller gets this, never a refusal (!)."""
+    """Says that the round has already ended with the outcome ``fate``. A leader that tries to end the round
+    too late gets this answer, never a refusal (!)."""
 
     fate: Fate
 
@@ -104,7 +105,8 @@ def _still_in(head: Head, members: Members, plan: Plan) -> set[MemberId]:
 
 
 def _tapping(head: Head, members: Members) -> frozenset[MemberId]:
-    """Return the catchers that hold the open round's base and receive its sums, and so reach its result."""
+    """Return the catching-up replicas that will be up to date after the open round, because they have the
+    state that it starts from and receive its summed gradients."""
     plan = head.plan
     found = set()
     for catcher in plan.catchers:
@@ -122,7 +124,7 @@ def _ready_and_level(member: MemberId, plan: Plan, members: Members) -> bool:
 
 
 def _accusers_among(unhappy: Iterable[MemberId], members: Members) -> list[MemberId]:
-    """Return the no-voters in ``unhappy`` that blame a peer for a round that commits. They get a penalty."""
+    """Return the members of ``unhappy`` that blame a peer. They are penalised when the round commits."""
     found = []
     for member in unhappy:
         record = members.record(member)
@@ -199,9 +201,9 @@ def _spoilt_alone(head: Head, members: Members) -> list[MemberId]:
 
 
 def _fails_its_hosts(guest: MemberId, missed: frozenset[Replica], head: Head, members: Members) -> bool:
-    """Whether ``guest``, a catcher that sends zeros in the ring, voted no and accuses only contributors that
-    work: they are live, not stalled, and not in ``missed``, the replicas that contributors accuse. Such a
-    catcher must be penalised, or it could make every round fail (!)."""
+    """Whether ``guest``, a catching-up replica that sends zeros in the ring, voted no and blames only healthy
+    contributors. Those are live, not stalled, and not in ``missed``, the replicas that contributors blame.
+    Such a guest must be penalised, or it could make every round fail (!)."""
     record = members.record(guest)
     if guest in head.plan.contributors or record is None or not members.said_no(guest, head.round):
         return False

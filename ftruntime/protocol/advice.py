@@ -123,12 +123,12 @@ def _lacks_sums(head: Head, members: Members, catcher: Catcher) -> bool:
 
 
 def time_to_spare(t: Timeouts) -> float:
-    """Return the seconds by which a commit may be delayed without even a late round timing out (!)."""
+    """Return the seconds by which a commit can be delayed before the slowest round might time out (!)."""
     return (t.close - t.round) / 2
 
 
 def longest_wait(t: Timeouts) -> float:
-    """Return the seconds for which a commit is delayed at most for a catcher."""
+    """Return the longest time, in seconds, that a commit waits for a replica that is catching up."""
     return min(2 * t.chunk, time_to_spare(t))
 
 

@@ -117,7 +117,8 @@ def passes(config: JobConfig, step: Step) -> float:
 
 
 def _unfinished_first(config: JobConfig, ledger: Ledger, own: dict[Replica, Ranges]) -> dict[Replica, Ranges]:
-    """Return the assignment ``own``, with replicas moved from used-up streams to free ones with samples."""
+    """Return the sample assignment ``own``, after moving each replica whose data stream is exhausted to an
+    unassigned stream that still has samples, if there is one."""
     left = [end - cursor for cursor, end in zip(ledger, config.stream_ends, strict=True)]
     taken = {ranges[0].stream for ranges in own.values()}
     waiting = sorted((-left[s], s) for s in range(len(ledger)) if left[s] > 0 and s not in taken)

@@ -103,8 +103,8 @@ def is_stalled(penalty: Penalty, record: Record | None) -> bool:
 def reconsider(
     penalties: tuple[Penalty, ...], out: Collection[Replica], known: Iterable[Quarrel], round: Round
 ) -> tuple[Penalty, ...]:
-    """Return ``penalties`` revised for a new verdict: the culprits ``out`` also miss the next round, and the
-    other replicas of the step's ``known`` failed pairs may rejoin in it."""
+    """Return ``penalties`` with adjusted ends: the replicas in ``out`` also miss the round after ``round``.
+    Other replicas in ``known``, the pairs that failed to communicate in this step, may rejoin in it."""
     quarrelled = {replica for pair in known for replica in pair}
     found = []
     for member, until, strikes in ((p.member, p.until, p.strikes) for p in penalties):

@@ -69,7 +69,7 @@ class CatchUpPath:
         self.rounds[round] = msgspec.structs.replace(held, holding=holding, scalars=scalars)
 
     def broken(self, round: Round) -> bool:
-        """Whether ``round`` is held and some rank will never get all of it. This counts as a no vote."""
+        """Whether some rank will never get all sums of the buffered ``round``. This counts as a no vote."""
         held = self.rounds.get(round)
         return held is not None and held.holding is Holding.BROKEN
 

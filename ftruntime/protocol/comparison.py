@@ -160,9 +160,9 @@ class Comparison:
         return True
 
     def recompute(self, plan: Plan, out: list[Effect]) -> None:
-        """Order the microbatch that all contributors compute and compare, if it is due. Call it before
-        ``begin``. Only plans decide, never this rank's answers, as a replica's ranks must compute
-        together."""
+        """Order the test microbatch whose gradients all contributors compare, if it is due. Call this before
+        ``begin``. The decision depends only on plans, never on this rank's results, because all ranks of a
+        replica must compute together."""
         base = plan.base
         if _due(plan, self._recompute_every) and self._recomputing != base.lineage:
             self._recomputing, self._gradient_sums = base.lineage, b""

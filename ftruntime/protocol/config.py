@@ -108,7 +108,7 @@ class Ftar(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Origin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Where a job begins that goes on from a checkpoint of another one (design 3.9).
+    """The starting point of a job that continues from another job's checkpoint (design 3.9).
 
     step:    updates that its initial state contains
     ledger:  how far each stream has been trained; empty: none has begun

@@ -88,7 +88,8 @@ class Program(msgspec.Struct, frozen=True):
         return self.upgrades(of_job) + [f"the variable {name} has another value" for name in names]
 
     def other_tensor(self, of_job: Program) -> str:
-        """Return a clause ", since ..." on a tensor with another type, shape or placement, or ""."""
+        """Describe the first tensor whose type, shape or placement differs from the job's, as a clause ",
+        since ..." for a message. Return "" if no tensor differs."""
         for name in differing(self.tensors, of_job.tensors):
             return f", since {name} is {self.tensors[name]}, and was {of_job.tensors[name]}"
         return ""
@@ -166,7 +167,8 @@ def some(names: list[str]) -> str:
 
 
 def _unshared(words: list[str], others: list[str]) -> str:
-    """Quote a command line's ``words`` from the first that differs from ``others``, or from its option."""
+    """Return the command line ``words``, quoted, from the first word that differs from ``others``. If an
+    option such as ``--lr`` precedes that word, the option is included."""
     pairs = enumerate(zip(words, others, strict=False))
     first = next((at for at, (one, other) in pairs if one != other), min(len(words), len(others)))
     if first and words[first - 1].startswith("-"):

@@ -97,7 +97,7 @@ class Launch(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Hold(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Set up a buffer in which a catcher's rank holds the reduced gradients of ``plan.round``."""
+    """Set up a buffer for the summed gradients of ``plan.round``, at a rank that is catching up."""
 
     plan: Plan
     task: Task

@@ -68,8 +68,8 @@ class Ending:
         return self.state is EndingState.LINGERING and tag == self._number
 
     def timer(self, tag: int, config: JobConfig, out: list[Effect], counts: bool = True) -> None:
-        """Start the next ``linger`` period. The last one ``counts`` as waited unless a replica is paused,
-        since that replica will need the final state."""
+        """Handle the ``linger`` timer: count the elapsed period and start the next. ``counts`` is False while
+        a replica is paused, which extends the wait, since that replica will need the final state."""
         if self.awaits(tag):
             self._passed += int(counts)
             self._wait(config, out)
@@ -101,7 +101,8 @@ class Ending:
         return bool(is_safe) and self._over()
 
     def headless(self) -> bool:
-        """Whether this replica, which has the final state, may stop waiting for the store's lost head."""
+        """Whether this replica, which has the final state, has waited long enough to exit although the store
+        has lost the job's head."""
         return self._passed > 0 and self._over()
 
     def stranded(self, head: Head, config: JobConfig, members: Members, me: MemberId) -> bool:

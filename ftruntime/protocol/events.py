@@ -186,7 +186,8 @@ class Leave(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Grow(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """To the leader of a shrunk replica: a GPU is back. It restarts once a round is planned without it."""
+    """Tells the leader of a replica that lacks GPUs that one is available again. The replica restarts to use
+    the GPU once a round is planned without the replica."""
 
 
 class Pause(Event, frozen=True, array_like=True, tag=True, gc=False):

@@ -57,7 +57,8 @@ class Ballot:
 
 
 class RollCall:
-    """Tracks which ranks of a subtree have answered an order, and if one still computes a dropped round."""
+    """Tracks which ranks of a subtree have answered an order, and whether any of them is ``stalled``: still
+    computing a round that was dropped."""
 
     __slots__ = ("_missing", "stalled")
 

@@ -22,7 +22,8 @@ class Announcer:
         self.problem = ""
 
     def see(self, head: Head, out: list[Effect]) -> None:
-        """Log the head's latest rollback if it is new, or has opened the round in which this life joins."""
+        """Log the latest rollback once. A rollback from before this process started is logged only if it
+        opened the current round."""
         latest = 0 if head.rollback is None else head.rollback.round
         if latest != self._rollback and latest and (self._rollback is not None or latest == head.round):
             out.append(Note("rollback", head.round, describe_rollback(head)))

@@ -179,7 +179,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def sent_back(self) -> bool:
-        """Whether this is the ``recovering`` head of an operator's rollback, whose chain is already cut."""
+        """Whether a rollback that an operator ordered is in progress. Later commits are already removed."""
         return (
             self.status is Status.RECOVERING
             and self.rollback is not None
@@ -193,7 +193,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def known(self) -> tuple[int, int]:
-        """The ``order`` of this head, not counting a change that only marked it as ``Status.LOST`` (!)."""
+        """The (epoch, version) of this head, not counting a version that only set ``Status.LOST`` (!)."""
         return self.epoch, self.version - (self.status is Status.LOST)
 
     def current(self, member: MemberId) -> bool:

@@ -66,8 +66,9 @@ class LastSave:
 
 
 def holders_of(head: Head, members: Members) -> tuple[MemberId, ...]:
-    """Return the members that hold the end of the chain: the contributors, or while nobody trains, those
-    whose records say so and the last contributors that have not reported yet."""
+    """Return the members that have the newest committed state, normally the plan's contributors. If nobody
+    trains, they are the live members whose records show that state and, in a finished job, the last step's
+    contributors that have not reported yet."""
     if head.plan.contributors:
         return head.plan.contributors
     found = {record.member for record in members.live_records(head) if record.holds(head.end.lineage)}

@@ -141,7 +141,7 @@ class Leader(Orders):
         self._reconcile(out)
 
     def grow(self, out: list[Effect]) -> None:
-        """Ask to restart with a GPU that is back. If no GPU is missing, the event was for an earlier life."""
+        """Request a restart to use a recovered GPU. If no GPU is missing, ignore the event as stale."""
         if self.layout is not None and self._grow_after is None:
             self._grow_after = self._timed
             needs = f"min_replicas ({self._config.min_replicas}) train without it"
@@ -275,7 +275,7 @@ class Leader(Orders):
         self._reconcile(out)
 
     def done(self, number: int, failure: str, out: list[Effect], stalled: bool = False) -> None:
-        """Note that all ranks have done order ``number``, or the ``failure`` of one to save its shard."""
+        """Handle the answer to order ``number``: all ranks completed it, or a rank failed to save."""
         if failure:
             self._unsaved(number, failure, out)
         elif self._saving is not None and self._saving[0] == number:
@@ -379,7 +379,7 @@ class Leader(Orders):
                 out.append(Exit(self.announcer.describe_stranded(head), restart=False))
 
     def _stop(self, head: Head, out: list[Effect]) -> None:
-        """Exit for good after ``max_skipped`` non-finite steps in a row. Later lives do too (design 3.11)."""
+        """Exit for good, also if restarted, after ``max_skipped`` non-finite steps in a row (design 3.11)."""
         if 0 < self._config.max_skipped <= head.skipped and not head.finished:
             last = head.end.step
             reason = (
@@ -404,7 +404,7 @@ class Leader(Orders):
         out.append(Note("over", last.round, f"step {last.step}"))
 
     def _go(self, head: Head, out: list[Effect]) -> None:
-        """Exit if asked to leave or to restart with more GPUs, unless others may need this state (!)."""
+        """Exit if asked to leave or to restart with more GPUs, unless peers may need this replica (!)."""
         holder = head.plan.kind is not Kind.TRAIN and self.held.lineage == head.end.lineage
         needed = holder or self.run is not None or self.session.me in head.plan.contributors
         if self._leaving and not needed and head.status is Status.RUNNING:
@@ -416,8 +416,8 @@ class Leader(Orders):
                 out.append(Exit(f"{ENDED}, and {describe_saved(head)}", restart=True))
 
     def _may_grow(self, head: Head) -> bool:
-        """Whether the leader that planned the open round had seen this replica's request to grow. A leader
-        that has not seen it may be making this catcher a contributor at this moment (!)."""
+        """Whether this replica may restart with more GPUs, because the open round's planner saw its request
+        and left it out. A planner that missed the request may be making it a contributor right now (!)."""
         if self._grow_after is None or head.round <= self._grow_after or head.status is not Status.RUNNING:
             return False
         return bool(head.plan.contributors) and head.plan.catcher(self.session.me) is None
@@ -438,7 +438,7 @@ class Leader(Orders):
         return bool(holders) and all(map(members.leaving, holders))
 
     def _last_writer(self, head: Head) -> MemberId | None:
-        """Return the holder that is to save the newest state before all exit, or None if none is to."""
+        """Return the member that must save the newest state before all exit, or None if no save is due."""
         if not (self._config.save_last if head.finished else self._nobody_stays(head)):
             return None
         attempts = ATTEMPTS_AT_END if head.finished else ATTEMPTS_ON_NOTICE
@@ -460,7 +460,8 @@ class Leader(Orders):
         return not self._nobody_stays(head) and self._begin(head, out)
 
     def _prove(self, head: Head) -> bool:
-        """Order the test for admission if it is due. Later orders need not wait: a device works in order."""
+        """Order the ranks to run the admission test if it is due, and return whether it was due. Later orders
+        need not wait for the result, because a device runs its work in order."""
         if self.run is not None or self._paused or not self._prepared:
             return False
         order = self.admission.order(head, self.session.client.members, self.held.lineage)
@@ -500,7 +501,7 @@ class Leader(Orders):
                 out.append(SetTimer("rest", head.round, pause))
 
     def _watch_peers(self, head: Head, out: list[Effect]) -> None:
-        """Seal the round early if a peer voted no. The peer will not finish it, but this replica may have."""
+        """Begin to abort the round if a peer voted no. Sums that are already complete here are kept."""
         run = self.run
         if run is None or run.state is not RunState.RUNNING or run.round != head.round:
             return

@@ -325,7 +325,7 @@ class Member(Voter):
         return share.computed or (share.ring is not None and share.ring.ready == buckets)
 
     def applied(self, round: Round, out: list[Effect]) -> None:
-        """Take on the step and lineage of the state that the device now holds, and tell the leader."""
+        """Record the new step and lineage after the device has changed the state, and tell the leader."""
         change = self._change
         assert change is not None and change.round == round, "an answer to no order"
         self.step, self.lineage = change.step, change.lineage

@@ -69,7 +69,7 @@ class Seal(Message, frozen=True, array_like=True, tag=True):
 
 
 class StartFetch(Message, frozen=True, array_like=True, tag=True):
-    """Fetch the state (step, lineage) from ``donors``; repeated with other donors as they change.
+    """Tells the ranks to fetch the state (step, lineage) from ``donors``. It is resent if those change.
 
     number:      names this fetch among all of the replica's, so that a late answer is known as such
     checkpoint:  name of a recorded checkpoint to restore instead of fetching, or ""
@@ -117,7 +117,7 @@ class Prove(Message, frozen=True, array_like=True, tag=True):
 
 
 class Evict(Message, frozen=True, array_like=True, tag=True):
-    """The rank at ``position`` exits first, so that the launcher knows which node to replace."""
+    """Evicts a slow replica. Rank ``position`` exits first, so the launcher knows which node to replace."""
 
     position: Position
     reason: str
@@ -169,7 +169,7 @@ class Done(Message, frozen=True, array_like=True, tag=True):
 
 
 class Fetched(Message, frozen=True, array_like=True, tag=True):
-    """A whole subtree has staged its shards for fetch ``number``; or one rank of it cannot.
+    """Reports that all ranks of a subtree have their shards of fetch ``number``, or that a rank failed.
 
     ``accused``: donors that the rank could not reach.
     """
@@ -196,8 +196,8 @@ class Remark(Message, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Join(Message, frozen=True, array_like=True, tag=True, gc=False):
-    """To the left neighbour: the sender has entered ``round`` and grants all its receive slots. ``received``:
-    in a repeated Join, the number of chunks that have already arrived."""
+    """Tells the left neighbour that the sender has entered ``round``, and that its receive slots may be
+    written. In a repeated Join, ``received`` is the number of chunks that have already arrived."""
 
     round: Round
     replica: Replica

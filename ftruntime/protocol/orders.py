@@ -131,8 +131,8 @@ class Orders:
 
     @property
     def heeds_a_yes(self) -> bool:
-        """Whether a yes vote may trigger an order at once, because the head already shows the outcome of a
-        round that the ranks run or hold. Used by drivers that run some ranks ahead of others."""
+        """Whether a yes vote could make the leader issue an order at once, because the outcome of a round
+        that the ranks run or buffer is already known. Drivers that run some ranks ahead of others use it."""
         head = self.session.client.head
         if head is None or self._order is not None:
             return False
@@ -229,7 +229,7 @@ class Orders:
             self._seal(run, without_fault(reason), out)
 
     def _seal(self, run: Run, report: ErrorReport, out: list[Effect]) -> None:
-        """First phase of giving up (!): all ranks stop accepting chunks, then report what they have."""
+        """Begin to abort the round (!): tell all ranks to stop accepting chunks and report what they have."""
         run.move(RunState.SEALING)
         run.report = report
         if self.session.me.replica in report.accused:
@@ -349,8 +349,8 @@ class Orders:
             out.append(Exit(reason, restart=True, overdue=True))
 
     def _call_roll(self, out: list[Effect]) -> None:
-        """Check that all ranks respond. In a contributor, a missing vote reveals a hung rank. In a holder,
-        donor or catcher it would go unnoticed and leave the replica unusable."""
+        """Ask all ranks to respond, to detect a hung rank in a replica that is not training. In training a
+        missing vote reveals such a rank; otherwise it would go unnoticed and leave the replica unusable."""
         if self._enlisted and self.run is None and not self._roll:
             self._next_order += 1
             self._roll = self._next_order
@@ -364,7 +364,7 @@ class Orders:
         self.tap_lag = self.tap_lag.answered(self._config, self._begun, out)
 
     def _note_stall(self, number: int, stalled: bool) -> None:
-        """Record which dropped round a rank still computes, if order ``number`` was answered ``stalled``."""
+        """Record whether a rank is still computing a dropped round, from the answer to order ``number``."""
         order = self._order
         run = self.run
         if not stalled:
@@ -467,8 +467,8 @@ class Orders:
         return True
 
     def _hold_on(self, head: Head, out: list[Effect]) -> None:
-        """Keep holding new rounds while the ranks install or apply. Otherwise a slow apply would leave a gap
-        in a catch-up path that reaches the end of the chain."""
+        """Have the ranks buffer a new round's sums even while they install a state or apply an earlier round.
+        Otherwise a slow apply would make a replica that is catching up miss a round."""
         plan = head.plan
         if head.status is not Status.RUNNING or plan.round <= self._begun or self.run is not None:
             return
@@ -514,8 +514,8 @@ class Orders:
         return spare and head.closes == 0 and plan.ranges_of(me) != self._spoilt
 
     def _refuse(self, head: Head, plan: Plan, out: list[Effect]) -> None:
-        """Vote no on a plan that wrongly presumes that this replica holds the base (!). If the held round
-        that leads to the base is still arriving, wait for that instead."""
+        """Vote no on a plan that starts from a state which this replica does not have (!). If the summed
+        gradients that lead to that state are still arriving, wait for them instead."""
         if self.way.pending(head, self.held.lineage) is not None:
             for round in self.way.rounds:
                 self._wait_for(round, out)
@@ -556,7 +556,8 @@ class Orders:
             self._call_roll(out)
 
     def _catch_up(self, head: Head, plan: Plan, catcher: Catcher, out: list[Effect]) -> None:
-        """Hold this round's sums, and fetch the state that the plan names unless the held rounds suffice."""
+        """Buffer this round's summed gradients, and start fetching the state that the plan names, unless the
+        buffered rounds are enough to catch up."""
         way, fetch = self.way, catcher.fetch
         # A staged state is being installed; another fetch would leave it partly installed (!).
         going = (way.target is None or way.staged) and not way.gap(head, self.held.lineage)

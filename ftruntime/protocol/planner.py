@@ -46,7 +46,7 @@ class Members(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def has_unproven(self) -> bool:
-        """Whether a life has yet to pass the admission test, which is rare and cheap to check."""
+        """Whether any replica has yet to pass the admission test. This is a cheap check for a rare case."""
         return any(record.proof is not None and not record.proof.admitted for record in self.records)
 
     def live_records(self, head: Head) -> list[Record]:
@@ -96,7 +96,7 @@ class Members(msgspec.Struct, frozen=True, dict=True):
         return Founding(config, head, base, self.live_records(head), unwell)
 
     def layouts(self, among: Collection[MemberId]) -> dict[Replica, ShrunkLayout]:
-        """Return the layouts of the shrunk members in ``among``. Earlier incarnations' do not apply."""
+        """Return the GPU layout of each member of ``among`` that lacks GPUs, ignoring its older records."""
         return {
             r.member.replica: r.layout for r in self.records if r.layout is not None and r.member in among
         }
@@ -263,7 +263,8 @@ def _catch_up_plan(
     members: Members,
     restore: str,
 ) -> Plan:
-    """Return a plan that only hands the base to catchers: too few can train (!), or the job has ended."""
+    """Return a plan without training, in which replicas only fetch the state ``base``. It is used when too
+    few replicas can train (!), or the job has ended."""
     if not restore and not holders:
         restore = head.stored(base.lineage)
     why = "is the last" if head.finished else f"needs {config.min_replicas} replicas"
@@ -329,7 +330,8 @@ def _catcher(
 
 
 def _tap(head: Head, record: Record, taps: tuple[MemberId, ...]) -> MemberId | None:
-    """Choose which of ``taps`` forwards sums to a catcher: the same as before, or the next if that failed."""
+    """Choose the contributor in ``taps`` that forwards summed gradients to the replica of ``record``. The
+    last round's choice is kept, unless the forwarding failed: then the next contributor is chosen."""
     if not taps:
         return None
     last = head.plan.catcher(record.member)

@@ -156,8 +156,9 @@ def floors(coarse: bool) -> Floors:
 
 
 def joint_noise(of_job: Noise, own: Noise) -> Noise:
-    """Return the job's noise, raised to a replica's ``own`` noise but at most ``NOISE_GROWTH`` times. A host
-    that computes random results must not widen its own tolerance that way (!)."""
+    """Return, for each part of a gradient, the larger of the job's and the replica's ``own`` run-to-run
+    noise. It is capped at ``NOISE_GROWTH`` times the job's, so that a host that computes random results
+    cannot widen its own tolerance (!)."""
     if not of_job:
         return own
     pairs = zip_longest(_evened(of_job), own, fillvalue=0.0)

@@ -199,7 +199,7 @@ class Ring(RingTimeouts):
         return self.waiting(source, message, now, out)
 
     def join(self, message: Join, now: float, out: list[Effect]) -> bool:
-        """Start to send, as the right neighbour grants its slots. On a repeat, resend unacked chunks.
+        """Start sending once the right neighbour has joined. A repeated Join resends unacked chunks.
 
         With a single slot nothing can be resent: the slot is freed as soon as its transfer ends.
         """
@@ -340,7 +340,7 @@ class Ring(RingTimeouts):
     def peer_lost(
         self, replica: Replica, incarnation: Incarnation, reason: str, now: float, out: list[Effect]
     ) -> bool:
-        """Fail the round if a lost neighbour is still needed. Returns False if the life is no neighbour."""
+        """Fail the round if a lost neighbour is still needed. Return whether the peer is a neighbour."""
         left = self.is_left(replica, self.round, incarnation)
         right = self.is_right(replica, self.round, incarnation)
         self.left_up &= not left

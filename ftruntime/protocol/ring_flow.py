@@ -80,7 +80,8 @@ FLOW_SLOTS: Final = (
 
 
 class Flow:
-    """Counts one rank's chunks in one round, and makes the moves that they allow. ``copy.copy`` copies it.
+    """Does one rank's flow control in one round: it counts chunks, and consumes, sends and acknowledges them
+    as slots and credits allow. ``copy.copy`` makes an independent copy.
 
     received, consumed:  chunks 0 .. n-1 arrived from the left neighbour / used up
     acknowledged:        what the left neighbour has been told of ``consumed``
@@ -220,7 +221,7 @@ class Flow:
             self._own_end += piece.per_step
 
     def _post_filled(self, out: list[Effect]) -> None:
-        """Transfer what is filled, as far as the credits reach."""
+        """Send the chunks that wait in send slots, as many as the flow-control credits allow."""
         while self.posted < self.filled and self.posted < self._credit_end:
             give = self.posted
             self.posted = after = give + 1

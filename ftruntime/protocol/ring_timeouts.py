@@ -154,7 +154,8 @@ class RingTimeouts(Flow):
         self._wait_state = WAIT_MOVES[self._wait_state, sign]
 
     def _settle(self) -> None:
-        """Forget probes and return to ON_TIME if there was progress, so that the hot path need only count."""
+        """If the ring has advanced since the last call, discard pending probes and return to ON_TIME. This is
+        done lazily, so that the hot path only increments counters."""
         moved = self.received + self.acked + self.freed + self.ready + self.joined
         if moved != self._mark:
             self._mark = moved
@@ -270,7 +271,7 @@ class RingTimeouts(Flow):
         out.append(Send(to, Waiting(self.round, self.me.incarnation, self._blamed(side))))
 
     def _repeat(self, left: bool, right: bool, out: list[Effect]) -> None:
-        """Resend to a neighbour that waits for this rank while this rank waits for it: a message was lost.
+        """Resend the last messages if this rank and a neighbour wait for each other, as one was lost.
 
         If that does not help, this rank can only conclude that the neighbour or the link is at fault.
         """

@@ -156,7 +156,8 @@ class Session:
         self._look(out)
 
     def unanswered(self, number: int, out: list[Effect]) -> None:
-        """Act on a request's timeout: write the record again, or after a CAS or a re-read, read again."""
+        """Handle the timeout of store call ``number``. A write of the record is repeated; a compare-and-set
+        or a repeated read is followed by a new read."""
         call = self.client.expired(number)
         if call is None or self.phase is Phase.GONE:
             return
@@ -198,8 +199,8 @@ class Session:
             self._look(out)
 
     def simplify(self, unawaited: Collection[str]) -> tuple[int, ...]:
-        """Discard state without effect (see ``Rank.simplify``): a deferred intent of a past round, which is
-        never retried, and a count of ``lone_polls`` beyond the one that allows a rebuild."""
+        """Discard state that cannot affect behaviour (see ``Rank.simplify``): drop a deferred intent of a
+        past round, which is never retried, and cap ``lone_polls`` at the count that allows a rebuild."""
         head, put_off, t = self.client.head, self._put_off, self._config.timeouts
         self._lone_polls = min(self._lone_polls, math.ceil(t.rollback_grace / t.poll))
         if put_off is not None and head is not None and put_off.round < head.round:
@@ -364,8 +365,8 @@ class Session:
         self._leave(reason, out, restart)
 
     def _found(self, out: list[Effect]) -> None:
-        """Create the job in a store without a head or, if the job existed before (!), wait for the
-        rebuild."""
+        """Create the job in an empty store. If the job may have existed before (!), the store has lost its
+        data, so take part in rebuilding the head instead."""
         unheard = self.client.head is None and not self._heads_heard_of()
         if unheard and (self._attempt == 0 or self._confirmed):
             self._cas(genesis(self._config, self._until), out)

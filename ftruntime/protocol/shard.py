@@ -41,7 +41,7 @@ MOVES: dict[Phase, Phase] = {Phase.NEW: Phase.IDLE, Phase.IDLE: Phase.CHANGING, 
 
 
 class Change:
-    """An order that changes the state, while the device carries it out. Never modified."""
+    """An immutable record of the state change that the device is running, and the state that it leads to."""
 
     __slots__ = ("lineage", "order", "round", "step")
 

@@ -100,8 +100,8 @@ class Share:
         return other
 
     def image(self) -> tuple[object, ...]:
-        """Return this share's progress, without its ring and the values of its scalars. Shares at equivalent
-        places in the tree behave identically if their images and those of their rings are equal."""
+        """Return a snapshot of this rank's progress in the round, without the ring and the scalars' values.
+        Ranks at equivalent places in the tree behave alike if these and their rings' snapshots are equal."""
         source = None if self.source is None else self.source.image()
         return (
             self.state,
@@ -114,7 +114,7 @@ class Share:
         )
 
     def become(self, image: tuple[Any, ...]) -> None:
-        """Take on the progress, but not the scalars, of the equivalent share that returned ``image``."""
+        """Restore the progress from ``image``, an equivalent rank's snapshot. Scalars are not copied."""
         self.state, self.said_no, self.sealing, self.spoilt, _, source, self.whole_at = image
         if self.source is not None:
             self.source.become(source)

@@ -23,7 +23,7 @@ from .ids import Position
 
 
 class ShrunkLayout(msgspec.Struct, frozen=True, array_like=True):
-    """How one life of a replica differs from a whole one.
+    """Describes a replica that runs with some of its GPUs missing. It is fixed until the next restart.
 
     missing:     positions without a GPU
     speed:       samples a second, relative to a whole replica

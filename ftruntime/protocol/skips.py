@@ -33,7 +33,7 @@ def ahead(ledger: Ledger, skips: Ranges) -> Ranges:
 
 
 class Gaps:
-    """The skipped ranges that lie ahead of ``ledger``, and the mapping of dealt ranges past them."""
+    """Shifts assigned sample ranges past the ranges to skip (*gaps*) that ``ledger`` has not reached yet."""
 
     def __init__(self, ledger: Ledger, skips: Ranges) -> None:
         self._by_stream: dict[int, list[SampleRange]] = {}
@@ -41,7 +41,7 @@ class Gaps:
             self._by_stream.setdefault(gap.stream, []).append(gap)
 
     def around(self, dealt: Mapping[Replica, Ranges]) -> dict[Replica, Ranges]:
-        """Move ranges that were dealt without regard to the gaps to the samples that are really trained."""
+        """Return each replica's ``dealt`` ranges, shifted and split so that they avoid skipped samples."""
         return {
             replica: tuple(piece for r in ranges for piece in self._pieces(r))
             for replica, ranges in dealt.items()

@@ -70,8 +70,8 @@ class TapLag(NamedTuple):
         return self.state in (Lag.AWAITED, Lag.OVERDUE) and round <= self.until
 
     def late(self, config: JobConfig, round: Round, steps: int, broken: bool, out: list[Effect]) -> TapLag:
-        """Log that the sums are ``steps`` late in ``round``, and move to CALLING if they are too late or
-        ``broken``, which means that some will not come."""
+        """Handle summed gradients that arrive ``steps`` late: log that once. If they are too late, or some
+        are lost (``broken``), move to CALLING, the first step in asking the other replicas to wait."""
         if steps < LATE_STEPS or not config.served_rounds or self.state is not Lag.KEEPS_UP:
             return self
         rounds = WINDOWS * config.catch_up.window
@@ -83,8 +83,8 @@ class TapLag(NamedTuple):
         return self._replace(named=True)
 
     def trailed(self, config: JobConfig, round: Round, trails: bool, out: list[Effect]) -> TapLag:
-        """Count the consecutive rounds in which the catcher ``trails`` the others. Even a constant delay
-        would keep it from ever contributing."""
+        """Count the consecutive rounds in which this replica is behind (``trails``), and treat it as late
+        after ``TRAILING_ROUNDS``. Even a constant delay would keep it from ever contributing."""
         lag = self._replace(trailing=self.trailing + 1 if trails else 0)
         return lag.late(config, round, LATE_STEPS, True, out) if lag.trailing >= TRAILING_ROUNDS else lag
 
@@ -93,7 +93,7 @@ class TapLag(NamedTuple):
         return self._moved(Lag.AWAITED).begun(config, round, out) if self.state is Lag.CALLING else self
 
     def begun(self, config: JobConfig, round: Round, out: list[Effect]) -> TapLag:
-        """Note that the ranks begin to receive the sums of ``round``, and time it if the others wait."""
+        """Note that the ranks begin to receive ``round``'s sums. Set a timer if peers wait for them."""
         if self.state is Lag.OVERDUE:
             return self._moved(Lag.SILENT)
         if not self.is_awaited(round):

@@ -47,7 +47,7 @@ def _whole(share: Share) -> bool:
 
 
 def image(member: Member) -> tuple[object, ...]:
-    """Return the state of a resting ``member`` without its position. Equal images behave equally."""
+    """Return a snapshot of a ``resting`` rank without its position. Ranks with equal ones behave alike."""
     change = member._change
     assert change is not None and resting(member), "only a rank that rests can be compared"
     order = (change.order, change.step, change.lineage, change.round)

@@ -33,7 +33,7 @@ from .skips import Gaps
 
 
 class Claim(NamedTuple):
-    """One life's test ``result``, its ``record``, and what it knows of the script's noise (``standard``)."""
+    """Holds a replica's ``record``, its admission test ``result``, and the gradient noise that it expects."""
 
     record: Record
     result: Result
@@ -41,7 +41,7 @@ class Claim(NamedTuple):
 
 
 def objection(own: Claim, theirs: Claim) -> str:
-    """Return why the life with the claim ``own`` must not train with that of ``theirs``, or "" if it may."""
+    """Compare two replicas' test results. Return why ``own`` must not train with ``theirs``, or ""."""
     found = compared(own.record.description, theirs.record.description)
     # Gradients of zeros show no noise, so the job may have begun without knowing its own.
     is_measured = bool(theirs.standard.noise)
@@ -61,7 +61,8 @@ def objection(own: Claim, theirs: Claim) -> str:
 
 
 def objection_to_description(found: Differences) -> str:
-    """Return why the differences ``found`` bar a life whose results cannot be compared, or ""."""
+    """Return why a replica must not join, given the differences ``found`` between its script and the job's,
+    or "" if it may. This decides when their gradients cannot be compared."""
     if found.conflicts or not found.edits:
         return "; ".join(found.conflicts)
     return f"its results cannot be compared with the job's, and {'; '.join(found.edits)}"
@@ -119,7 +120,7 @@ def are_twins(one: Record, other: Record) -> bool:
 
 
 def reference_among(claims: Sequence[Claim]) -> Claim:
-    """Choose the reference among the ``claims`` of new lives, none of which takes precedence.
+    """Choose the test result that the others must match, among the ``claims`` of equally new replicas.
 
     If a majority agrees, the others are wrong. Otherwise the most frequent program counts as the job's. If
     the lives that run it have no majority either, results depend on the replica, as with per-replica seeds.
@@ -170,8 +171,8 @@ def _median_standard(claims: Sequence[Claim]) -> Standard:
 
 
 def witness_of(config: JobConfig, plan: Plan, records: Sequence[Record]) -> Record | None:
-    """Return the record of the witness, or None: a contributor with whole microbatches, which any replica can
-    compute again, and if possible one that lacks no GPU."""
+    """Return the record of the *witness*, the contributor whose gradients joining replicas must reproduce, or
+    None. It must train whole microbatches, which any replica can repeat, and preferably lacks no GPU."""
     able = (
         record
         for record in records
@@ -208,7 +209,7 @@ def common_claims(config: JobConfig, head: Head, base: Base, records: Sequence[R
 
 
 class Founding:
-    """Compares the results of the live ``records`` that hold ``base`` before any of them trains on it.
+    """Decides which replicas may start training from the state ``base``, by comparing their test results.
 
     Nobody waits for the ``unwell`` members, which have failed a round and may hang.
     """
@@ -263,7 +264,7 @@ class Founding:
         return reference_among(allowed) if allowed else None
 
     def agreeing(self, reference: Claim | None) -> list[MemberId]:
-        """Return the members to whose claims ``reference`` has no objection."""
+        """Return the members whose test results agree with ``reference``."""
         return [m for m, claim in self.claims.items() if reference and not objection(claim, reference)]
 
     def vetted(self, able: list[MemberId], min_replicas: int) -> list[MemberId]:

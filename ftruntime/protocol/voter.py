@@ -42,7 +42,8 @@ class Voter(Shard):
             self._cast_seal(source[1], message.round, message.complete, message.scalars, out)
 
     def _retire_before(self, share: Share, right: MemberId, out: list[Effect]) -> None:
-        """Free the older rounds kept for neighbour ``right``, if it contributes now and so has them."""
+        """Free the buffers of earlier rounds that were kept for the neighbour ``right``. This happens only if
+        it contributes to the round of ``share``, which shows that it no longer needs them."""
         if right in share.plan.contributors:
             for round, older in list(self.shares.items()):
                 past = round < share.plan.round and older.state is ShareState.APPLIED
@@ -139,7 +140,7 @@ class Voter(Shard):
         self._progress(share, out)
 
     def _seal(self, source: Address, message: m.Seal, now: float, out: list[Effect]) -> None:
-        """First phase of giving up (!): from here on no chunk is accepted or acknowledged."""
+        """Begin to abort a round (!): stop accepting and acknowledging its chunks, and answer the leader."""
         share = self.shares[message.round]
         share.sealing = True
         self._take_seal(share, out)
@@ -234,8 +235,9 @@ class Voter(Shard):
         self._progress(share, out)
 
     def _leave_if_outvoted(self, out: list[Effect]) -> None:
-        """Exit if this rank's checksums were outvoted or split the job, but only once the round is given up,
-        when all peers know that too. An outvoted replica restarts and fetches the majority's state."""
+        """Exit if this rank's checksums differ from the majority's, or a strict comparison found no majority.
+        The exit waits until the round is dropped, when all peers know the result too. An outvoted replica
+        restarts and fetches the majority's state."""
         found = self._comparison
         if (
             found is not None

@@ -28,7 +28,7 @@ class DamagedLog(ValueError):
 
 
 class WriteAheadLog:
-    """Appends records to ``path``; ``size`` in bytes. Raises OSError when the disk fails."""
+    """Appends records to the file ``path``, which has ``size`` bytes. Raises OSError when the disk fails."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

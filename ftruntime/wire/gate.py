@@ -50,7 +50,7 @@ class OwnerReply(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 @dataclass
 class _Candidate:
-    """A connection that is not admitted yet. The sponsors in ``asked`` have yet to say if it is theirs."""
+    """A connection that awaits admission. The processes in ``asked`` have yet to say if they opened it."""
 
     sock: socket.socket
     source: SocketAddress

@@ -113,9 +113,9 @@ def prove(token: bytes, role: str, asked: bytes, given: bytes, who: PeerIdentity
 
 
 class Handshake:
-    """Carries one connection through the handshake, and then gives it to ``met``.
+    """Authenticates one connection, and then passes it to the callback ``met``.
 
-    ``decode`` is for what comes afterwards. ``failed`` is called once, with the reason, if that fails.
+    ``decode`` decodes later messages. If the handshake fails, ``failed`` is called once with the reason.
     """
 
     def __init__(

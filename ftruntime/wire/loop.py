@@ -101,7 +101,7 @@ class Loop:
             self._selector.register(sock, mask, act)
 
     def forget(self, sock: socket.socket | int) -> None:
-        """Watch ``sock`` no more; it is still open."""
+        """Stop watching ``sock``, without closing it."""
         self._rewatched = True
         try:
             self._selector.unregister(sock)

@@ -80,8 +80,8 @@ class _Pipe:
 
 
 def send_pages(sock: socket.socket, view: memoryview) -> int:
-    """Do what ``sock.send(view)`` does. Where the system forbids the way through a pipe, as some containers
-    do, the bytes are copied."""
+    """Send like ``sock.send(view)``, but without copying, by splicing the pages through a pipe. Where the
+    system forbids that, as some containers do, the bytes are copied."""
     pipe = _pipe()
     if pipe is not None:
         if (sent := pipe.send(sock, view)) is not None:

@@ -54,7 +54,7 @@ if INTERPRETED:
         time.sleep(REST_S)
 
     def acquire() -> None:
-        """Python needs no fence."""
+        """Do nothing: an interpreted kernel needs no memory fence."""
 
     def clock_ns():
         return tl.full([], time.monotonic_ns(), tl.int64)
@@ -69,7 +69,7 @@ else:
 
     @triton.jit
     def rest():
-        """Do not fill the bus with reads of a word that has not changed."""
+        """Sleep for about 100 ns between polls of a flag, so that polling does not flood the bus."""
         tl.inline_asm_elementwise(
             "nanosleep.u32 100; mov.u32 $0, 0;", "=r", [], dtype=tl.int32, is_pure=False, pack=1
         )

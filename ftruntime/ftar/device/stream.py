@@ -153,7 +153,7 @@ def synchronize_stream(device: Any) -> None:
 
 
 def thread_setup(device: torch.device) -> Callable[[], None]:
-    """Return a function that gives the thread which calls it the current thread's device and stream."""
+    """Capture this thread's stream, and return a function that sets it and ``device`` in another thread."""
     if device.type == "cpu":
         return lambda: None
     current = torch.accelerator.current_stream(device)

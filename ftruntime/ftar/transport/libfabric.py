@@ -73,7 +73,7 @@ def require_guarded(has_agent: bool) -> None:
 
 
 class Handshakes:
-    """Makes the first contact of nixl's ``agent`` with each peer."""
+    """Runs the first handshake of a nixl ``agent`` with each peer, on a thread, so that it can time out."""
 
     def __init__(self, agent: Any) -> None:
         self._agent = agent
@@ -101,6 +101,6 @@ class Handshakes:
         self._answered.add(name)
 
     def close(self) -> None:
-        """Wait for the handshakes that were given up, because nixl crashes if Python exits under them."""
+        """Wait for handshakes that timed out but still run: nixl crashes if Python exits during one."""
         self._threads.shutdown()
         del self._agent

@@ -144,6 +144,6 @@ def warning(found: list[Transport], library: Path, devices: Path = RDMA_DEVICES)
 
 
 def _may_lock_all() -> bool:
-    """Return whether this process has the capability IPC_LOCK, which lifts the limit."""
+    """Return whether this process has the capability IPC_LOCK, which lifts the limit on locked memory."""
     effective = re.search(r"^CapEff:\s*(\w+)", Path("/proc/self/status").read_text(encoding="utf-8"), re.M)
     return effective is not None and bool(int(effective[1], 16) >> 14 & 1)

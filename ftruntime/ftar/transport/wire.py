@@ -30,8 +30,8 @@ class Quiet(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
-    """Sends a Join to the left neighbour, together with the sender's ``Wire.card``, which says where its
-    receive slots are now."""
+    """Permits the left neighbour to write into the sender's receive slots. It carries the ring's ``join``
+    message, and the ``card`` (connection details) that says where those slots are now."""
 
     join: Join
     card: bytes

@@ -64,7 +64,8 @@ class Book:
         return _report(self.opened(kv))
 
     def stands(self, kvs: Iterable[Any], watches: bool = True) -> CurrentState:
-        """Decode the entries ``kvs`` into endpoints, and with ``watches`` the head, records and leases."""
+        """Decode etcd's entries ``kvs`` into a ``CurrentState``. It has the ranks' endpoints and, if
+        ``watches`` is set, the head, records and leases."""
         head, records, leased, seats = None, [], [], []
         for kv in kvs:
             body = self.opened(kv)

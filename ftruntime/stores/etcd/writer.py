@@ -101,7 +101,8 @@ class Writer:
     # -- records and leases --------------------------------------------------------------------
 
     def put(self, request: s.Put) -> s.PutDone:
-        """Write a record and delete earlier lives' ones. Incarnation 0 deletes none and is never refused."""
+        """Write a member's record, and delete the records of its earlier incarnations. An unregistered
+        process (incarnation 0) deletes nothing and is never refused."""
         member = request.record.member
         write = self._book.put(self._keys.key("register", "record", *_pair(member)), request.record)
         if member.incarnation == 0:

@@ -51,8 +51,8 @@ class Patience:
 
 
 class TcpBackend:
-    """The register of ``job`` in the TCPStore at ``endpoint``. Without ``watches``, only endpoints are
-    delivered."""
+    """Keeps the head, records and leases of ``job`` in the TCPStore at ``endpoint``. If ``watches`` is False,
+    ``watch`` reports only the endpoints of ranks."""
 
     def __init__(self, endpoint: Endpoint, token: bytes, job: str, watches: bool = True) -> None:
         self._line, self._watching = Line(endpoint, token, job), Line(endpoint, token, job)

@@ -28,7 +28,8 @@ _SIGNATURE: Final = struct.Struct("=H2x4s120xBBH4x80s")
 
 
 class GuardedStore:
-    """A TCPStore behind a gate. It listens ``at`` at once, but clients wait for ``serve``. Raises OSError.
+    """A TCPStore that accepts only the job's processes. It listens on the endpoint ``at`` immediately, but
+    clients wait until ``serve`` is called. Raises OSError.
 
     token:        lets other processes vouch for their connections (``gate.Sponsor``); empty if none may
     descendants:  whether the descendants of this process are admitted
