@@ -183,7 +183,7 @@ class Commands(click.Group):
 
 
 def _end_on_full_disk(error: OSError) -> NoReturn:
-    """Say that the disk is full, and exit. The error names no file if that file was open already."""
+    """Report that the disk is full, and exit. The file is named if known; an already open file is not."""
     target = error.filename or "its output"
     with contextlib.suppress(OSError):
         click.echo(f"fthsdp: cannot write {target}: {error.strerror}; make room, and run it again", err=True)
@@ -195,7 +195,7 @@ def _end_on_full_disk(error: OSError) -> NoReturn:
 
 
 def _import_shadowed() -> None:
-    """Import those of our packages that a module in the working directory or on PYTHONPATH would hide."""
+    """Import each fthsdp package that a same-named module in the working directory or PYTHONPATH hides."""
     for name in SHADOWED:
         ours = PathFinder.find_spec(name, [str(ROOT)])
         found = None if name in sys.modules else importlib.util.find_spec(name)

@@ -245,7 +245,8 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
             write_evaluation(self, earlier)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
-        """Evaluate and save at the main replica, which may have just restarted. All load the best model."""
+        """Finish training: the main replica evaluates and saves, even if it has just restarted. With
+        ``load_best_model_at_end``, every replica loads the best model."""
         self._at_step(self.job.step)
         self._set_writes(self.job.in_main_replica)
         if self.args.load_best_model_at_end:

@@ -119,11 +119,11 @@ class MegatronJob(Job):
         return results
 
     def after_loop(self) -> None:
-        """Leave the model with its newest parameters."""
+        """Gather the updated parameters after the last step, so that the model is up to date."""
         self._gather_parameters()
 
     def pause(self) -> AbstractContextManager[None]:  # type: ignore[override]
-        """See ``Job.pause``. Inside, the model has its newest parameters."""
+        """Gather the updated parameters into the model, and return the context manager of ``Job.pause``."""
         self._gather_parameters()
         return super().pause()
 
@@ -147,7 +147,7 @@ class MegatronJob(Job):
 
 
 class _BySamples:
-    """Presents Megatron's scheduler as one that is stepped without an argument."""
+    """Wraps Megatron's scheduler, which counts samples, so that ``step()`` advances it by a global batch."""
 
     def __init__(self, scheduler: Any, global_batch: int) -> None:
         self._scheduler = scheduler

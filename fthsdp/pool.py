@@ -42,7 +42,7 @@ def process_pool(jobs: int, tasks_each: int | None = None) -> Iterator[ProcessPo
 
 
 def _obey_the_parent() -> None:
-    """Leave Ctrl-C to the parent, and exit with it: an orphan would finish its work and wait for ever."""
+    """Make this worker ignore Ctrl-C and exit when its parent does. An orphan would wait for ever."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     Thread(target=_end_with_the_parent, name="parent", daemon=True).start()
 

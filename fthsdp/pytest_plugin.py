@@ -84,7 +84,8 @@ def _is_our_option(word: str) -> bool:
 
 
 def _is_suite_base(cls: type) -> bool:
-    """Recognise ``conformance.suite.Conformance`` without importing it. A project may have a namesake."""
+    """Return whether ``cls`` is fthsdp's ``conformance.suite.Conformance``, without importing that module.
+    The attributes are checked too, since a project may have its own module of that name."""
     return cls.__module__ == "conformance.suite" and {"CAPABILITIES", "SEAMS"} <= vars(cls).keys()
 
 

@@ -21,7 +21,7 @@ HEADER_BYTES: Final = _HEADER.size
 
 
 def refusal(number: object, known: int, key: str = "format") -> str:
-    """Return why format ``number`` cannot be read, to follow the file's name, or "" if it can.
+    """Return an error text to append to a file's name if its format ``number`` is unreadable, or else "".
 
     known: the highest format that the reader supports
     """

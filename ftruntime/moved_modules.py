@@ -40,7 +40,8 @@ class MovedModules:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        """Replace the empty ``module`` with the moved one. Python returns what ``sys.modules`` holds."""
+        """Import the module by its new name, and put it in ``sys.modules`` in place of the empty ``module``.
+        The import statement returns whatever is there."""
         moved = import_module(new_names()[module.__name__])
         for old, new in new_names().items():
             # A package that became one module has no path in which Python would look for its files.

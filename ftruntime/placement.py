@@ -21,7 +21,7 @@ Place = tuple[str, ...]
 
 
 class Host(NamedTuple):
-    """A host that a replica can have. The higher its ``flaw``, the later it is used."""
+    """Describes a candidate host for a replica. Hosts with a lower ``flaw`` score are preferred."""
 
     name: str
     place: Place = ()

@@ -60,15 +60,15 @@ class Exchange(Protocol):
 
 
 class HeldRound(Protocol):
-    """A learner's buffer for the sums of one round."""
+    """Buffers the summed gradients of one round at a rank that is catching up."""
 
     def store(self, index: int, data: Any) -> None:
         """Keep summed chunk ``index``, counted in the order in which the forwarding rank finishes chunks."""
 
 
 class Device(Protocol):
-    """One rank's device and its share of the host. Allocating methods raise the device's out-of-memory
-    error and then have changed nothing."""
+    """The interface to one emulated rank's GPU and its share of host memory. If an allocation fails, the
+    method raises the device's out-of-memory error and changes nothing."""
 
     step: Step
     lineage: Lineage
@@ -132,7 +132,7 @@ class Device(Protocol):
         """Allocate memory for a range of a fetched state that has arrived, and keep it for ``install``."""
 
     def unstage(self, lineage: Lineage) -> None:
-        """Free what is staged, if anything is."""
+        """Free any fetched or restored data of the state ``lineage`` that is waiting for ``install``."""
 
     def restore(self, lineage: Lineage, state: Any, now: float) -> float:
         """Allocate memory for a whole ``state`` from a checkpoint, and keep it for ``install``."""
@@ -173,7 +173,7 @@ class Summing(NamedTuple):
 
     @property
     def ready(self) -> int:
-        """How many leading gradients are complete, or will be after their events."""
+        """The number of leading gradient buckets that may be read once their events have fired."""
         return len(self.sums) if self.events is None else len(self.events)
 
     def event(self, bucket: int) -> Any:
@@ -235,7 +235,7 @@ AllReduceFactory: TypeAlias = Callable[[MemberId, AllReduceOptions], AllReduce]
 
 @runtime_checkable
 class OffersSumBuffers(Protocol):
-    """An ``AllReduce`` that is faster with sums in memory of its own."""
+    """An ``AllReduce`` that offers its own output buffers, because it is faster when it sums into them."""
 
     def sum_buffers(self, sizes: Sequence[int]) -> Sequence[Any] | None:
         """Return buffers for one round's ``Summing.sums``, or None if any memory will do. They are free again

@@ -29,8 +29,8 @@ class ShrinkRules(msgspec.Struct, frozen=True):
     format: int = FORMAT
 
     def left_out(self, lost: Collection[int]) -> tuple[int, ...]:
-        """Return the fewest positions to drop, ``lost`` among them, for a layout that trains. Raises
-        ValueError if there is none."""
+        """Return the fewest ranks to drop, including the ``lost`` ones, so that the rest of the replica can
+        still train. Raises ValueError if no such layout exists."""
         if self.refusal:
             raise ValueError(self.refusal)
         intact = [group for group in self.groups if not any(position in lost for position in group)]

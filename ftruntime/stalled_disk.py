@@ -24,13 +24,14 @@ class DiskCalls:
         self._newest_ended.set()
 
     def unless_stalled(self, act: Callable[[], T]) -> T:
-        """Return the result of ``act``. While the disk stalls, it is not queued, so callers may retry it."""
+        """Run ``act`` and return its result. If an earlier call is still stalled, raise TimeoutError without
+        queueing ``act``, so that the caller may retry."""
         if not self._newest_ended.is_set():
             raise TimeoutError("the storage does not answer")
         return self.sooner_or_later(act)
 
     def sooner_or_later(self, act: Callable[[], T]) -> T:
-        """Return the result of ``act``. After a TimeoutError it still takes effect when the disk answers."""
+        """Queue ``act`` and return its result. After a TimeoutError, it still runs once the disk answers."""
         earlier_ended = self._newest_ended
         ended = self._newest_ended = threading.Event()
 

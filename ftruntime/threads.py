@@ -16,19 +16,19 @@ _setters: dict[int, Callable[[], object]] = {}  # by process, since a forked loa
 
 
 def choose_device(set_device: Callable[[], object]) -> None:
-    """Let every thread that this process starts here from now on call ``set_device`` first."""
+    """Register ``set_device`` to be called at the start of each later ``RankThread`` or pool thread."""
     _setters[os.getpid()] = set_device
 
 
 def use_device() -> None:
-    """Make the chosen device, if there is one, that of the calling thread."""
+    """Set the calling thread's current device to the one from ``choose_device``, if that was called."""
     if (set_device := _setters.get(os.getpid())) is not None:
         with contextlib.suppress(RuntimeError):  # a rank whose GPU has failed needs its threads to say so
             set_device()
 
 
 class RankThread(threading.Thread):
-    """A thread that begins with the rank's device."""
+    """A thread that makes the rank's device its current device before it runs."""
 
     def run(self) -> None:
         use_device()
@@ -36,5 +36,5 @@ class RankThread(threading.Thread):
 
 
 def thread_pool(workers: int, name: str) -> ThreadPoolExecutor:
-    """Return a pool whose threads begin with the rank's device."""
+    """Return a thread pool in which each thread starts by making the rank's device its current device."""
     return ThreadPoolExecutor(workers, name, initializer=use_device)

@@ -69,7 +69,7 @@ def _read(file: Path) -> Any:
 
 
 def folder_of(trainer: Any) -> Path:
-    """Return a folder for this job alone, since another job may have had the same output folder."""
+    """Return this job's own folder of evaluation files. Another job may have had the same output folder."""
     return Path(trainer.args.output_dir, "evaluations", trainer.job.key)
 
 

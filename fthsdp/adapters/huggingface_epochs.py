@@ -120,7 +120,7 @@ class Epochs:
 
     @property
     def rounds(self) -> int:
-        """The rounds of an epoch, which is the length of a stock process's loader."""
+        """The number of microbatches per process in an epoch, which is a loader's length without fthsdp."""
         return math.ceil(self._filled / self._round)
 
     def epoch_at(self, step: int) -> float:
@@ -129,7 +129,7 @@ class Epochs:
         return epoch + min(place / self._filled, 1)
 
     def rounds_in(self, step: int) -> int:
-        """Return how many rounds of ``step`` have samples."""
+        """Return the microbatches per process in ``step``. The last step of an epoch may have fewer."""
         most = self._batch // self._round
         if self.is_earlier or self._layout["step"] != self._batch:
             return most

@@ -57,7 +57,7 @@ class Losses:
 
     @contextmanager
     def as_whole_job(self) -> Iterator[None]:
-        """Let transformers count the processes of all replicas, since it scales by their number."""
+        """Within the block, make transformers' world size cover all replicas, since it scales by that."""
         with (
             patch.object(type(self._trainer.accelerator), "num_processes", self._processes),
             patch.object(type(self._trainer.args), "world_size", self._processes),
@@ -65,7 +65,8 @@ class Losses:
             yield
 
     def examine(self, step: Step) -> None:
-        """Find the kind of the loss, unless that is known, by two forward passes of one microbatch."""
+        """Find out how the loss depends on the step's number of labels, by running one microbatch forward
+        with two different numbers. Does nothing once the answer is known."""
         for index in count():
             if self._kind != Kind.UNKNOWN or not self._counts:
                 return

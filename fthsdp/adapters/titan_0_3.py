@@ -73,7 +73,8 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
             common.export(self.job, self.checkpointer, self.output_folder)
 
     def should_continue_training(self) -> bool:
-        """Wait for the next attempt at a step. Updates and catch-up happen meanwhile."""
+        """Wait for the next attempt at a step, and return False if training is over. Optimizer updates and
+        catching up with other replicas happen during the wait."""
         self.attempt = next(self._steps, None)
         self.step: int = self.job.step if self.attempt is None else self.attempt.number
         return self.attempt is not None

@@ -78,7 +78,8 @@ def log(metrics: Any, update: Update) -> bool:
 
 
 def check_export(checkpointer: Any) -> None:
-    """Refuse a release without the attributes that ``export`` sets: it would save to the wrong place."""
+    """Raise ConfigError if torchtitan's checkpointer lacks an attribute that ``export`` sets. The model would
+    then be saved to the wrong place."""
     for name in ("folder", "last_save_model_only"):
         if not hasattr(checkpointer, name):
             refuse("torchtitan", f"{type(checkpointer).__name__}.{name}")

@@ -99,7 +99,7 @@ class _Seen:
         self.probes = 0
 
     def watch(self, log: Iterator[Entry]) -> Iterator[Entry]:
-        """Pass the entries on, and tell a terminal how far the check is."""
+        """Yield the entries of ``log`` while noting what they contain, and show progress on a terminal."""
         for count, entry in enumerate(log, 1):
             if entry[0] == "meta":
                 self.meta = entry[2]

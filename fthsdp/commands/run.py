@@ -311,7 +311,8 @@ def _arguments(o: dict[str, Any]) -> Iterator[str]:
 
 
 def _trial(o: dict[str, Any], values: search.Values, earlier: list[search.Trial]) -> search.Trial:
-    """Rehearse in a new process, because mock GPUs cannot be uninstalled."""
+    """Run the program on mock GPUs with one combination of ``--vary`` values, and return the result. It runs
+    in a new process, because mock GPUs cannot be uninstalled."""
     with tempfile.TemporaryDirectory(prefix="fthsdp-search-") as folder:
         file, log = Path(folder, "summary.json"), Path(folder, "output")
         label = search.label_of(values)

@@ -35,8 +35,8 @@ class Save(NamedTuple):
     step: int = 0
 
     def files(self, run: Path) -> list[Path]:
-        """Return the files that are still in the folder ``run``, the largest first. A link may lead to a
-        file of the user's, so it does not count. A folder stands for the files in it."""
+        """Return this save's files that still exist under ``run``, largest first. Folders are searched
+        recursively. Symlinks that lead out of ``run`` are skipped, as they may point to user files."""
         named = {file for path in self.paths for file in (path, *path.rglob("*")) if file.is_file()}
         found = [file for file in named if file.resolve().is_relative_to(run)]
         return sorted(found, key=lambda file: (-file.stat().st_size, file))
@@ -136,7 +136,7 @@ class Damage:
         self._damaged = file.read_bytes() if file.exists() else None
 
     def repair(self) -> None:
-        """Put the file back, unless the job has replaced or deleted its checkpoint meanwhile."""
+        """Restore the damaged file, unless the job has replaced or deleted its checkpoint meanwhile."""
         content = self._file.read_bytes() if self._file.exists() else None
         if self._file.parent.is_dir() and content == self._damaged:
             self._file.write_bytes(self._backup)
@@ -155,7 +155,7 @@ def _torn(content: bytes, has_checksums: bool) -> bytes:
 
 
 class Unmounted:
-    """Shows an empty folder in place of ``folder``, as a mount point does before its volume is there."""
+    """Simulates a volume that is not mounted, by replacing ``folder`` with an empty one until ``repair``."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -163,7 +163,7 @@ class Unmounted:
         folder.mkdir()
 
     def repair(self) -> None:
-        """Mount the volume, which hides what the job has written to the mount point."""
+        """Put the original folder back. As with a real mount, files written there meanwhile are hidden."""
         self._folder.rename(tempfile.mkdtemp(dir=self._volume.parent))
         self._volume.rename(self._folder)
 

@@ -111,7 +111,8 @@ class Comparison:
         return outcomes
 
     def _loss_scale_differs(self, expected: Step, step: Step) -> list[Difference]:
-        """Compare the gradients at the model's output, since clipping can make unequal ones equal."""
+        """Return a difference if ``step`` scales its loss differently from ``expected``. This compares
+        gradient norms at the model's output, since clipping can hide the difference later on."""
         if self._other_script or not self._has_same_shares or _who_trained(step) != _who_trained(expected):
             return []  # the loss may rightly be scaled at another place
         mine = math.hypot(*(batch.gradient for batch in step.trained))

@@ -229,7 +229,7 @@ class Menu:
         return list(dict.fromkeys(cases))
 
     def _recoveries(self) -> Iterator[Case]:
-        """Yield a case for each other way in which a Trainer recovers, so that none is left to chance."""
+        """Yield fixed fault cases for a Trainer's remaining recovery paths, which random cases may miss."""
         if self._trainer is None:
             return
         rank = self._ranks[-1]
@@ -393,7 +393,7 @@ class Menu:
         return table.get(kind, {name: targets[name] for name in named[:1]})
 
     def simpler(self, case: Case) -> Iterator[Case]:
-        """Yield cases that are simpler in one respect, the most worthwhile first."""
+        """Yield simpler variants of ``case``, such as with one fault fewer, the most promising first."""
         for index in range(len(case)) if case[1:] else ():
             yield case[:index] + case[index + 1 :]
         fault = case[0]

@@ -175,7 +175,7 @@ def _owner(name: str) -> tuple[str, str]:
 
 
 def has_equal_bits(one: Whole | None, other: Whole | None) -> bool:
-    """Return whether two tensors are equal. A missing one counts as zero, as optimizers make state late."""
+    """Return whether two tensors are bitwise equal. None counts as zeros, since optimizer state is lazy."""
     if one is not None and other is not None and one.exact:
         return one.digests == other.digests
     one = one or ZERO

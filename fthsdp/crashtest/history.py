@@ -139,7 +139,7 @@ class Step:
 
     @cached_property
     def view(self) -> View:
-        """The view of the first replica whose ranks have all recorded this step, or else the first view."""
+        """This step as recorded by the first replica with records of all ranks, or else by the first one."""
         return max(self.views.values(), key=lambda view: view.is_complete)
 
     def view_of(self, replica: int) -> View:
@@ -167,7 +167,7 @@ class Step:
 
     @property
     def is_resumed(self) -> bool:
-        """Whether its process has applied fewer updates than the job, and so has loaded a state."""
+        """Whether this step ran in a resumed process: one that has applied fewer updates than the job."""
         return self.number > self.view.first.index
 
     def path(self) -> list[Step]:
@@ -193,7 +193,7 @@ class History:
 
     @property
     def is_elastic(self) -> bool:
-        """Whether the job is elastic without a Trainer, as with torchft: who trains a step varies by run."""
+        """Whether a library such as torchft manages the job, so that a step's replicas vary between runs."""
         return any(step.view.first.elastic for step in self.steps)
 
 
@@ -299,7 +299,7 @@ def samples_of(steps: Iterable[Step]) -> Counter[int]:
 
 
 def places(ranges: Iterable[Range]) -> set[tuple[int, int]]:
-    """Return the stream and the index of each sample in ranges of the ledger."""
+    """Expand (stream, start, count) ranges of samples into a set of (stream, index) pairs."""
     return {(stream, index) for stream, start, count in ranges for index in range(start, start + count)}
 
 

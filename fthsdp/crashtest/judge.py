@@ -304,7 +304,8 @@ class Judge:
     # -- the end -------------------------------------------------------------------------------
 
     def _other_exports(self, run: Run) -> Iterator[Finding]:
-        """Compare the exported weights. No update shows what a job has loaded after its last save."""
+        """Yield a finding for each file of exported weights that differs from the undisturbed run's. This
+        catches wrong weights that a job loads after its last save, which no recorded update would show."""
         tolerance = self.tolerance(self._may_reorder())
         for path, mine in exported_weights(run.records, run.folder).items():
             theirs = self._exported.get(path, mine)
@@ -407,7 +408,7 @@ def replica_left_out(run: Run) -> str:
 
 
 def _each_once(findings: Iterator[Finding]) -> Iterator[Finding]:
-    """Leave out the findings that name nothing new, because several comparisons can see one difference."""
+    """Yield ``findings`` without duplicates, which arise when several comparisons see the same difference."""
     seen: set[tuple[Aspect, str]] = set()
     for finding in findings:
         names = {(finding.aspect, name) for name in finding.names or [""]}

@@ -40,7 +40,8 @@ def _without_steps(records: list[Record], pid: int) -> list[Record]:
 
 
 def _tell_restarts_apart(records: list[Record]) -> None:
-    """Give a new ``start`` to processes that a job has restarted itself, as a shell's loop does."""
+    """Change the ``start`` id in the records of processes that the job itself restarted, for example from a
+    shell loop, so that each restart has its own id."""
     restarts: Counter[str] = Counter()
     pids: dict[str, dict[int, int]] = defaultdict(dict)  # of the latest start, by position
     for record in records:

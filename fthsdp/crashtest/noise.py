@@ -49,7 +49,7 @@ def _unequal(part: str, mine: View, theirs: View) -> Iterator[str]:
 
 
 def unrepeatable(first: Sequence[Step], second: Sequence[Step]) -> Iterator[str]:
-    """Yield the generators and the objects' values that differ in two undisturbed runs, as times do."""
+    """Yield the names of random generators and values, such as timers, that differ in two fault-free runs."""
     pairs = [(one.view, other.view) for one, other in zip(first, second, strict=False)]
     rounds_alike = not any(unequal_bits("gradients", *pair, "", Leeway()) for pair in pairs)
     for one, other in pairs:

@@ -153,7 +153,7 @@ class Operator:
                 (self._folder / HOLD).unlink(missing_ok=True)
 
     def _carry_out(self, fault: TestFault) -> bool:
-        """Do the operator's part of a fault, and return whether it could. The job may end first."""
+        """Perform the operator's action for ``fault``. Return False if it fails or the job ends."""
         if isinstance(fault, v.Order):
             return self._order(fault)
         if isinstance(fault, v.ScaleUp):
@@ -175,7 +175,7 @@ class Operator:
         self._present.checks.append("" if holds else problem)
 
     def _is_only_fault(self) -> bool:
-        """Return whether the job runs and only one fault has struck. Otherwise an order may rightly fail."""
+        """Return whether the job is running and has had exactly one fault. Only then must orders succeed."""
         return len(self._present.struck) == 1 and not self._ended.is_set()
 
     # -- commands ------------------------------------------------------------------------------
@@ -312,7 +312,8 @@ class Operator:
             self._check(False, f"replica {replica} trains, although it has other settings than the job")
 
     def _check_hosts(self, status: dict[str, Any]) -> None:
-        """Check that only hosts that a fault has broken are excluded. A node's name has its process id."""
+        """Check that each host which ``status`` lists as excluded was broken by an injected fault. A host is
+        identified by the process id in its node's name."""
         for host in status.get("hosts", ()):
             if host["excluded_by"] and host["node"]:
                 is_broken = services.bad_node_file(self._folder, host["node"].split("/")[1]).exists()

@@ -134,7 +134,7 @@ class Attempt(Record):
 
 @dataclass(kw_only=True)
 class Computed(Record):
-    """The latest attempt of a Trainer on a CPU has handed these buckets of gradients to the all-reduce."""
+    """Records the gradient buckets that a Trainer on a CPU gave to the all-reduce in its latest attempt."""
 
     buckets: list[Summary]
 
@@ -249,7 +249,7 @@ class Wrote(Record):
 
 @dataclass(kw_only=True)
 class Rested(Record):
-    """A thread or a fork that wrote files of a checkpoint has ended, or waits for more work."""
+    """Records that a thread or forked process that was writing a checkpoint has ended or become idle."""
 
     thread: int
 
@@ -270,7 +270,7 @@ class Saved(Record):
 
 @dataclass(kw_only=True)
 class Struck(Record):
-    """The fault with this index has begun."""
+    """Records that the run's fault with the index ``fault`` was injected at ``point`` of ``step``."""
 
     fault: int
     point: str

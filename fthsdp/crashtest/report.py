@@ -38,7 +38,7 @@ class FailedCase:
 
 
 class Result(NamedTuple):
-    """Holds how one case ended. ``struck`` says whether all its faults have acted."""
+    """Holds the result of one test case. ``struck`` says whether all of its faults took effect."""
 
     case: str
     findings: list[Finding]
@@ -107,7 +107,7 @@ class Report:
         self.reference += other.reference
 
     def line(self, aspect: Aspect) -> str:
-        """Return the status of an aspect, and for how much of the test it has held."""
+        """Return the report's text for one checked property, such as "FAILED" or "held in 12 steps"."""
         if (status := self.status(aspect)) != "held":
             return status
         count = self.exercised[aspect]

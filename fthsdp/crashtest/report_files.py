@@ -69,7 +69,7 @@ def _results(report: Report) -> list[Result]:
 
 
 def as_junit(report: Report, error: str = "") -> str:
-    """Return one test for each case, and one that fails if the test has shown nothing."""
+    """Return the report as JUnit XML: a test per case, and one that fails if there is no valid result."""
     suite = ElementTree.Element("testsuite", name="fthsdp crashtest")
     for result in _results(report):
         case = ElementTree.SubElement(suite, "testcase", classname="crashtest", name=result.case)

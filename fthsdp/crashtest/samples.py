@@ -13,7 +13,7 @@ from .run import Run
 
 
 def _ranges(history: History) -> Iterator[tuple[int, Range]]:
-    """Yield each range of the ledger that the final state has trained, with its step."""
+    """Yield (step number, range of samples) for all the data that the run's final state was trained on."""
     for step in history.steps:
         for each in sorted(each for share in step.view.first.shares.values() for each in share):
             yield step.number, each

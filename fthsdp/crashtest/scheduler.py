@@ -221,7 +221,7 @@ class Scheduler:
         return float("inf")
 
     def _start_job(self, stack: contextlib.ExitStack) -> Started:
-        """Start the job's command with probes. ``stack`` kills it."""
+        """Start the job's command with the probes enabled. The job is killed when ``stack`` is closed."""
         number = len(self._run.submissions)
         settings = self._run.folder / f"submission-{number}.json"
         if not settings.exists():
@@ -290,7 +290,7 @@ class Scheduler:
         return (complete[-1].files(run.folder)[0], complete[-1].step) if complete else None
 
     def _environment(self) -> dict[str, str]:
-        """Return a submission's variables. Each gets a new token, as in the examples for Slurm and Ray."""
+        """Return the environment for one submission, with a new token as in the Slurm and Ray examples."""
         own = {name: value for name, value in os.environ.items() if not name.startswith("FTHSDP_")}
         kept = {name: os.environ[name] for name in KEPT_VARIABLES if name in os.environ}
         return {

@@ -29,7 +29,8 @@ TRUNCATION: Final = 1 << 14  # known from version 3
 
 
 def mirror(source: Path, target: Path) -> None:
-    """Make ``target`` look like ``source``. Siblings of ``source`` are linked beside it, for ``../data``."""
+    """Recreate the folder ``source`` at ``target`` from copies and symlinks. The siblings of ``source`` are
+    symlinked beside ``target``, so that paths such as ``../data`` work."""
     target.mkdir(parents=True)
     siblings = _entries(source.parent)
     for entry in siblings if len(siblings) <= ENTRIES else ():

@@ -39,7 +39,7 @@ SHRUNK: Final = 4  # different failures that are worth it
 
 
 class CaseOutcome(NamedTuple):
-    """A case, the run that it gave, and the judge's verdict on that."""
+    """Holds one test case's faults, the run of the job under those faults, and the verdict on that run."""
 
     case: Case
     run: Run
@@ -59,7 +59,7 @@ class CaseOutcome(NamedTuple):
         return frozenset(found)
 
     def describe(self) -> str:
-        """Return the case in words, with the file operation that a kill has prevented."""
+        """Describe the case's faults. If one struck at a file operation, name that operation too."""
         operations = {}
         struck = ""
         for record in self.run.records:

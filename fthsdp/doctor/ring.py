@@ -59,7 +59,7 @@ class Ring:
         return values.to(self._device)
 
     def _gradient(self, member: int, bucket: int) -> torch.Tensor:
-        """Return values that differ in each round and bucket, so that a stale chunk gives a wrong sum."""
+        """Return a test gradient unique to the round and bucket, so that a stale chunk gives a wrong sum."""
         return self._values[member][: self.sizes[bucket] // 4] * (self._round * len(self.sizes) + bucket + 1)
 
     def _own_bytes(self, bucket: int) -> torch.Tensor:
@@ -94,7 +94,7 @@ class Ring:
 
 
 def bits(site: Site, direct: bool) -> Finding:
-    """Compare FTAR's sums with torch's while the device is kept busy."""
+    """Check that the fault-tolerant all-reduce (FTAR) gives exactly torch's sums while the device is busy."""
     rounds = 0
     wrong = 0
     with contextlib.closing(Ring(site, "ftar", direct)) as ring, _load(torch.device(site.device)):

@@ -25,7 +25,7 @@ BLOCK_BYTES: Final = 1 << 20
 
 
 def link(site: Site) -> Finding:
-    """Send a round's bytes through one TCP connection between the addresses at which ranks would listen."""
+    """Measure the speed of one TCP connection between the addresses at which ranks would listen."""
     with socket.create_server((site.address, 0), family=family(site.address)) as listener:
         listener.settimeout(SOCKET_S)
         theirs = msgspec.json.decode(site.swap(msgspec.json.encode(listener.getsockname()[:2])))

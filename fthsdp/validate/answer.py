@@ -93,7 +93,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def refused(job: PlannedJob, checks: list[Check]) -> Answer:
-    """The answer for a job that fails a capacity check, which needs no emulation."""
+    """Return the no-go answer for a job that fails a capacity check, without emulating it."""
     return Answer(
         version=release(),
         go=False,
@@ -212,7 +212,8 @@ def _with_long_term_losses(
 
 
 def _compared(job: PlannedJob, emulated: Spread, lost: dict[str, float]) -> list[System]:
-    """Compare the systems. Maintenance and a lack of spare hosts cost each of them the same share."""
+    """Return how this runtime, synchronous training and published FT-HSDP would each spend the job's time.
+    Maintenance and a lack of spare hosts cost each of them the same share."""
     losses = long_term_losses(job)
     absent = 1 - (1 - losses.get(MAINTENANCE, 0.0)) * (1 - losses.get(NO_SPARE, 0.0))
     trains = emulated.mean - lost.get(ROLLBACKS, 0.0)

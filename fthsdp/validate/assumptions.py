@@ -12,7 +12,7 @@ from .sizes import state_bytes_per_parameter
 
 
 class Assumption(msgspec.Struct, frozen=True):
-    """One figure of the job: what it is, its value as text, its ``key`` in a job file, and its source."""
+    """Holds one input of the forecast: its name, its value as text, its job-file ``key`` and its source."""
 
     name: str
     value: str
@@ -21,7 +21,7 @@ class Assumption(msgspec.Struct, frozen=True):
 
 
 def assumptions(job: PlannedJob) -> list[Assumption]:
-    """Return the job's figures, those that weigh most first."""
+    """Return the inputs on which the job's forecast rests, the most influential first."""
     cluster = job.cluster
     model = job.model
     every = job.runtime.checkpoint_every

@@ -55,7 +55,7 @@ def spares_needed(job: PlannedJob, rate: float = 1.0) -> int:
 
 
 def spares_held(job: PlannedJob) -> int:
-    """Return the spare hosts that are paid for: the job file's, or so many that hardly any replica waits."""
+    """Return the number of paid spare hosts: the job file's value, or enough to make waiting negligible."""
     if job.layout.spare_hosts is not None:
         return job.layout.spare_hosts
     least = spares_needed(job)

@@ -105,7 +105,7 @@ def catch_up(job: PlannedJob, suggest: bool = True) -> Check:
 
 
 def tap(job: PlannedJob) -> Check:
-    """Check that the sums reach a returning replica as fast as they are made. Otherwise all replicas wait."""
+    """Check that a step's gradient sums reach a returning replica within a step, or else all must wait."""
     used, limit = tap_seconds(job), job.model.step_seconds
     why = f"the sums of a step of {limit:g} s need {used:,.1f} s on the link of a returning replica's host"
     mend = "" if used <= limit else "set runtime.catch_up to zeros"

@@ -255,7 +255,7 @@ def drawn_faults(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
 
 
 def moved(fault: AnyFault, ranks: int) -> AnyFault:
-    """Return ``fault`` moved to one of the ``ranks`` that are emulated: rank 0 only if it hits the leader."""
+    """Retarget ``fault`` at one of the few emulated ``ranks``. Only faults that hit a leader go to rank 0."""
     rank = getattr(fault, "rank", None)
     if rank is not None:
         return replace(fault, rank=(rank[0], _stand_in(rank[1], ranks)))

@@ -36,7 +36,7 @@ Figures = dict[str, Figure]  # by a path such as "model.step_seconds"
 
 
 class Folder(NamedTuple):
-    """The folder of a job that ran. ``planning`` is None unless it was a rehearsal."""
+    """Describes the folder of an earlier run. ``planning`` is None unless the run was on mock GPUs."""
 
     path: Path
     config: JobConfig
@@ -158,7 +158,8 @@ def _rehearsed(folder: Folder, planning: Planning, ranks: int) -> Figures:
 
 
 def _measured(folder: Folder, replicas: int, ranks: int, typed: Mapping[str, Any]) -> Figures:
-    """Return a real run's times. Its steps and restarts say nothing about replicas of another size."""
+    """Return the step time, restart time and time between failures measured in a real run. The first two are
+    left out if its replicas did not have ``ranks`` ranks, since they depend on that size."""
     try:
         run = measure_run(folder.path)
     except (*UNREADABLE, BadEntry) as error:

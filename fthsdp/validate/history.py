@@ -15,7 +15,7 @@ Entry = Any  # [kind, seconds, ...fields]
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True):
-    """Replica ``replica`` was in ``state`` from ``begin`` to ``end``. Virtual seconds."""
+    """Records that ``replica`` was in ``state`` from ``begin`` to ``end``, in virtual seconds."""
 
     replica: int
     state: str
@@ -24,7 +24,7 @@ class Span(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Strike(msgspec.Struct, frozen=True, array_like=True):
-    """A fault took effect. ``replica`` is -1 if it targets no single replica."""
+    """Records that a fault took effect at time ``at``. ``replica`` is -1 if it targets no single replica."""
 
     at: float
     replica: int
@@ -55,7 +55,7 @@ class History(msgspec.Struct, frozen=True):
 
 
 class Watcher:
-    """Takes in the entries of a log in order; ``finish`` gives the history."""
+    """Builds a run's ``History`` from its event log: call ``observe`` with each entry, then ``finish``."""
 
     def __init__(self, steps: int | None = None) -> None:
         self._timeline = Timeline(steps)

@@ -253,7 +253,8 @@ class Run(Section, frozen=True, kw_only=True):
 
 
 class Source(msgspec.Struct, frozen=True):
-    """Where a figure of a job comes from. ``note`` names the folder, or says what else is known."""
+    """Says whether a job's setting was measured, predicted, typed or left at its default. ``note`` names the
+    run folder that supplied it, or gives other details."""
 
     kind: Literal["measured", "predicted", "typed", "default"]
     note: str = ""
@@ -308,7 +309,7 @@ class PlannedJob(Section, frozen=True, kw_only=True):
 
     @property
     def shape(self) -> JobShape:
-        """The whole job, as faults see it."""
+        """The job's numbers of replicas, ranks and buildings, from which the targets of faults are drawn."""
         return JobShape(
             replicas=self.layout.replicas,
             ranks_per_replica=self.ranks_per_replica,

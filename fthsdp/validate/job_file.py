@@ -128,7 +128,7 @@ def _flat(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _converted(values: dict[str, Any], lines: Lines, figures: Figures) -> PlannedJob:
-    """Complete the typed ``values`` with the ``figures`` of folders, and check the job."""
+    """Build and validate a job from the user's ``values``, filling gaps with ``figures`` of earlier runs."""
     sources = dict.fromkeys(_flat(values), Source("typed"))
     if "model.optimizer" in sources and "model.state_bytes" not in figures:
         sources.setdefault("model.state_bytes", Source("typed"))

@@ -121,9 +121,9 @@ def tell(answer: Any, as_json: bool, show: Callable[[Any, Console], None], repor
 
 
 def say(text: str, report: Path) -> None:
-    """Write to standard output. A closed pipe, as with head, does not change the exit status.
+    """Print ``text``. A closed pipe, as with ``| head``, is ignored and does not change the exit status.
 
-    Raises UserError where the text is lost, as on a full disk.
+    Any other write error, such as a full disk, raises a UserError that refers the user to ``report``.
     """
     encoding = sys.stdout.encoding or "utf-8"  # A log's causes may have letters that the terminal lacks.
     try:

@@ -26,7 +26,7 @@ SHRUNK = "replicas shrunk"  # loss from replicas that lacked GPUs
 
 
 def stalled_share(lost: Mapping[str, float]) -> float:
-    """Return the part of the ``lost`` shares during which all replicas waited."""
+    """Return the share of time in which all replicas waited, given the share ``lost`` to each cause."""
     return sum(lost.get(phase, 0.0) for phase in PHASES)
 
 

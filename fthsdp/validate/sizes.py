@@ -22,7 +22,8 @@ FROZEN = 2  # A donor keeps this many states on its host: those of two catchers 
 
 
 class Sizes(NamedTuple):
-    """The bytes on one GPU. A returning replica fetches the ``state``: weights and optimizer."""
+    """Holds one GPU's memory needs in bytes. ``state`` is the weights and the optimizer state, which a
+    returning replica fetches."""
 
     state: int
     gradients: int
@@ -35,7 +36,7 @@ def state_bytes_per_parameter(job: PlannedJob) -> float:
 
 
 def sizes(job: PlannedJob) -> Sizes:
-    """Return the sizes at one GPU. Its replica holds the whole model once."""
+    """Return one GPU's memory needs, with the model sharded evenly over the GPUs of its replica."""
     parameters = job.model.parameters / job.ranks_per_replica
     return Sizes(
         state=math.ceil(parameters * state_bytes_per_parameter(job)),

@@ -30,7 +30,7 @@ MOST_FAILURES = 200_000
 
 
 class Burst(msgspec.Struct, frozen=True):
-    """From second ``begin`` to ``end``, failures took ``replicas`` down at the same time."""
+    """Describes a burst of failures, from second ``begin`` to ``end``, that had ``replicas`` down at once."""
 
     replicas: int
     begin: float
@@ -63,7 +63,8 @@ class _Down(NamedTuple):
 
 
 def survey(job: PlannedJob) -> Survey:
-    """Survey the job's log, or its planned days if it draws power cuts. Other jobs get an empty survey."""
+    """Summarise the outages and repairs in the job's failure log. Without a log, use failures drawn for the
+    planned days if they include power cuts (``failures.bursts``), or else return an empty survey."""
     if job.recorded:
         hosts = -(-job.ranks_per_replica // job.cluster.gpus_per_host)
         times = (away_seconds(job), 3600 * job.failures.repair_hours)

@@ -175,7 +175,7 @@ def _cost_text(found: Answer) -> str:
 
 
 def basis(found: Answer) -> str:
-    """Say what the answer rests on."""
+    """Return the note that says whether the forecast comes from arithmetic alone or from emulation."""
     if found.effective is None:
         return f"{NO_GPU} This is arithmetic on the job's figures."
     struck = sum(failures for _, _, failures, _ in found.seeds)

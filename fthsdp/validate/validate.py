@@ -47,7 +47,7 @@ def burst_job(job: PlannedJob, burst: Burst) -> PlannedJob:
 
 
 def tasks_of(job: PlannedJob, out: Path | None) -> list[Task]:
-    """Return the drill, a run for each seed, and one for each of the worst bursts.
+    """Return the emulations to run: a stress test, one per seed, and one for each of the worst bursts.
 
     out:  the folder in which the first seed's run is kept, if any
     """

@@ -73,7 +73,7 @@ def parsed(text: str) -> tuple[Any, Lines]:
 
 
 class _Walk:
-    """Visits the nodes of a document before values are built from them."""
+    """Checks the nodes of a YAML document before values are built from them, and notes each key's line."""
 
     def __init__(self) -> None:
         self.lines: Lines = {}

@@ -18,7 +18,7 @@ from .training import wrap
 
 
 def align_loaders() -> None:
-    """Turn shuffling off in every DataLoader, and seed after each batch that one yields."""
+    """Turn off shuffling in every DataLoader, and reseed the random generators from each batch it yields."""
     wrap(DataLoader, "__init__", _create_unshuffled)
     wrap(dataloader._BaseDataLoaderIter, "__next__", lambda fetch, iterator: _seeded(fetch(iterator)))
 

@@ -80,7 +80,7 @@ def _variables() -> list[tuple[str, Any]]:
 
 
 def _variables_of(code: ModuleType | FunctionType) -> dict[str, Any]:
-    """Return the globals of one of the job's modules, or the outer variables of one of its functions."""
+    """Return a module's globals, or a function's global and closure variables; {} for library code."""
     namespace = vars(code) if isinstance(code, ModuleType) else code.__globals__
     if not is_of_script(namespace):
         return {}

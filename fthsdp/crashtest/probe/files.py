@@ -107,7 +107,7 @@ class FileProbe:
             self._injector.reached(SAVED, step)
 
     def _exit(self, pid: int) -> None:
-        """Count the exit as a last operation, so that a job can be killed when it has written everything."""
+        """Treat process exit as a last file operation, so that a job can be killed after all its writes."""
         if self._training.managed or self._training.index < 0 or os.getpid() != pid:
             return
         if self._recorder.address()[1] == 0:
@@ -236,7 +236,8 @@ class FileProbe:
 
 
 def _matrices(content: Any) -> Summary | None:
-    """Return one summary of the matrices in ``content``. A vector may be a log of losses."""
+    """Return one combined summary of the floating-point tensors in ``content`` with two or more dimensions,
+    or None. Vectors are skipped because they may be logged losses."""
     plain = (each for each in tensors_in(content) if type(each) in (torch.Tensor, torch.nn.Parameter))
     dense = (each for each in plain if each.layout is torch.strided and not each.is_nested)
     found = [each for each in dense if each.ndim > 1 and each.is_floating_point() and is_readable(each)]

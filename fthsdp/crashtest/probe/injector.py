@@ -1,4 +1,4 @@
-"""The injector in a tested job's process, with the effects that need a scheduler or an operator."""
+"""Injects faults inside a tested job's process, including those that need the scheduler or the operator."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SUBMISSION_S: Final = 1e8  # a new submission makes the markers of earlier fault
 
 
 class Injector(injector.Injector):
-    """Records the points that this process reaches, and the faults that strike it."""
+    """Injects faults into this process, and records them and the fault points that the process reaches."""
 
     has_driver = False  # only a Trainer's driver has a network and a store
 
@@ -91,7 +91,7 @@ class Injector(injector.Injector):
             time.sleep(FREEZE_S)
 
     def wait_for_operator(self) -> None:
-        """Wait for a while if an operator is at work, because a test's job would otherwise end too soon."""
+        """Pause, up to ``HOLD_S``, while the simulated operator is busy, so that the job cannot end first."""
         end = time.monotonic() + HOLD_S
         while (self.folder / HOLD).exists() and time.monotonic() < end:
             time.sleep(POLL_S)
@@ -119,7 +119,7 @@ class Injector(injector.Injector):
         return services.bad_node_file(self.folder, self.node() or f"{self.parent}-{self.address()[0]}")
 
     def _symptom(self) -> str:
-        """Return the symptom with which each life fails on this rank's host, or "" if the host is healthy."""
+        """Return how an injected host fault makes ranks fail here, such as "hang", or "" if there is none."""
         try:
             symptom, until = self.bad_node_file().read_text().split()
         except (FileNotFoundError, ValueError):

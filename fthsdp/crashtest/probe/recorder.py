@@ -31,7 +31,7 @@ class Recorder:
         self.struck_before = any(struck_file(self.folder, 0).parent.iterdir())
 
     def address(self) -> tuple[int, int]:
-        """Return replica and position. They are looked up each time, since a process may fork its ranks."""
+        """Return (replica, rank within it). The result is not cached, since a process may fork its ranks."""
         replica = os.environ.get("FTHSDP_REPLICA") or self.replica
         if dist.is_initialized():
             self._position = dist.get_rank()

@@ -89,7 +89,7 @@ class Saves:
         self._recorder.write(record)
 
     def leave(self, leave: Callable[[int], None], /, status: int) -> None:
-        """End a fork. If it has written a checkpoint for its parent, that is now complete."""
+        """Exit a forked process. If it succeeded in writing a checkpoint, first record that as complete."""
         try:
             if status == 0 and self._writing_pid == os.getpid():
                 self._recorder.write(Rested(thread=0))

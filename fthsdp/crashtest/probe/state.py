@@ -253,7 +253,7 @@ def _own_buffers(module: nn.Module) -> dict[str, Summary]:
 
 
 def _additions(optimizer: Any) -> dict[str, Any]:
-    """Return what a script's own optimizer adds to the ``state_dict`` of torch's."""
+    """Return the entries of the optimizer's ``state_dict`` other than ``state`` and ``param_groups``."""
     return {key: each for key, each in optimizer.state_dict().items() if key not in ("state", "param_groups")}
 
 

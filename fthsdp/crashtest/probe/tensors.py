@@ -148,13 +148,14 @@ def summarise(value: Tensor | float) -> Summary:
 
 
 def combined(summaries: list[Summary]) -> Summary:
-    """Return one summary of tensors whose order is not known."""
+    """Merge the summaries of several tensors into one that does not depend on their order."""
     sketch = np.sum([np.frombuffer(bytes.fromhex(each.sketch)) for each in summaries], axis=0)
     return Summary(sum(each.digest for each in summaries) % 2**63, sketch.tobytes().hex())
 
 
 def _is_small_and_plain(tensor: Tensor) -> bool:
-    """Return whether one matrix product gives a tensor's sketch. For small ones, calls are the main cost."""
+    """Return whether ``tensor`` is a small, dense float32 CPU tensor. Its random projections are then
+    computed in one matrix product, since call overhead dominates at that size."""
     plain = type(tensor) in (Tensor, torch.nn.Parameter) and tensor.is_cpu and not tensor.is_sparse
     return plain and tensor.dtype is torch.float32 and 0 < tensor.numel() <= SMALL
 

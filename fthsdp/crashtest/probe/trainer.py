@@ -238,7 +238,7 @@ class ObservedDriver(StrikingDriver):
         self.arm(self.probe.injector)
 
     def reached(self, name: str) -> None:
-        """Record a new checkpoint, and inject the faults that are due."""
+        """Handle the fault point ``name``: record any new checkpoint, and inject the faults that are due."""
         self._record_checkpoint()
         if name == "checkpoint.save":  # FileProbe reports this point later, when a file is open
             self.saving_step = self.device.state.step
@@ -290,7 +290,7 @@ class ObservedExecution(Execution):
             yield work
 
     def _record_buckets(self, work: Work) -> None:
-        """Record the buckets as they are handed over, before anything is added to them."""
+        """Hook ``work`` to record this rank's gradient buckets before the all-reduce adds to them."""
         sizes = self.config.ftar.buckets
         found: dict[int, Summary] = {}
 

@@ -99,7 +99,7 @@ class TrainingProbe:
         return not (self.is_past_warm_up or self.numbered) and self.index < WARM_UP_STEPS
 
     def reached(self, point: str) -> None:
-        """Inject the faults that are due. None strikes in a warm-up, whose steps would then seem to count."""
+        """Inject the faults due at ``point``, except in a warm-up, which would then seem to count."""
         warms_up = self.may_warm_up and max(self.index, 0) < self._recorder.settings.warm_up
         if not (self.managed or warms_up) and self.step >= 0:
             self._injector.reached(point, self.step)
@@ -165,7 +165,7 @@ class TrainingProbe:
         self._number_of(optimizer)
 
     def _number_of(self, optimizer: Any) -> int:
-        """Return the place of an optimizer in the order of creation. One that was unpickled is added now."""
+        """Return the optimizer's index in creation order. Register it first if unknown, as when unpickled."""
         known = self.finder.optimizers
         if not any(reference() is optimizer for reference in known):
             known.append(weakref.ref(optimizer))

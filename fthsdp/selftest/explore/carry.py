@@ -144,7 +144,8 @@ class Carrier(UnderWay):
         return outcome.wrong
 
     def _at(self, i: int, to: tuple[int, int]) -> int:
-        """Return the index of the rank that rank ``i`` reaches at ``to``. A zombie reaches its old ranks."""
+        """Return the index of the rank that rank ``i`` addresses as ``to``, a (replica, position) pair.
+        Within its own replica, a replaced process that still runs reaches the ranks started with it."""
         return i // self.width * self.width + to[1] if to[0] == self.places[i][0] else self.index[to]
 
     def _passes(self, new: list[int], i: int, j: int) -> bool:
@@ -159,7 +160,7 @@ class Carrier(UnderWay):
         return not self.left_behind(i) or any(replica == a for replica, _ in resets)
 
     def _tell_reset(self, new: list[int], i: int, seat: Seat) -> None:
-        """Queue for node ``i`` a reset of its connection to the incarnation in ``seat``."""
+        """Queue an event that tells rank ``i`` that its connection to the processes in ``seat`` was reset."""
         number = new[seat * self.width]
         member = self.nodes.table[number].member if number else None
         notice = None if member is None else (member.replica, member.incarnation)

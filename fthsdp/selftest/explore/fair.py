@@ -63,7 +63,7 @@ class Fair:
         return chosen
 
     def _repairs(self, row: Row) -> list[Move]:
-        """Moves that repair partitions and crashes, whether or not other replicas are making progress."""
+        """Return the moves that repair partitions and crashes, even if other replicas are making progress."""
         job = self._job
         found: list[Move] = [("heal", *pair) for pair in job.queues.items[row[job.severed]]]
         found += [("reset", i) for i in range(job.size) if row[i] and row[job.resets + i]]

@@ -94,7 +94,7 @@ class Invariants:
         return tuple(wrong)
 
     def _has(self, row: Row, member: MemberId, plan: Plan) -> bool:
-        """Whether every rank of ``member`` has every chunk of the round, or its result."""
+        """Whether every rank of ``member`` has all summed gradients of ``plan``, or the resulting state."""
         seat = self._job.seat(row, member)
         return seat is not None and all(self._rank_has(row[i], plan) for i in self._job.ranks(seat))
 

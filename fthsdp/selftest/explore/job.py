@@ -181,7 +181,7 @@ class ExploredJob(Carrier):
         return found
 
     def lapsed(self, row: Row) -> list[MemberId]:
-        """Members that hold a lease though their process is dead."""
+        """Return the members whose process is dead but whose lease in the store has not expired yet."""
         return [m for m in self.registers.table[row[self.register]].leases if self.seat(row, m) is None]
 
     def leases(self, row: Row) -> list[Move]:
@@ -198,7 +198,7 @@ class ExploredJob(Carrier):
         return found
 
     def _renewing(self, row: Row, seat: Seat) -> bool:
-        """Whether the leader in ``seat`` has a lease renewal in flight, or its answer, which may fence it."""
+        """Whether the leader in ``seat`` awaits the answer to a lease renewal, which may fence it off."""
         asked, answered = (self.queues.items[row[slot + seat]] for slot in (self.requests, self.answers))
         nodes = self.nodes
         return any(isinstance(nodes.requests[n], s.Renew) for _, n in asked) or any(

@@ -30,7 +30,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def key(thing: object) -> bytes:
-    """The canonical key of a protocol object, a message, or a tuple of such."""
+    """Return the bytes that canonically encode a protocol object, a message, or a tuple of them."""
     return _encode(plain(thing))
 
 

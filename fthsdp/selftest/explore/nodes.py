@@ -109,7 +109,7 @@ class Nodes:
 
     @property
     def steps(self) -> int:
-        """How often the protocol code ran."""
+        """The number of distinct (rank state, event) pairs for which the protocol code has run."""
         return len(self._steps)
 
     def number(self, node: Node) -> int:
@@ -214,7 +214,7 @@ class Nodes:
 
 
 def _seen(rank: Rank) -> Round:
-    """The round of the newest head that the leader has read."""
+    """Return the newest round that ``rank`` has read from the store, or 0 if none or if it is no leader."""
     head = rank.leader.session.client.head if rank.leader is not None else None
     return 0 if head is None else head.round
 

@@ -54,7 +54,8 @@ class Registers:
         self._looks: dict[tuple[int, int, bool], bool] = {}
 
     def first(self, register: Register, older: int) -> int:
-        """Return the number of a copy of ``register`` that may later lose up to ``older`` newest heads."""
+        """Add a copy of the store state ``register`` to the table, and return its number. A later data loss
+        may undo up to ``older`` of its latest writes of the head."""
         register = register.clone()
         register.backups = deque(list(register.backups)[-older:] if older else (), maxlen=older)
         return self.number(register)
@@ -71,7 +72,7 @@ class Registers:
     # -- a store that loses its content ------------------------------------------------------------
 
     def memory(self, number: int) -> int:
-        """Return how many of its newest heads the store content ``number`` can lose."""
+        """Return how many of the latest writes of the head a data loss can undo in store state ``number``."""
         return len(self.table[number].backups)
 
     def forget(self, number: int, heads: int, again: bool) -> tuple[int, tuple[Lineage, ...]]:

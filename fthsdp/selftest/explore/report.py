@@ -16,7 +16,7 @@ class Violation(msgspec.Struct, frozen=True):
     path: tuple[str, ...]
 
     def text(self) -> str:
-        """The violation for people to read."""
+        """Format the violated invariant and the numbered moves that led to it, abridged if they are many."""
         lines = [f"  {i + 1:3} {line}" for i, line in enumerate(self.path)]
         if len(lines) > LINES:
             lines = [*lines[: LINES // 2], "  ...", *lines[-LINES // 2 :]]
@@ -55,7 +55,7 @@ class Report(msgspec.Struct, frozen=True):
         return self.states / max(self.seconds, 1e-9)
 
     def text(self) -> str:
-        """The report for people to read."""
+        """Format the counts of the exploration, followed by the violation if one was found."""
         end = "complete for its bounds" if self.complete else "NOT complete"
         end = f"in {self.walks} random orders" if self.walks else end
         lines = [

@@ -40,7 +40,7 @@ class Search:
         self.violation: Violation | None = None
 
     def run(self, progress: Progress | None) -> bool:
-        """Explore; True if every state within the bounds was expanded."""
+        """Search breadth first. Return True if all states within the bounds were expanded and are valid."""
         self._enter(self.start, 0, ("start",))
         layer = [(self.start, 0)]
         while layer and self.violation is None:

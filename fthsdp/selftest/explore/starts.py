@@ -37,7 +37,7 @@ class NoWay(Exception):
 
 
 def start_world(bounds: Bounds) -> World:
-    """The world in which the exploration begins. Raises NoWay."""
+    """Build a ``World``, and run it to the start of the exploration. Raises NoWay on failure."""
     world, everybody = World(bounds.config()), range(bounds.replicas)
     world.until = bounds.until
     if bounds.start == "cut":
@@ -122,7 +122,8 @@ def _play(
     reached: Callable[[Row], bool],
     held: Callable[[Move], bool] = lambda move: False,
 ) -> Row:
-    """Run moves in a fair order, except those that are ``held``, until ``reached``."""
+    """Run moves in a fair order from the state ``row``, and return the first state for which ``reached`` is
+    true. Moves for which ``held`` is true are skipped. Raises NoWay if no such state comes."""
     fair = Fair(job, held)
     for _ in range(LIMIT):
         if reached(row):

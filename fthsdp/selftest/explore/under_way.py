@@ -42,11 +42,11 @@ class UnderWay(Layout):
         return self.queues.items[row[slot]][0]
 
     def head(self, row: Row) -> Head | None:
-        """The head that the store holds."""
+        """Return the store's head, the value that all replicas agree on, in the state ``row``, or None."""
         return self.registers.table[row[self.register]].head
 
     def seat(self, row: Row, member: MemberId) -> Seat | None:
-        """The seat of this incarnation, or None if it is not running."""
+        """Return where the state ``row`` keeps the processes of ``member``, or None if it is not running."""
         for seat in self.seats_of(member.replica):
             number = row[seat * self.width]
             if number and self.nodes.table[number].member == member:
@@ -54,12 +54,12 @@ class UnderWay(Layout):
         return None
 
     def leader(self, row: Row, member: MemberId) -> Node | None:
-        """The leader node of ``member``, if that incarnation is alive."""
+        """Return the state of the leader rank of ``member`` in ``row``, or None if it is not running."""
         seat = self.seat(row, member)
         return None if seat is None else self.nodes.table[row[seat * self.width]]
 
     def struck(self, row: Row) -> bool:
-        """Whether a fault other than a lost GPU has happened that can take a replica out of a plan."""
+        """Whether any fault so far could have excluded a replica from a step. A lost GPU does not count."""
         b = self.bounds
         left = [row[self.budget + kind] for kind in (CRASHES, TIMERS, LAPSES, PARTITIONS, ZOMBIES, LOSSES)]
         return left != [b.crashes, b.timers, b.lapses, b.partitions, b.zombies, b.losses]

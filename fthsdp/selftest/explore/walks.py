@@ -30,7 +30,7 @@ class Walk:
         self._places: dict[Move, float] = {}
 
     def choose(self, row: Row) -> Move | None:
-        """The next move, or None if nothing can happen any more."""
+        """Pick the walk's next move from the state ``row``, or return None if no move is possible."""
         moves, at_rest = self._job.moves(row)
         usual = set(moves) if at_rest else set(self._job.progress(row))
         faults = [move for move in moves if self._is_fault(move, usual)]

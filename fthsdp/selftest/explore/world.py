@@ -78,7 +78,7 @@ class World:
         self.now = 0.0
 
     def clone(self) -> World:
-        """An independent copy, including ranks, devices and the register."""
+        """Return an independent copy of this world, including its ranks, devices and store."""
         other = copy.copy(self)
         for name, value in vars(self).items():
             if isinstance(value, dict):
@@ -135,7 +135,7 @@ class World:
                 queue.pop(at[0], None)
 
     def member(self, replica: Replica) -> MemberId | None:
-        """The incarnation under which the living processes of ``replica`` are registered."""
+        """Return the member id of the running ``replica``, or None if it is dead or not registered yet."""
         rank = self.ranks.get((replica, 0))
         if rank is None or rank.leader is None or rank.leader.session.me.incarnation == 0:
             return None
@@ -154,7 +154,7 @@ class World:
     # -- what may happen -------------------------------------------------------------------------
 
     def actions(self) -> list[Action]:
-        """Everything that may happen next, timers last, in a fixed order."""
+        """Return all actions that may happen next, in a fixed order with the timers last."""
         found = [Action("message", a, b) for (a, b), queue in sorted(self.links.items()) if queue]
         for kind in ("request", "answer", "watch"):
             queues = getattr(self, kind + ("es" if kind == "watch" else "s"))
@@ -167,7 +167,7 @@ class World:
         return found
 
     def do(self, action: Action) -> None:
-        """Let ``action`` happen."""
+        """Execute ``action``: deliver a message or an event, serve a store request, or fire a timer."""
         at = action.at
         if action.kind == "message":
             self._deliver(at, action.to)
@@ -349,7 +349,7 @@ class World:
     # -- schedules ---------------------------------------------------------------------------------
 
     def settle(self, limit: int = 200_000) -> None:
-        """Let everything happen that needs no timer, oldest link first, until nothing is under way."""
+        """Run all actions but timers, in a fixed order, until none is left. Fails after ``limit`` actions."""
         for _ in range(limit):
             ready = [a for a in self.actions() if a.kind != "timer"]
             if not ready:

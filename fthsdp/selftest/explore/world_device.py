@@ -23,7 +23,7 @@ Sum = tuple[Share, ...]
 
 
 class RoundBuffer:
-    """Receive and send slots, and the reduced chunks, of one round at one rank."""
+    """Holds one rank's all-reduce buffers for one round: receive slots, send slots and reduced chunks."""
 
     __slots__ = ("plan", "reduced", "slots", "task", "taken")
 
@@ -99,7 +99,7 @@ class WorldDevice:
 
     @property
     def sums(self) -> bytes:
-        """Checksum of the state."""
+        """Return a checksum of the device's state, which changes if a bit flip was injected."""
         digest = hashlib.blake2b(self.state[1].encode(), digest_size=8).digest()
         return digest[::-1] if self.flipped else digest
 

@@ -56,7 +56,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Ran(msgspec.Struct, frozen=True):
-    """A verdict, with the event log and the checker's result."""
+    """Holds the outcome of one fuzzing case: its verdict, its event log and the checker's result."""
 
     verdict: Verdict
     entries: list[Any]
@@ -68,7 +68,7 @@ class TooSlow(BaseException):
 
 
 class Names:
-    """A corpus whose samples consist of their ids."""
+    """Stands in for a training corpus. The content of each sample is just its id, "STREAM/INDEX"."""
 
     def tokens(self, stream: int, index: int) -> bytes:
         return f"{stream}/{index}".encode()
@@ -151,7 +151,7 @@ def _stuck(emulation: Emulation, case: Case) -> str:
 
 
 def _events(entries: list[Any]) -> Counter[str]:
-    """Count the events that indicate a campaign's coverage."""
+    """Count a log's notable events, such as restarts, by name. They show what the fuzzing has covered."""
     counts: Counter[str] = Counter()
     for entry in entries:
         if (name := EVENTS.get(entry[0])) is not None:

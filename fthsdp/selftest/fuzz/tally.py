@@ -55,7 +55,7 @@ class Tally:
         return self.virtual_seconds / YEAR
 
     def as_json(self) -> dict[str, Any]:
-        """The part of a report that is the same for a seed, whatever the machine and the number of jobs."""
+        """Return the totals as JSON data. For one seed they are equal on any machine, with any ``--jobs``."""
         return {
             "schedules": self.schedules,
             "faults_by_kind": dict(sorted(self.faults.items())),

@@ -183,7 +183,7 @@ def _stands_at(world: World, replica: Replica, step: int, lineage: str) -> bool:
 
 
 def torn(world: World) -> list[Replica]:
-    """Replicas whose ranks hold different states. At rest there are none."""
+    """Return the replicas whose ranks hold different states. There must be none once nothing is in flight."""
     states: dict[Replica, set[object]] = {}
     for (replica, _), device in world.devices.items():
         states.setdefault(replica, set()).add(device.state)
@@ -191,7 +191,7 @@ def torn(world: World) -> list[Replica]:
 
 
 def level(world: World) -> bool:
-    """Whether every rank of every replica holds the end of the chain, and every leader knows that."""
+    """Whether all ranks of all replicas hold the last committed state, and each leader knows that."""
     head = world.head
     assert head is not None
     end = (head.end.step, head.end.lineage)

@@ -81,7 +81,7 @@ class Stage(World):
             super()._send(source, (source[0], to[1]), message)
 
     def tell(self, at: Address, event: e.Event) -> None:
-        """Give an event to the rank at ``at``. A zombie's message seems to come from its replica."""
+        """Deliver ``event`` to rank ``at``. A replaced process's message gets its original sender address."""
         if isinstance(event, e.Received) and event.source[0] >= OLD:
             event = e.Received(named(event.source), event.message)
         super().tell(at, event)

@@ -31,7 +31,7 @@ class _Bent(SourceFileLoader):
 
 
 class _Finder:
-    """Finds the mutated modules; first in ``sys.meta_path``."""
+    """An import finder for the mutated modules from ``sources``. It goes first in ``sys.meta_path``."""
 
     def __init__(self, sources: Mapping[str, Source]) -> None:
         self._sources = sources

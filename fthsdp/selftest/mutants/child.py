@@ -70,7 +70,7 @@ def hunt(
 
 
 def confront(witness: Witness, states: int) -> Hunted:
-    """Apply the witness's mutant, and run only the stored case that caught it. Call it once a process."""
+    """Apply ``witness.mutant``, and rerun the stored case that caught it before. Call once per process."""
     _apply(witness.mutant)
     found = Hunted(witness.mutant, 0)
     if witness.job is not None:

@@ -28,7 +28,7 @@ STATES = 3_000  # of each job: most violations that an exploration finds come wi
 
 
 class Search(NamedTuple):
-    """The options that say how long a mutant is searched for, and in how many processes."""
+    """Holds the options of the search for a case that catches a mutant: its seed, limits and processes."""
 
     seed: int
     schedules: int

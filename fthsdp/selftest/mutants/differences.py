@@ -32,7 +32,8 @@ Found: TypeAlias = list[tuple[str, Place]]  # of mutants, by their names
 
 
 def probed_sources(chosen: Iterable[Mutant]) -> tuple[dict[str, ast.Module], frozenset[str]]:
-    """The instrumented modules, and the names of the mutants that differ at import time."""
+    """Return the syntax trees of the modules that the ``chosen`` mutants edit, with a probe at each edit, and
+    the names of the mutants whose edit already acts at import time."""
     edits = [(mutant.name, edit) for mutant in chosen for edit in mutant.edit]
     sources = {edit.module: ast.parse(source_of(edit)) for _, edit in edits}
     found: dict[str, Found] = {module: [] for module in sources}

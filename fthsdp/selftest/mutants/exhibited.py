@@ -34,8 +34,8 @@ def _played(path: Path) -> str:
 
 
 def _emulated(file: Path, options: tuple[str, ...]) -> str:
-    """The failure of an emulated exhibit, or "". A mutant may reorder events, so only a violated invariant, a
-    job that does not end or an exception counts."""
+    """Emulate the fault schedule in ``file``, and return what failed, or "". A mutant may reorder events, so
+    only a violated invariant, a job that does not end or an exception counts."""
     from fthsdp.commands.emulate import emulate
 
     with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(io.StringIO()) as said:

@@ -12,8 +12,8 @@ SEED = 2
 
 
 def small_jobs(states: int) -> Iterator[tuple[Bounds, bool]]:
-    """Jobs of at most ``states`` states, cheap ones first, each with whether to use random walks instead of
-    exhaustive search."""
+    """Yield the bounds of each small job to explore, cheapest first, and whether to use random walks instead
+    of exhaustive search. Each job is limited to ``states`` states."""
 
     def job(rounds: int, **bounds: Any) -> Bounds:
         none = {"crashes": 0, "lost_answers": 0, "timers": 0}

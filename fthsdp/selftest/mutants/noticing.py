@@ -58,7 +58,8 @@ def _put_in_place() -> set[str]:
 
 
 def _differs(stands: Any, bent: Callable[[], Any]) -> bool:
-    """Whether the mutated expression ``bent`` raises or differs from ``stands``. Bools compare by truth."""
+    """Whether the mutated expression ``bent()`` raises or differs from the original value ``stands``. If
+    either value is a bool, only their truth values are compared."""
     try:
         other = bent()
         truth = isinstance(stands, bool) or isinstance(other, bool)

@@ -48,7 +48,7 @@ def mutants(table: str = "table.toml") -> tuple[Mutant, ...]:
 
 
 def source_of(edit: Edit) -> str:
-    """The unmodified source of the module of ``edit``."""
+    """Return the unmodified source of the file that ``edit`` changes."""
     return (ROOT / edit.file).read_text(encoding="utf-8")
 
 

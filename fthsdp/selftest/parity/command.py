@@ -93,7 +93,7 @@ def _read(path: Path, steps: int | None) -> tuple[Schedule, int]:
 def _drive(
     schedule: Schedule, steps: int, names: tuple[str, ...], folder: Path
 ) -> tuple[dict[str, list[str]], list[str]]:
-    """What each driver has decided, and which invariants it violated."""
+    """Run ``schedule`` on the drivers ``names``. Return their decisions, and the violated invariants."""
     from .drivers import DRIVERS, DriverFailed
 
     found, failures = {}, []

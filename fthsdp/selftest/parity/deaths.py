@@ -62,8 +62,8 @@ def _step(fault: AnyFault, before: int, place: str) -> int:
 
 
 def _check_rest(left: int, least: int, for_good: bool, place: str) -> None:
-    """Raise ScheduleError unless the ``left`` replicas train on after a loss that is ``for_good``, or must
-    wait for the replica after a crash. The job needs ``least`` replicas to train."""
+    """Raise ScheduleError unless the ``left`` surviving replicas suffice to train after a permanent loss
+    (``for_good``), or are too few and must wait after a crash. Training needs ``least`` replicas."""
     if for_good and left < least:
         raise ScheduleError(
             f"{place}: {left} of the {least} replicas that the job needs would be left for good; "

@@ -31,8 +31,8 @@ def decisions(entries: Iterable[Entry], steps: int) -> list[str]:
 
 
 def first_difference(found: Mapping[str, Sequence[str]]) -> tuple[int, dict[str, str]] | None:
-    """The number (from 1) of the first line that differs, and each driver's line there, "" if it has no more.
-    ``found``: lines by driver name."""
+    """Compare the drivers' lines in ``found``. Return the number (from 1) of the first line that differs and
+    each driver's text there ("" past its end), or None if all agree."""
     for number, lines in enumerate(zip_longest(*found.values(), fillvalue=""), 1):
         if len(set(lines)) > 1:
             return number, dict(zip(found, lines, strict=True))

@@ -28,7 +28,7 @@ TIMEOUTS = Timeouts(linger=1.0, poll=1.0)
 
 
 class DriverFailed(Exception):
-    """A driver could not carry the schedule out: one line for the user."""
+    """Raised when a driver cannot run the schedule. The message is one line for the user."""
 
 
 class Driven(NamedTuple):

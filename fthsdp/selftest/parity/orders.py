@@ -12,7 +12,7 @@ ELEMENTS = 32  # float32 of a gradient bucket
 
 
 class Orders(msgspec.Struct, frozen=True):
-    """The job, its last step, and the faults as the schedule has them."""
+    """Holds what each process of a parity test is given: the job's configuration, steps and faults."""
 
     config: JobConfig
     steps: int

@@ -31,7 +31,7 @@ FORWARD_S = 0.1
 
 
 class Numbers:
-    """A model (``ftruntime.driver.Trainee``): ``ELEMENTS`` float32 for each bucket."""
+    """A toy model (``ftruntime.driver.Trainee``) with ``ELEMENTS`` float32 parameters per gradient bucket."""
 
     dtype = "float32"
 
@@ -52,16 +52,16 @@ class Numbers:
         return self.params[bucket] * np.float32(len(samples)) - pull
 
     def apply(self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float]) -> None:
-        """One step of gradient descent."""
+        """Take one step of gradient descent with the all-reduced gradients ``sums``."""
         for bucket, total in enumerate(sums):
             rate = np.float32(0.1 * plan.lr_factor / plan.divisor)
             self.params[bucket] -= rate * np.asarray(total).view(np.float32)
 
     def installed(self) -> None:
-        """Nothing is derived from the state."""
+        """Do nothing after a state is loaded, since this model derives nothing from its parameters."""
 
     def warm_up(self) -> None:
-        """There is nothing to warm."""
+        """Do nothing, since this model needs no warm-up."""
 
 
 def _die(journal_path: Path, injector: Injector, fault: Written) -> None:
