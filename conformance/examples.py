@@ -1,4 +1,4 @@
-"""Draws examples from a seed, and reports the shortest history that failed, even if it failed only once."""
+"""Runs seeded Hypothesis searches, and reports the shortest failing example even if it failed only once."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class _StopShrinking(BaseException):
 
 
 class Failures:
-    """Collects the failures of a Hypothesis search, which would report one that does not repeat as flaky."""
+    """Collects the failures of a search. Hypothesis alone would call a failure flaky if it did not repeat."""
 
     def __init__(self) -> None:
         self._found: list[Broken] = []

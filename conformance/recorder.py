@@ -52,7 +52,8 @@ class Recorder:
         return ", ".join(filter(None, [counted, f"{absent} deselected or not reached" if absent > 0 else ""]))
 
     def _verdicts(self) -> list[str]:
-        """A line for each back end that is to be certified, or whose suite has a limited scope."""
+        """Return summary lines that say whether each back end is certified (only with --certified), and what
+        its suite covers if that is limited."""
         lines = []
         for name, scope in self._scopes.items():
             parts = [scope] if scope else []

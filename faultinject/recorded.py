@@ -52,7 +52,7 @@ CHANCE_DEVIATIONS = (
 
 
 class HotSpot(NamedTuple):
-    """Holds the window of hosts with most failures. ``start`` is its offset, as a share of the cluster."""
+    """Describes the range of hosts with most failures. ``start`` is its offset, as a share of the cluster."""
 
     start: float
     failures: int
@@ -88,7 +88,7 @@ def period_seconds(events: Sequence[Event], scale: float) -> float:
 
 
 def window_seconds(events: Sequence[Event], scale: float) -> float:
-    """Return how long the job stays on one window of hosts."""
+    """Return the seconds that one replay of the log takes, after which the job moves to other hosts."""
     return _log_seconds(events) / _speed(scale)
 
 
@@ -202,7 +202,7 @@ def placed(
 
 
 def _split(strikes: list[_Strike], site_wide: set[Event]) -> tuple[list[_Strike], list[_Strike]]:
-    """Return the strikes that are local to a copy of the log, and those that all copies share."""
+    """Split ``strikes`` into local failures, and site-wide ones that hit all copies of the log together."""
     local = [strike for strike in strikes if strike.event not in site_wide]
     return local, [strike for strike in strikes if strike.event in site_wide]
 

@@ -66,7 +66,7 @@ class Target(NamedTuple):
 
 
 class HasTarget(Protocol):
-    """Is satisfied by any fault, which this module cannot import without a cycle."""
+    """The type of a fault in this module, which cannot import ``Fault`` without an import cycle."""
 
     def target(self) -> Target: ...
 

@@ -15,8 +15,8 @@ _back_ends: list[AllReduce] = []  # the one of this process
 
 
 class RemoteMember:
-    """Forwards all-reduce calls to a back end in ``process``. A gradient that is not ready when a round
-    begins never becomes ready there."""
+    """Forwards all-reduce calls to a back end in ``process``. The request is copied when the round begins, so
+    that back end never sees a gradient become ready later."""
 
     notices = False
 

@@ -112,7 +112,7 @@ class Ring:
         return found
 
     def start(self, requests: dict[MemberId, Summing]) -> dict[MemberId, Future[Any]]:
-        """Have each member begin its request."""
+        """Start each member's all-reduce on that member's thread, and return the futures."""
         return {me: self._callers[me].submit(partial(self._sum, me, one)) for me, one in requests.items()}
 
     def finish(self, started: dict[MemberId, Future[Any]]) -> Outcomes:
@@ -136,7 +136,7 @@ class Ring:
         return self.finish(self.start(requests))
 
     def _meet(self, me: MemberId, members: tuple[MemberId, ...]) -> None:
-        """As in a job, connect to the peers that are new in this round, and to all after a failure."""
+        """Connect ``me`` to the ``members`` that are new to it. As in a job, all are new after a failure."""
         for peer in sorted(set(members) - {me} - self._met[me]):
             self.all[me].meet(peer, self._cards[peer])
         self._met[me] = set(members)

@@ -145,7 +145,7 @@ class AllReduceConformance(Conformance):
             raise Broken(f"{exact[at]:.9g} but for rounding", f"{sums[0][at]:.9g}", guarantee=GRADIENT)
 
     def test_g6_infinity_and_nan_reach_every_member(self, ring: Ring) -> None:
-        """Every member must see them, because a job skips a step whose sum is not finite."""
+        """Inf and NaN must reach every member's sums, because a job skips a step whose sum is not finite."""
         grads = ring.whole(self._everyone, (40,))
         grads[ring.ids[0]][0][3], grads[ring.ids[1]][0][30] = math.inf, math.nan
         found = ring.reduce(grads)
@@ -163,7 +163,7 @@ class AllReduceConformance(Conformance):
         ring.expect(ring.finish(ring.start(requests)), total(grads))
 
     def test_g6_gradients_are_left_unchanged(self, ring: Ring) -> None:
-        """The gradients must survive, because they are summed again if the round is not committed."""
+        """An all-reduce must not modify its inputs, which are summed again if the round is not committed."""
         requests = ring.requests(ring.whole(self._everyone, (100, 7)))
         before = [(me, grad, grad.clone()) for me, one in requests.items() for grad in one.grads or ()]
         ring.finish(ring.start(requests))
@@ -191,8 +191,8 @@ class AllReduceConformance(Conformance):
 
     @pytest.mark.randomised
     def test_g6_members_come_and_go(self, ring: Ring, join: Join) -> None:
-        """Check the sums of rounds with random subsets of the members. Back ends may be costly to make, so
-        each example gets new ones only after a failure, which makes the reported history complete."""
+        """Check the sums of rounds with random subsets of the members. Examples share the costly back ends
+        until one example fails. After that each gets new ones, so that its reported history is complete."""
         numbers = st.lists(st.integers(0, self.members - 1), min_size=1, unique=True)
         sound = [ring]
 
@@ -210,7 +210,7 @@ class AllReduceConformance(Conformance):
         for_all(rounds, check, self.examples, self.seed)
 
     def test_g11_a_round_ends_only_when_a_second_member_has_the_sums(self, ring: Ring) -> None:
-        """If only one member had the sums, its crash after the commit would lose the step."""
+        """Two members must have the sums before either returns, or one crash could lose a committed step."""
         for _ in range(20):
             grads = ring.whole([0, 1], (300,))
             requests, expected = ring.requests(grads), total(grads)

@@ -1,4 +1,4 @@
-"""Keeps what the ranks of an audited real job say about their parameters, so that findings can name them."""
+"""Keeps the parameter names that the ranks of an audited job log, for use in messages about violations."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ class Audit:
         return f"element {index} of bucket {bucket}"
 
     def differing_parts(self, position: int, lineage: str) -> str:
-        """Return a clause that names the parts in which the state last logged for ``lineage`` at ``position``
-        differs from the first one logged for them, or "" if that is not known."""
+        """Return a clause for an error message that names the parts in which two states differ, or "" if
+        unknown. The states are the first and the last one logged for ``lineage`` at ``position``."""
         names = self._differing.get((position, lineage), [])
         more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
         return f"; they differ in {', '.join(names[:NAMED])}{more}" if names else ""

@@ -159,8 +159,8 @@ class BlastRadius(Invariant):
     def _silent(self, e: Entry, book: Book) -> None:
         """Report contributors that stayed idle for too long in a round, although no fault touched them.
 
-        The log does not show a no vote, only its result: another rank drops the round. If one did so soon,
-        the idle contributor is not what kept the round open after that; a leader that hangs may be.
+        Idle time counts only until some rank drops the round, which is how a no vote shows in the log. If the
+        round stays open after that, the cause is not the idle contributor but perhaps a hung leader.
         """
         bound, world = self.world.config.calm_bound_s, self.world
         dropped = self._given_up

@@ -57,7 +57,7 @@ class Corrupt:
         self._in_doubt.discard((life, position))
 
     def defer(self, life: Member, position: int, lineage: str, digest: int) -> None:
-        """Keep the digest of a corrupt rank that reached ``lineage`` before any healthy rank."""
+        """Keep a corrupt rank's digest, to compare it once a healthy rank reaches ``lineage`` too."""
         self._deferred[life, position] = lineage, digest
 
     def compare_deferred(self, position: int, lineage: str, healthy_digest: int) -> None:

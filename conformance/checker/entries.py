@@ -330,8 +330,8 @@ class Checkpoint(_Entry, frozen=True, array_like=True, tag="checkpoint", forbid_
 
 
 class Listed(_Entry, frozen=True, array_like=True, tag="listed", forbid_unknown_fields=True):
-    """The head now lists checkpoints of these ``steps``. ``by`` made the change; None means no replica
-    did."""
+    """Logs the ``steps`` of the checkpoints that the job's head now lists. ``by`` is the member that changed
+    the list, or None if no replica did."""
 
     steps: list[int]
     by: Member | None
@@ -354,8 +354,8 @@ class End(_Entry, frozen=True, array_like=True, tag="end", forbid_unknown_fields
 
 
 class Refold(_Entry, frozen=True, array_like=True, tag="refold", forbid_unknown_fields=True):
-    """Logs that the emulator now runs other positions. ``states`` has a row for each running replica:
-    (replica, incarnation, step, lineage, [(position, digest) of each position that was not run before])."""
+    """Logs that the emulator has changed which rank positions it runs. ``states`` has a row for each running
+    replica: (replica, incarnation, step, lineage, [(position, digest) of each newly run position])."""
 
     positions: list[int]
     counts: list[int]

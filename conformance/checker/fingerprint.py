@@ -44,8 +44,8 @@ def all_gradients(
     """Compute one bucket of ``gradients`` for many ranks at once, and return it in the form of ``pack``.
     Return None if an input is not a 64-bit number.
 
-    Every rank of every step passes here. One long integer holds a number in every other 64 bits, so
-    that a multiplication by a constant multiplies them all and none runs over into the next.
+    This runs for every rank in every step, so it is vectorised. The numbers lie 128 bits apart in one long
+    integer, so a single multiplication by a constant multiplies them all, and none overflows into the next.
     """
     ones, mask = _lanes(len(states))
     packed = [pack(values) for values in (states, corpora, positions)]

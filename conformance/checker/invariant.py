@@ -14,7 +14,7 @@ KEPT = 5  # violations that are kept with their entries; the others are only cou
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """One broken promise: when, in which round, who was involved, and the entries that show it."""
+    """Describes one violation of an invariant: its time, round and members, and the log entries for it."""
 
     invariant: str
     message: str

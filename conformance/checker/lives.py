@@ -81,7 +81,7 @@ class Life:
         return None
 
     def leads(self, position: int) -> bool:
-        """Whether no rank of this life has gone further than the one at ``position``."""
+        """Whether the rank at ``position`` holds the newest state that any rank of this life has reached."""
         return self.index[position] - self.offset == len(self.walk) - 1
 
     @property
@@ -103,7 +103,7 @@ class Life:
         self.at_top = self.width
 
     def forget(self) -> None:
-        """Free what is kept for each rank: this life is over."""
+        """Free the states and gradients that are kept for the ranks. Call this when the life has ended."""
         self.retained_book, self.retained_grads, self.index = [], [], []
         self.decided, self.walk, self.strays = {}, [], {}
 

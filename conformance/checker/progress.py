@@ -25,8 +25,8 @@ class Progress(Invariant):
 
     @property
     def due(self) -> bool:
-        """Whether this invariant should have been checked: the run committed a step, and either had no fault
-        or had its clock run for longer than ``progress_bound_s``."""
+        """Whether the run should have exercised this invariant: it committed a step, and either had no fault
+        or was able to train for longer than ``progress_bound_s``."""
         world = self.world
         return world.commits > 0 and (not world.faults.seen or self._ran > world.config.progress_bound_s)
 

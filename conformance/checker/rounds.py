@@ -70,7 +70,7 @@ class Book:
             self.missing = [sum(not done[position] for position in positions) for done in self.done]
 
     def free_done(self) -> None:
-        """Free the table of who has computed the round. It has been checked once the round is decided."""
+        """Free the table of which ranks have computed the round, which a decided round no longer needs."""
         self.done = None
 
     def free_sums(self) -> None:

@@ -1,4 +1,4 @@
-"""Devices under test, and a rank that trains on one."""
+"""Helpers of the device suite: a factory for the devices under test, and a rank that trains on a device."""
 
 from __future__ import annotations
 
@@ -57,7 +57,8 @@ def ranges(samples: int) -> Ranges:
 
 
 def corpus(samples: int) -> Corpus:
-    """Random tokens over all byte values, so that every part of a model distinguishes the samples."""
+    """Return random tokens seeded by ``samples``. They range over all byte values, so that every part of a
+    model can tell different samples apart."""
     text = hashlib.shake_128(b"%d" % samples).digest(512)
     return Corpus(int.from_bytes(text[:8], "little"), lambda: text)
 

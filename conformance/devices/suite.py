@@ -85,7 +85,8 @@ class DeviceConformance(Conformance):
         assert catcher.device.digest() == then
 
     def test_g4_who_installs_a_state_trains_on_to_the_donors_bits(self, bench: Bench) -> None:
-        """The ranges are fetched in reverse, because in a job they come from several donors in any order."""
+        """A replica that installs a donor's state must then train to the same bits as the donor. The ranges
+        are fetched in reverse, because in a job they come from several donors in any order."""
         donor, catcher = Rank(bench, 0), Rank(bench, 1)
         before = catcher.device.digest()
         donor.train(Update(1), Update(2))

@@ -1,4 +1,4 @@
-"""Takes a job through attempts, updates and installs of a state in any order, as a driver may."""
+"""Lets tests make a job compute gradients, apply updates and load states in any order, as a driver may."""
 
 from __future__ import annotations
 

@@ -93,7 +93,8 @@ class JobConformance(Conformance):
         _train(undisturbed.replica, undisturbed, step, "a rollback leaves nothing of the later steps")
 
     def test_g6_the_gradient_is_a_sum_over_the_samples(self, start: Any) -> None:
-        """Replicas have different numbers of microbatches while one is away, so a mean would be wrong."""
+        """Gradients must be summed over microbatches, not averaged, because replicas have different numbers
+        of microbatches while one replica is away."""
         replica = start()
         apart = replica.gradient(replica.attempt(0)) + replica.gradient(replica.attempt(1))
         together = replica.gradient(replica.attempt(0, batches=2))

@@ -37,8 +37,8 @@ def life_of(journal: Log) -> Life | None:
 
 
 class Causes:
-    """Indexes the store's log, and the launcher's entries that are on the store's clock, to bound the times
-    of ranks' entries."""
+    """Computes the earliest and latest possible time of each entry of a rank. The bounds come from the
+    store's log, and from those entries of the launcher that are on the store's clock."""
 
     def __init__(self, scratch: Scratch, heads: Iterable[Entry], launcher: Sequence[Entry] = ()) -> None:
         self.registered: dict[Life, float] = {}
@@ -110,11 +110,11 @@ class Causes:
 def _bounds_by_rollbacks(
     promised: list[tuple[float, str]], bounded: Iterable[tuple[Entry, float, float]]
 ) -> tuple[dict[int, float], dict[int, float]]:
-    """Return further lower and upper bounds on the times of one rank's entries, each by the entry's index.
+    """Return the lower and upper bounds that rollbacks put on the times of a rank's entries, by entry index.
     ``promised`` has the time of each rollback and the lineage that the rank's replica reported for it. The
     rank must have reached that state before the rollback, and left it only afterwards.
 
-    A rank may hold one state several times. The bounds are valid whichever of these times the promise meant.
+    If the rank held that state several times, the bounds are valid whichever time the report refers to.
     """
     held: dict[str, list[list[int]]] = {lineage: [] for _, lineage in promised}  # entries that reach, leave
     initial = set()

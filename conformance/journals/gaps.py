@@ -74,7 +74,8 @@ def _states(entries: Iterable[Entry]) -> tuple[dict[Rank, str], dict[Rank, str]]
 
 
 def _line(found: Iterable[tuple[int, ...]], text: str) -> Iterator[str]:
-    """Unless ``found`` is empty, yield a line: its first life or rank, ``text``, and a count of the rest."""
+    """Yield a message that says ``text`` of the first life or rank in ``found`` and counts the others. Yield
+    nothing if ``found`` is empty."""
     if every := sorted(found):
         replica, incarnation, *position = every[0]
         name = f"{replica}.{incarnation}" + (f" rank {position[0]}" if position else "")

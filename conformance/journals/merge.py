@@ -175,8 +175,8 @@ def _nearest_heads(noted: list[Entry], heads: Iterator[tuple[float, Entry]]) -> 
 def _place_exits(logs: Logs, processes: Processes, causes: Causes) -> None:
     """Place each of the launcher's entries directly after the last entry of its life.
 
-    A life that exits in order to grow is placed later, because it first waits for a plan without it and does
-    not log that wait.
+    If a replica exits to restart with more GPUs, its entries are placed later, because it first waits for a
+    plan that leaves it out and does not log that wait.
     """
     last = dict(causes.registered)
     end_s = last_time(logs.heads)

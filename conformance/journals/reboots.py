@@ -67,7 +67,7 @@ def _with_boots(entries: Log, lives: Mapping[Life, int]) -> Iterator[tuple[int, 
 def _nearest_boots(
     guessed: Iterable[tuple[int, Entry]], heads: Iterable[tuple[int, Entry]]
 ) -> Iterator[tuple[int, Entry]]:
-    """Yield each entry with the boot whose times are nearest to its own.
+    """Guess in which boot of the machine each entry was written, by nearest time, and yield (boot, entry).
 
     Only boots in which the entry is possible count: a life ends after it registered, and before its successor
     registers.

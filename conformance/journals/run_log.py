@@ -44,8 +44,8 @@ STATE_FIELD = {"applied": 13, "installed": 5, "initial": 5}  # where the step is
 
 
 class Folding(msgspec.Struct, frozen=True):
-    """Describes a folded job: the ``positions`` that run, how many ranks each of them stands for, and the
-    positions that the launcher starts."""
+    """Describes a folded job, in which a few ranks stand for many: the ``positions`` that run, how many ranks
+    each of them stands for, and the positions that the launcher starts."""
 
     positions: tuple[int, ...]
     counts: tuple[int, ...]
@@ -196,7 +196,7 @@ def _first_epoch(entries: Iterable[Entry]) -> int:
 
 
 def _drop_earlier_runs(logs: Logs) -> None:
-    """Keep only what the lives of the latest run have written, as ``heads_of`` does for the store."""
+    """Remove the entries of earlier runs of the job from ``logs``, as ``heads_of`` does for the store."""
     if _first_epoch(logs.heads) == 1:
         return
     lives = [entry[2:4] for entry in logs.heads if entry[0] == "register"]
@@ -220,7 +220,8 @@ def _validated(path: Path, entries: Iterable[Entry]) -> Iterator[Entry]:
 
 
 class _Lives:
-    """Follows the lives of a log. ``held`` has the last (step, lineage) of rank 0 of each."""
+    """Tracks the starts and exits of replicas in a log. ``held`` maps each (replica, incarnation) to the last
+    (step, lineage) of its rank 0."""
 
     def __init__(self) -> None:
         self._newest: dict[int, int] = {}

@@ -33,7 +33,7 @@ class Scratch:
         weakref.finalize(self, self._database.close)
 
     def spool(self, entries: Iterable[Entry], by_time: bool = False) -> Spool:
-        """Store ``entries`` in their order, or ``by_time`` and then in their order."""
+        """Store ``entries`` as a ``Spool`` that keeps their order or, with ``by_time``, sorts them stably."""
         number = next(self._numbers)
         rows = ((number, entry[1] if by_time else 0, entry[1], msgpack.encode(entry)) for entry in entries)
         return Spool(self, number, self.run_many("INSERT INTO rows VALUES (?, ?, ?, ?)", rows))

@@ -132,7 +132,8 @@ class LoaderConformance(Conformance):
 
     @needs("stateful")
     def test_g7_a_resumed_loader_continues_without_reading_again(self, sharded: Sharded) -> None:
-        """Resume before every batch, so that states saved by a resumed loader are tested too."""
+        """A loader must continue at the right batch after ``load_state_dict``. The test resumes before every
+        batch, so that states saved by a resumed loader are tested too."""
         if not hasattr(sharded.make(0, self.shards), "state_dict"):
             raise Broken("a loader with state_dict, as 'stateful' is declared", "one without")
         saved = EveryPosition()

@@ -86,7 +86,7 @@ def step(job: JobUnderTest, replica: int) -> int:
 
 
 def together(job: JobUnderTest, steps: int) -> None:
-    """Wait for ``steps`` more steps with the gradients of all replicas."""
+    """Wait until the job has advanced by ``steps`` steps, and all replicas contribute to its newest step."""
     goal = max(step(job, replica) for replica in range(job.replicas)) + steps
 
     def there() -> bool:

@@ -30,7 +30,7 @@ class DatasetSource:
         self._dataset, self._epoch = dataset, -1
 
     def tokens(self, stream: int, index: int) -> bytes:
-        """Read as the trainer does: the epoch is set, and the global random generators are seeded."""
+        """Return a sample's digest. Like the trainer, first set the epoch and seed the global generators."""
         from ftruntime.train.feeds.content import fingerprint, seeded  # other sources need no torch
 
         epoch, item = divmod(index * STREAMS + stream, len(self._dataset))

@@ -81,7 +81,7 @@ class SampleSourceConformance(Conformance):
         read_all(open_source, _spread())
 
     def test_g5_samples_differ(self, open_source: Make) -> None:
-        """Some duplicates are fine, but a source that ignores the index or the stream repeats one sample."""
+        """Samples must depend on their index and their stream. Some duplicates are allowed."""
         source = open_source()
         for start in (0, FAR):
             along = {sample(source, 0, start + index) for index in range(30)}
@@ -95,7 +95,8 @@ class SampleSourceConformance(Conformance):
             hold(twin == at, promised, f"(stream, index) {twin} and {at} are equal")
 
     def test_g5_threads_may_read_at_once(self, open_source: Make) -> None:
-        """A job reads a source on threads, and a dataset in worker processes."""
+        """Concurrent reads must return the same samples as serial ones. As in a job, a source is read on
+        threads, and a dataset in worker processes."""
         source, wanted = open_source(), [(index % 5, index) for index in range(400)]
         expected = [sample(source, *one) for one in wanted]
         if isinstance(source, DatasetSource):

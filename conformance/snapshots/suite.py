@@ -97,7 +97,7 @@ class SnapshotStoreConformance(Conformance):
 
     @pytest.mark.parametrize("harm", ["missing", "empty", "torn", "changed", "longer"])
     def test_g11_what_is_not_whole_is_refused(self, kept: Kept, harm: str) -> None:
-        """Damages each file of the checkpoint in turn."""
+        """Reading a checkpoint must fail if any one of its files is damaged or missing."""
         shelf, state = kept.shelf(0), kept.states[0]
         shelf.write("step-1-a", state)
         files = [path for path in (kept.folder / "step-1-a").rglob("*") if path.is_file()]
@@ -149,7 +149,7 @@ class SnapshotStoreConformance(Conformance):
                 assert all(threads.map(write, shelves, names))
 
     def test_g11_only_what_can_never_come_on_record_is_deleted(self, kept: Kept) -> None:
-        """The newest checkpoint that the head lists must stay, and so must a newer one not yet listed."""
+        """Cleanup must keep the newest checkpoint that the head lists, and any newer one not yet listed."""
         shelf, state = kept.shelf(0), kept.states[0]
         for step in range(1, 6):
             shelf.write(f"step-{step}-a", state)

@@ -62,9 +62,9 @@ class StoreMachine(RuleBasedStateMachine):
             raise Broken(f"{what} {promised}", came, guarantee=FENCING if fences else None)
 
     def _shows_the_same(self) -> None:
-        """Check that the store shows the same head, records and leases as the model. A replaced incarnation
-        may keep its lease until that expires if only a record, and not the head, shows its successor: the
-        protocol does not rely on that lease ending sooner."""
+        """Check that the store shows the same head, records and leases as the model. One difference is
+        allowed: a replaced incarnation may keep its lease until it expires, if the successor has written a
+        record but is not in the head. The protocol does not rely on that lease ending sooner."""
         view, expected = self._members[0].ask(s.Read(True)), self.model.view()
         succeeded = self.model.succeeded
         registered = {} if view.head is None else dict(enumerate(view.head.incarnations))

@@ -72,8 +72,8 @@ def _as_a_job(at: Where, token: str, loop: Loop, endpoint: Endpoint, callbacks: 
 class Member:
     """A client that records what it receives: ``changes`` and ``seats`` (ranks' endpoints), in order.
 
-    Both begin with the store's content at the time of connection. ``asked`` is shared by all members of a
-    ``Place``: (member, call number, request).
+    Both lists begin with the store's content at the time of connection. ``asked`` lists the requests of all
+    clients of the test, as (member, call number, request).
     """
 
     def __init__(
@@ -117,8 +117,8 @@ class Member:
         return self.answer(self.send(request))
 
     def answer(self, call: int) -> Any:
-        """Wait for the answer to ``call``. A store may lose an answer, as an overloaded etcd does, but must
-        answer when asked again. A repeated write may have run twice, so the test is then skipped."""
+        """Wait for the answer to ``call``, and repeat the request if none comes: an overloaded etcd may lose
+        answers. If a write had to be repeated, skip the test, because the write may have run twice."""
         self.wait(self._patience_s / 3, lambda: call in self.answers)
         if call in self.answers:
             return self.answers[call][0]

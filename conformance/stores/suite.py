@@ -93,8 +93,8 @@ class ConsensusStoreConformance(Conformance):
             pytest.skip(f"Served.connect cannot be sent to another process: {error}")
 
     def _is_alone(self) -> None:
-        """End a test because other processes do not see this one's writes. It fails if the class names the
-        capability "relayed", and is otherwise skipped: the store may live in one process's memory."""
+        """Fail or skip a test in which other processes do not see this one's writes. Fail if the class names
+        the capability "relayed". Otherwise skip, since the store may live in one process's memory."""
         if {"relayed"} & {*self.capabilities, *self.does_not_apply}:
             raise Broken("another process reads what this one has written", "it reads nothing")
         pytest.skip("it lives in the memory of one process, and other processes have a store of their own")
@@ -171,7 +171,8 @@ class ConsensusStoreConformance(Conformance):
     def test_g3_a_swap_whose_answer_is_lost_is_never_said_to_be_refused(
         self, place: Place, relay: Relay
     ) -> None:
-        """An executed swap may stay unanswered, but the answer "refused" would make the client repeat it."""
+        """A compare-and-set that took effect must never be answered "refused", or the client would repeat it.
+        It may stay unanswered."""
         watcher, member, lost = place.member(), place.member(relay.endpoint), 0
         before = None
         for attempt in range(16):
@@ -201,7 +202,8 @@ class ConsensusStoreConformance(Conformance):
     def test_g3_processes_that_swap_at_once_take_each_version_once(
         self, place: Place, other_processes: Pool
     ) -> None:
-        """Each process also writes records, and the store must end up with the last one of each."""
+        """When processes race to compare-and-set the head, exactly one must win each version. The store must
+        also keep the last record that each process wrote."""
         first = heads(1)[0]
         with other_processes.some(2, [__name__]) as processes:
             # Pickled while the store is empty: an in-memory store would be copied with its content.
@@ -313,7 +315,7 @@ class ConsensusStoreConformance(Conformance):
             watcher.call(self.patience_s, end_watch, changes, later)
 
     def test_g1_callbacks_run_on_the_thread_of_the_loop(self, place: Place) -> None:
-        """A callback on another thread would race with the protocol, which has no locks."""
+        """Callbacks must run on the event loop's thread, because the protocol has no locks."""
         member = place.member()
         member.ask(s.Put(record(0, 1)))
         member.heard([s.RecordChanged(record(0, 1))])
@@ -379,7 +381,7 @@ class ConsensusStoreConformance(Conformance):
 
     @needs("durable")
     def test_g11_what_was_answered_survives_the_store(self, place: Place, other_processes: Pool) -> None:
-        """The server is killed right after it answers. Without a server, the writing process is killed."""
+        """Acknowledged writes must survive an immediate kill of the server or, without one, of the writer."""
         if place.served.restart is not no_server:
             promised = written(place)
             self._restart(place)

@@ -96,7 +96,7 @@ class WireConformance(Conformance):
         assert other.words == words
 
     def test_g9_the_last_credit_is_seen(self, pair: tuple[End, End]) -> None:
-        """Earlier credits may be coalesced, but none arrives after a later one."""
+        """The last flow-control credit must arrive. Earlier ones may be coalesced, but never reordered."""
         one, other = pair
         other.wire.write(one.me, 0, SIZE, Chunk(1, 1, 0, True))  # credits go to a peer that writes
         for round in (1, 2):

@@ -1,4 +1,4 @@
-"""Draws the faults of a case: kinds, onsets, targets and lengths, some of them close together.
+"""Draws random faults for a fuzzing case: kinds, onsets, targets and durations. Some are close in time.
 
 Each case draws from only a subset of the kinds (swarm testing). So some cases have many faults of one kind
 and none of another, which a uniform mixture would not give.

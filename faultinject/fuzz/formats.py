@@ -1,4 +1,4 @@
-"""Format numbers of campaign files; the first release wrote none (``ftruntime/formats.py``)."""
+"""Version numbers of the fuzzer's file formats. The first release wrote none (``ftruntime/formats.py``)."""
 
 from __future__ import annotations
 

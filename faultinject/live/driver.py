@@ -1,4 +1,4 @@
-"""Drivers of real ranks that report the named points which they reach, and whose messages faults can hit."""
+"""Extends the driver of a real rank to report named fault points, and to apply faults to its messages."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class FaultyClock:
 
 
 class StrikingDriver(PointedDriver):
-    """A driver that tells an ``Injector`` of its points, and delays or spoils messages as the faults say."""
+    """A driver that reports fault points to an ``Injector``, and delays or corrupts messages for it."""
 
     def arm(self, injector: Injector) -> None:
         """Connect this driver's points and messages to ``injector``. Call this before ``start``."""

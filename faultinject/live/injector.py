@@ -1,8 +1,8 @@
-"""Decides which faults are due in one real process, and strikes each once in a run.
+"""Decides which faults are due in one real process, and injects each fault once in a run.
 
-All processes of a run get the same faults. The one that begins a fault creates its marker file, from which
-the others, and later lives, learn that it has struck and when. Many faults then wait for an occasion, such as
-a message to delay, and the job may end first. A second marker says that one has acted.
+All processes of a run get the same faults. The process that starts a fault creates a marker file, which tells
+other and later processes that the fault has *struck*, and when. Many faults then wait for an occasion, such
+as a message to delay, and the job may end first. So a second marker records that the fault has *acted*.
 """
 
 from __future__ import annotations
@@ -150,8 +150,8 @@ class Injector:
         return found
 
     def take(self, kind: str, address: tuple[int, int] | None = None, acts: bool = True) -> Written | None:
-        """Return a fault of ``kind`` that has struck this rank, or ``address``, and still waits to act, or
-        None. Each fault is returned ``count`` times in the whole run.
+        """Claim and return a fault of ``kind`` that has begun at this rank, or at ``address``, but has yet to
+        take effect. Return None if there is none. A fault can be claimed ``count`` times in a run.
 
         acts: whether to mark it as having acted, because the caller carries it out at once
         """

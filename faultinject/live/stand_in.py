@@ -1,7 +1,7 @@
-"""Lets a rank live on when its launcher has seen it die, as on a host that the launcher can no longer reach.
+"""Keeps a rank running while its launcher believes it dead, as on a host that has become unreachable.
 
-The process that the launcher started forks the real rank, and then only stands in for it: it passes signals
-on and takes over the exit status. If it is killed the rank dies too, unless its life has been disowned.
+The process that the launcher started forks the real rank, and becomes its *stand-in*: it forwards signals and
+exits with the rank's status. Killing the stand-in kills the rank too, unless ``disown`` was called.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ def split(injector: Injector) -> None:
 
 
 def disown(injector: Injector, fault: Written) -> None:
-    """Kill the stand-in, so that the launcher takes this life for dead. Its ranks freeze for the ``delay`` of
-    ``fault``, if it has one, and then run on beside their successors."""
+    """Kill the stand-in process, so that the launcher believes the replica dead and restarts it. The old
+    ranks freeze for the ``delay`` of ``fault``, if it has one, and then run on beside the new ones."""
     if os.getppid() == injector.stand_in:  # otherwise it has been disowned before
         _notice(injector).write_text(str(injector.index_of(fault)))
         os.kill(injector.stand_in, signal.SIGKILL)
 
 
 def _notice(injector: Injector) -> Path:
-    """Return the file that marks this life as disowned. Its name has the port, to differ between launches."""
+    """Return the marker file that ``disown`` writes. Its name has the port, to differ between launches."""
     life = "-".join(os.environ.get(name, "") for name in ("FTHSDP_REPLICA", "FTHSDP_LIFE", "MASTER_PORT"))
     return injector.folder / "lives" / f"disowned-{life}"
 

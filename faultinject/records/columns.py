@@ -108,8 +108,8 @@ def rows_of(table: Table, places: Places) -> list[Row]:
 
 @lru_cache(maxsize=4096)
 def _with_details(cause: str, details: str) -> str:
-    """Return ``cause``, with ``details`` appended if only they name broken hardware. An example is the cause
-    "timeout" with the details "Xid 79"."""
+    """Return ``cause``, and append ``details`` if they reveal broken hardware and ``cause`` does not. An
+    example is the cause "timeout" with the details "Xid 79"."""
     if not details or read_cause(cause, {}).effect in NEED_REPAIR:
         return cause
     effect, basis = read_cause(details, {})

@@ -66,8 +66,8 @@ def _in_leap_year(text: str, line: int) -> datetime:
 
 
 def _with_years(moments: dict[int, datetime]) -> dict[int, datetime]:
-    """Give years to dates that lack them, so that the log begins after its longest pause. That gives the
-    shortest period, and so the highest failure rate."""
+    """Choose years for dates that lack them, so that the log spans the shortest period and so has the highest
+    failure rate. The log then begins after the longest gap between its dates."""
     ordered = sorted(moments.values())
     year = datetime(LEAP_YEAR + 1, 1, 1) - datetime(LEAP_YEAR, 1, 1)
     pauses = [((moment - ordered[n - 1]) % year, moment) for n, moment in enumerate(ordered)]

@@ -307,8 +307,8 @@ def _numbered(failures: Sequence[HostFailure], cluster_hosts: int) -> tuple[Even
 
 
 def _own_numbers(names: Sequence[str], cluster_hosts: int) -> list[int]:
-    """Return the number in each of the sorted host names, such as gpu017, minus that of the first. Return []
-    if they do not fit the cluster. These numbers leave gaps for the hosts that never failed."""
+    """Number the sorted hosts by the digits in their names (gpu017), counting from the first host. That
+    leaves gaps for hosts that never failed. Return [] if the names give no numbers that fit the cluster."""
     parts = [re.fullmatch(r"(.*?)(\d{1,9})(\D*)", name) for name in names]
     if len({part and (part[1], part[3]) for part in parts}) > 1:
         return []
@@ -335,7 +335,8 @@ def _cause_counts(counts: Counter[str], readings: dict[str, Reading]) -> list[Ca
 
 
 def _used_columns(log: _Log, pairs: Paired) -> dict[str, list[str]]:
-    """Return the names of the columns that were used, by role. "state" has only the one that marked ends."""
+    """Return the names of the table's columns that were read, by role ("time", "host" ...). The role "state"
+    lists only the column that marked the ends of failures."""
     if log.kind != "table":
         return {}
     state = (

@@ -34,7 +34,7 @@ class HostFailure:
 
 @dataclass(frozen=True, slots=True)
 class Paired:
-    """Holds the failures of a log after pairing, and in ``ends`` the number of rows that ended one.
+    """Holds a log's failures after their start and end rows were joined. ``ends`` counts the end rows.
 
     state:  the index in ``HostFailure.states`` of the cell that marked the end rows. An index beyond that
             list means that the cause marked them

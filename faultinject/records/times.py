@@ -170,8 +170,8 @@ def _one(text: str, line: int) -> float | datetime | _Moment:
 
 
 def _amount(text: str, line: int) -> float | datetime | None:
-    """Parse a plain number, or a number with a unit as that time after 1970. Return None for other text.
-    Raises ScheduleError."""
+    """Parse a plain number as a float, and a number with a unit as the date that long after 1970. Return None
+    for other text. Raises ScheduleError."""
     try:
         return _number(text)
     except ValueError as error:

@@ -9,14 +9,14 @@ from .base import Fault
 
 
 class UncorrectableEcc(Fault, frozen=True, kw_only=True, tag="uncorrectable_ecc"):
-    """The next kernel fails with a memory error. The context is lost, which is local fatal (design 3.4), so
-    the process ends."""
+    """The next kernel fails with a memory error. The CUDA context is lost, so the process ends (the error
+    class "local fatal" of design 3.4)."""
 
     rank: Rank
 
 
 class GpuLost(Fault, frozen=True, kw_only=True, tag="gpu_lost"):
-    """GPUs fall off the bus. Local fatal: their processes end at once."""
+    """GPUs fall off the bus. The error is fatal to their processes, which end at once."""
 
     ONE_OF: ClassVar[tuple[str, ...]] = ("rank", "host")
 
@@ -45,7 +45,7 @@ class GpuRepaired(Fault, frozen=True, kw_only=True, tag="gpu_repaired"):
 
 
 class OutOfMemory(Fault, frozen=True, kw_only=True, tag="out_of_memory"):
-    """The next device allocation fails. Local fatal."""
+    """The next device allocation fails. The error is fatal to the rank's process."""
 
     rank: Rank
 
@@ -53,7 +53,7 @@ class OutOfMemory(Fault, frozen=True, kw_only=True, tag="out_of_memory"):
 class Slow(Fault, frozen=True, kw_only=True, tag="slow"):
     """Compute or link is ``factor`` times slower.
 
-    period: intermittent: slow in the first half of every so many seconds, and well in the second
+    period: if set, the target is slow only during the first half of every ``period`` seconds
     """
 
     ONE_OF: ClassVar[tuple[str, ...]] = ("rank", "host", "replica")
@@ -81,23 +81,23 @@ class CorruptGradient(Fault, frozen=True, kw_only=True, tag="corrupt_gradient"):
 
 
 class NanGradient(Fault, frozen=True, kw_only=True, tag="nan_gradient"):
-    """One backward pass gives NaN, and the emulated process ends. Where ``not_finite`` is
-    ``exclude``, the step is tried without its replica instead, as with ``inf_gradient``."""
+    """One backward pass gives NaN, and the emulated process ends. If the job sets ``not_finite`` to
+    ``exclude``, the step is instead retried without that replica, as with ``inf_gradient``."""
 
     rank: Rank
 
 
 class InfGradient(Fault, frozen=True, kw_only=True, tag="inf_gradient"):
-    """The next backward pass of the rank overflows, once. The sum is then infinite at all replicas alike, the
-    scalars that ride on the vote say so, and everybody leaves the update out. (Fidelity ``fingerprint``,
-    whose gradients are digests, sums a digest of its own.)"""
+    """The next backward pass of the rank overflows, once. The summed gradient is then infinite at all
+    replicas. The scalars sent with the votes show this, and every replica skips the update. (In fidelity
+    ``fingerprint`` gradients are digests, so a special digest is summed instead.)"""
 
     rank: Rank
 
 
 class CorruptParameter(Fault, frozen=True, kw_only=True, tag="corrupt_parameter"):
-    """One bit of the parameters flips. The state then differs from the one that its lineage names, until the
-    rank installs another (``docs/guarantees.md``, 4)."""
+    """One bit of the parameters flips. The rank's state then differs from that of other replicas with the
+    same lineage, until the rank installs another state (``docs/guarantees.md``, 4)."""
 
     rank: Rank
 

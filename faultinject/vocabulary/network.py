@@ -18,9 +18,9 @@ WAYS = (*PLACES, "link", "groups")
 class Partition(Fault, frozen=True, kw_only=True, tag="partition"):
     """Messages between different groups are lost for a time. A party that is in no group reaches all.
 
-    Or those between the two ranks of a ``link``; or those between the replicas of a ``building`` and all who
-    are not in it, the store among them. ``one_way``: only what the first of two groups, the first rank or the
-    building sends is lost.
+    With ``link``, the messages between its two ranks are lost instead. With ``building``, those between its
+    replicas and everything outside, including the store. With ``one_way``, only messages sent by the first of
+    two groups, the first rank or the building are lost.
     """
 
     ONE_OF: ClassVar[tuple[str, ...]] = ("groups", "link", "building")
@@ -47,7 +47,7 @@ class LinkFlap(Fault, frozen=True, kw_only=True, tag="link_flap"):
 
 
 class MessageFault(Fault, frozen=True, kw_only=True):
-    """Messages that a place sends, or that pass between the ends of a link, or between groups of replicas."""
+    """The base of faults that hit messages: from one target, over one link, or between groups of replicas."""
 
     ONE_OF: ClassVar[tuple[str, ...]] = WAYS
 

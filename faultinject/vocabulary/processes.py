@@ -11,8 +11,7 @@ from .base import PLACES, Fault
 class Crash(Fault, frozen=True, kw_only=True, tag="crash"):
     """Processes end at once; connections are reset.
 
-    Of a rack or a building it is correlated loss, as when power fails: every replica in it is hit at
-    the same instant.
+    If the target is a rack or a building, all its replicas are hit at the same instant, as when power fails.
     """
 
     ONE_OF: ClassVar[tuple[str, ...]] = PLACES
@@ -59,7 +58,7 @@ class Zombie(Fault, frozen=True, kw_only=True, tag="zombie"):
 class Pause(Fault, frozen=True, kw_only=True, tag="pause"):
     """Processes stop and continue (SIGSTOP, SIGCONT).
 
-    Shorter than the lease it is a straggler; longer, its lease runs out meanwhile.
+    A pause shorter than the replica's lease makes it a straggler. During a longer one, the lease expires.
     """
 
     ONE_OF: ClassVar[tuple[str, ...]] = PLACES

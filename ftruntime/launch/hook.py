@@ -1,11 +1,11 @@
-"""The one hook through which rehearsals and crash tests get into the processes of a job.
+"""Lets rehearsals and crash tests run their own code in the processes of a job, through a single hook.
 
 ``FTHSDP_HOOK`` names one of our modules, whose two functions are called once torch has been imported:
 
     prepare()       once in a warm process, before it forks, and in each Python that is started anew
     enter(is_fork)  after that, in each fork and in each such Python
 
-The module is loaded under a private name (``site/_fthsdp.py``), so that it takes no name from the script.
+The module is loaded under a private name (``site/_fthsdp.py``), so it cannot shadow a module of the script.
 """
 
 from __future__ import annotations

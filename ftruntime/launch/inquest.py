@@ -59,8 +59,8 @@ class Inquest:
     def life_end(
         self, replica: Replica, failed: Statuses, lost: Statuses, head: Head | None, joined: bool
     ) -> LifeEnd:
-        """Describe the end of the life by one of its ``failed`` ranks. One that has ``lost`` its GPU is
-        preferred, then one that crashed, then one that exited in order to be restarted."""
+        """Build the ``LifeEnd`` of a failed replica from the exit of one of its ``failed`` ranks. Prefer a
+        rank that has ``lost`` its GPU, then one that crashed, then one that asked to be restarted."""
         position, status = min((lost or failed).items(), key=lambda found: found[1] == AGAIN)
         error = self._error(replica, position)
         reason = f"rank {position} {describe_exit(status)}"

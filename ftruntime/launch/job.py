@@ -167,7 +167,7 @@ class LaunchedJob:
         return begin_with
 
     def _say_min_replicas(self) -> None:
-        """Print the ``min_replicas`` that the script has chosen. Ranks note it before they register."""
+        """Print the script's ``min_replicas``, which ranks write to the job's folder before they register."""
         if self._options.replicas > 1:
             say(f"min_replicas is {_min_replicas(self._options.folder)}: with fewer replicas nobody trains")
 
@@ -294,7 +294,8 @@ class LaunchedJob:
         return {self._launcher.state(replica) for replica in range(self._options.replicas)}
 
     def _is_over(self, replica: Replica, life: int) -> bool:
-        """Return whether that life has certainly ended. Ranks on nodes can outlive an earlier launcher."""
+        """Return whether start number ``life`` of ``replica`` has certainly ended. That is never certain if
+        ranks on nodes may have outlived an earlier launcher."""
         return not self._adopts and (replica >= self._options.replicas or life < self._launcher.life(replica))
 
     def _given_up(self) -> list[Replica]:
@@ -375,8 +376,8 @@ class LaunchedJob:
         return [f"the job has failed at replica {', '.join(names)}: {why}" for why, names in away.items()]
 
     def _what_is_saved(self) -> list[str]:
-        """Return the line that says which step is saved, if there is a job, and set ``loses_steps`` if the
-        job should have saved its newest step and has not."""
+        """Return a line that tells the user which step is saved, or [] if the job has no head. Also set
+        ``loses_steps`` if the job should have saved its newest step and has not."""
         head = None if self._never_joined() else self._read_head() or self._launcher.head
         if head is None:
             return []

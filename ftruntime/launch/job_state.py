@@ -23,7 +23,7 @@ WRITE: Final = 2
 
 
 class Absences:
-    """Spares the replicas of a job the wait for processes that no longer exist.
+    """Tells the store which processes no longer exist, so that the other replicas do not wait for them.
 
     It ends the leases that processes of an earlier launch have left behind, and records each absent replica
     as ``gone``. It compares the store with ``is_over`` and ``absent`` once a tick while there
@@ -66,7 +66,7 @@ class Absences:
         self._leaders |= {rank.replica: rank for rank in ranks if rank.position == 0}
 
     def _found_job(self, view: s.View) -> None:
-        """Let the leaders that wait for the store's content create the job, if there has never been one."""
+        """If the job is certainly new, tell its leaders to create it instead of waiting for a stored head."""
         self._founds &= view.head is None and not any(record.seen for record in view.records)
         for record in view.records if self._founds else ():
             leader = self._leaders.get(record.member.replica)

@@ -96,7 +96,7 @@ class RunStatus:
 
 
 def _notice_silence(found: dict[str, Any]) -> None:
-    """Mark a silent job as stalled: if all processes are frozen or cut off, none can report that it waits."""
+    """Mark the job as stalled if no replica has reported lately: frozen or cut-off ones cannot say so."""
     if found["status"] == "running" and not found["paused"]:
         silent_s = found["silent_seconds"]
         if silent_s > SILENT_S + 3 * found["step_seconds"]:

@@ -1,4 +1,4 @@
-"""Finds out whether a folder's disk is full, for messages that would otherwise only show the consequences."""
+"""Detects that a folder's disk is full, so that error messages can name the cause and not only a symptom."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ IDLE_S: Final = 5.0
 
 
 class BoundedServer(ThreadingTCPServer):
-    """Serves from threads of its own, from ``start`` to ``close``. Raises OSError."""
+    """Serves HTTP on background threads, and limits the number of pending connections. Raises OSError."""
 
     daemon_threads = allow_reuse_address = True
     request_queue_size = 128
@@ -39,7 +39,7 @@ class BoundedServer(ThreadingTCPServer):
         self.server_close()
 
     def admit(self, connection: socket.socket) -> None:
-        """Exempt ``connection`` from being closed for newer ones. The handler limits how many it admits."""
+        """Protect ``connection`` from eviction by newer ones. The caller must limit how many it protects."""
         with self._changed:
             if connection in self._pending:
                 self._pending.remove(connection)

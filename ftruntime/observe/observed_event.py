@@ -1,4 +1,4 @@
-"""The input of log, metrics and spans, derived from the protocol's events and effects."""
+"""Defines the event that logs, metrics and spans consume, derived from the protocol's events and effects."""
 
 from __future__ import annotations
 

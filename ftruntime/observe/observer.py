@@ -241,8 +241,8 @@ class Observer:
             self._recorded(change.record)
 
     def _recorded(self, record: Record) -> None:
-        """Note a member that is leaving, or whose record blames others for a failed round. If that is this
-        replica, record a failure with the reason for which it gave the round up."""
+        """Handle a member's new ``record`` in the store: note if it is leaving, or blames others for a failed
+        round. If this replica is the accuser, record a failure with its reason for giving up."""
         if (record.leaving or record.growing) and record.stance is not Stance.GONE:
             self._leaving[record.member.replica] = record.member
         if record.stance is not Stance.NO or not record.accuses:
@@ -287,7 +287,8 @@ class Observer:
                 self._committed(plan)
 
     def _begun(self, plan: Plan) -> None:
-        """Emit the outcome of the previous round, unless so many were missed that ``plan`` cannot show it."""
+        """Start tracking the round of ``plan``, and emit whether the previous round was committed or closed.
+        That outcome is left out if this rank has missed too many rounds to tell."""
         before, self._open = self._open, plan
         self._round, self._step = plan.round, plan.base.step
         if before is not None and before.kind is Kind.TRAIN:

@@ -22,7 +22,7 @@ GAP: Final = 0.4  # between two shares: over four standard deviations of their d
 
 
 class Workload(msgspec.Struct, frozen=True, array_like=True):
-    """A rank works for ``share`` of each step of ``step_s`` seconds, most often at the line ``place``."""
+    """Describes how busy a rank is: for ``share`` of a step of ``step_s`` s, mostly at the line ``place``."""
 
     position: Position
     host: str
@@ -64,7 +64,7 @@ def busiest(workloads: Iterable[Workload]) -> tuple[Workload, ...]:
 
 
 def slow_ranks(ranked: tuple[Workload, ...], least_s: float) -> tuple[Workload, ...]:
-    """Return the busiest ranks of ``ranked`` if all others wait for them over ``least_s`` seconds a step."""
+    """Return the stragglers in ``ranked``, for which all others wait more than ``least_s`` seconds a step."""
     for count in range(1, len(ranked)):
         gap = ranked[count - 1].share - ranked[count].share
         if gap >= GAP and gap * ranked[0].step_s > least_s:

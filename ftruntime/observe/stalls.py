@@ -44,7 +44,7 @@ def lost_time(
 
 
 def still_unnoticed(marks: Sequence[Mark]) -> bool:
-    """Whether a fault may still close a round: the ``marks`` (events) of a gap have a fault, but no close."""
+    """Whether ``marks``, the events between two commits, have a fault that has not yet closed any round."""
     found = {what for _, what, _ in marks}
     return "fault" in found and "close" not in found
 

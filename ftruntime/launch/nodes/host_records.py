@@ -98,7 +98,7 @@ class HostRecords:
             say(f"the record of host {host} may end with this launcher: {error}")
 
     def failed(self, host: str, node: str, cause: str, suspect: bool) -> None:
-        """Count a failure against ``host``. A suspect stays one until it is admitted."""
+        """Count a failure against ``host``. A ``suspect`` mark stays until the host is admitted again."""
         self.refresh(host)
         before = self[host]
         self.note(

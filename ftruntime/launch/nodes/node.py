@@ -209,8 +209,8 @@ class Node:
     # -- the ranks -----------------------------------------------------------------------------
 
     def _follow(self, order: NodeOrder) -> None:
-        """Start or signal ranks as the launcher's ``order`` says. A spare node starts the warm process from
-        which ranks are forked too, so that it is ready when it is needed."""
+        """Start or signal ranks as the launcher's ``order`` says. Even a spare node starts the warm process
+        from which ranks are forked, so that it is ready when it is needed."""
         if not self._alive:
             variables = job_variables(self._job_here(order), self._token, self._address)
             prepare = partial(self._warm.prepare, variables, order.job.ranks, self._take_assignment)
@@ -221,7 +221,8 @@ class Node:
         self._signal(order)
 
     def _take_assignment(self) -> None:
-        """Check the host and start the ranks of the newest order, which may have changed during the wait."""
+        """Run the host's health check, and start the ranks of the launcher's newest order. That order may
+        have changed while this call was pending."""
         order = self._order
         if order is None or order.assignment == self._assignment or self._alive:
             return

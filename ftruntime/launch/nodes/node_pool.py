@@ -410,8 +410,8 @@ class NodePool:
         return bool(self._records[node.host].excluded_by)
 
     def _exclude(self, node: str, by: Excluder, reason: str) -> None:
-        """Exclude a node's host. A failed check replaces an exclusion for a failure, so that the host returns
-        when the check passes: a check that sees the fault will also see the repair."""
+        """Exclude a node's host from the job. If it was excluded for failures or hardware, a failed health
+        check becomes the reason instead, so that the host returns once the check sees the repair."""
         host = self._hosts[node]
         before = self._records[host].excluded_by
         if not before or (by == "check" and before in ("hardware", "failures")):

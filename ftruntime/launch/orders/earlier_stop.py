@@ -1,4 +1,4 @@
-"""Takes back the order to stop with which an earlier launch of the job has ended (docs/steer.md)."""
+"""Cancels an operator's stop order from an earlier launch, so that the job can continue (docs/steer.md)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ REPEAT_S: Final = 10.0  # between messages about a store that does not answer
 
 
 class EarlierStop:
-    """Reads the head until it shows no stopped job, and continues the job whenever it does.
+    """Cancels an earlier stop order in the job's head, and polls the store until that has taken effect.
 
     ask:     sends a request to the store, whose answer must be passed to ``answered``
     reason:  returns why the store does not answer, or ""
@@ -49,7 +49,7 @@ class EarlierStop:
             say(f"no replica starts until the store answers: {self._reason() or 'it is silent'}")
 
     def answered(self, call: int, answer: s.Answer) -> None:
-        """Continue the job if ``answer`` shows that it is stopped, and otherwise release those who wait."""
+        """Handle the store's ``answer``: cancel a stop order, or else run the ``when_lifted`` callbacks."""
         if self._is_lifted or not isinstance(answer, s.View):
             return
         head = answer.head

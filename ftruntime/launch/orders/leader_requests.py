@@ -1,5 +1,5 @@
-"""Sends a request straight to the leaders of a running job, for what concerns only one replica or what
-cannot go through the head because the store has lost it."""
+"""Sends an operator's request directly to the leaders of a running job, and not through the store's head.
+This is for requests that concern only one replica, and for a store that has lost the head."""
 
 from __future__ import annotations
 

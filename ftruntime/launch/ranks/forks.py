@@ -99,7 +99,7 @@ def _adopting_orphans() -> Iterator[None]:
 
 
 def serve_forks(connection: Connection, client: int, answer: Callable[[], object] = lambda: None) -> Request:
-    """Fork for each request of the process ``client``, and return the request in the fork.
+    """Run the fork server: fork for each ``Request`` from ``client``, and return that request in the child.
 
     The server itself never returns, and ends with the connection. To any other message it replies with the
     result of ``answer``.

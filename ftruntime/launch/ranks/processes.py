@@ -56,7 +56,7 @@ class Hosts(Protocol):
         """Return the name of the node that runs this rank, or "" if no other node could replace it."""
 
     def charge(self, replica: Replica, charge: Charge, reason: str) -> None:
-        """Hold the failure of the life that has just ended against the hosts of some ranks."""
+        """Record the replica's latest failure against the hosts of the ranks that ``charge`` blames."""
 
     def exclude(self, node: str, reason: str) -> None:
         """Start no more ranks on ``node``."""

@@ -153,7 +153,7 @@ class LibraryImports:
 
 @functools.lru_cache(maxsize=2 * MOST_FILES)
 def _imports_and_changes(file: str, version: object) -> list[tuple[ast.AST, bool]]:
-    """Return the imports and the changes of the environment in ``file``, as ``_in_source_order`` does."""
+    """Return (node, whether it is in a function) for each import and environment change in ``file``."""
     nodes = _in_source_order(ast.parse(Path(file).read_bytes()))
     return [
         (n, inside)

@@ -1,8 +1,8 @@
-"""Gives each fork random numbers of its own, as a new process has.
+"""Reseeds random generators after a fork, so that each child draws its own numbers, as a new process does.
 
-Libraries make generators when they are imported. Datasets names cache files by one, so forks that shared it
-would read each other's files. A generator that its library has seeded is the same in every new process, and
-stays as it is.
+Libraries create generators on import. ``datasets`` draws the names of its cache files from one, so forks that
+shared its state would read each other's files. A generator that its library has seeded is left alone, because
+it is the same in every new process too.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _unseeded: dict[int, Any] = {}  # by id: instances of random.Random, and NumPy's
 
 @contextlib.contextmanager
 def noting_generators() -> Iterator[None]:
-    """Note the generators that take their seed from the operating system within this context."""
+    """Record for ``reseed`` the random generators that the operating system seeds within this context."""
     module: Any = random
     seed = random.Random.seed
     urandom = module._urandom

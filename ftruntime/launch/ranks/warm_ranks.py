@@ -40,13 +40,13 @@ LATER: Final = ("import torch._dynamo", "import torch.utils.serialization", "imp
 
 
 class Origin(Protocol):
-    """Starts warm processes from one that has imported torch, for the many short jobs of a test."""
+    """Starts fork servers from a process that has imported torch, to speed up a test's many short jobs."""
 
     def start(self, command: list[str], variables: dict[str, str], descriptor: int) -> Process:
         """Start a process that runs ``warm_server.main`` for the client at ``descriptor``. Raises OSError."""
 
     def adapt(self, environment: dict[str, str]) -> dict[str, str]:
-        """Return the environment of a rank that is about to start with ``environment``."""
+        """Return a rank's ``environment`` with any changes that this origin needs, before the rank starts."""
 
 
 class WarmRanks:
@@ -189,7 +189,8 @@ class WarmRanks:
         self._answered(answer)
 
     def _answered(self, answer: Refusal | bool) -> None:
-        """Go on after the server has said whether it is ready and up to date, has ended, or has timed out."""
+        """Handle the fork server's ``answer``, exit or timeout. Let ranks start if it is ready and up to
+        date. Otherwise replace it or, if a new server has failed, start ranks as new processes."""
         self._stop_listening()
         was_new = self._is_new
         self._is_new = False

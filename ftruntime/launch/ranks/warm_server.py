@@ -43,14 +43,14 @@ THREAD_EXIT_S: Final = 0.05  # for which /proc may still list a thread that has 
 
 
 class Imports(NamedTuple):
-    """The client's first message: the ``statements`` to run for the ranks of ``command``."""
+    """The first message to the server: the import ``statements`` to run for the ranks of ``command``."""
 
     command: list[str]
     statements: list[str]
 
 
 class Refusal(NamedTuple):
-    """The server's answer if ``library`` cannot be imported ahead. Otherwise it answers True."""
+    """The server's answer if ``library`` cannot be imported before forking. On success it answers True."""
 
     library: str
     reason: str

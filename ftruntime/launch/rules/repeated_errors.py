@@ -25,7 +25,8 @@ Place = int | tuple[int, int]  # a step, or a stream and a sample
 
 
 class RepeatedErrors:
-    """Counts the failures of each replica by place and kind of error. With ``tries`` 0 it never gives up.
+    """Detects errors that recur at the same step or samples, and gives a replica up after ``tries`` of them.
+    With ``tries`` 0 it never gives up.
 
     ``fatal`` says why the whole job cannot go on, once that is known.
     """
@@ -55,7 +56,7 @@ class RepeatedErrors:
         return ""
 
     def forget(self, replica: Replica, only: Place | None = None) -> None:
-        """Forget the failures of ``replica``, everywhere or ``only`` at one place."""
+        """Forget all failures of ``replica``, or ``only`` those at one step or sample."""
         for (place, _), replicas in self._failed.items():
             if only in (None, place):
                 replicas[:] = [other for other in replicas if other != replica]

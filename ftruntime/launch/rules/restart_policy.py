@@ -9,7 +9,7 @@ MOST_DOUBLINGS: Final = 30  # without a limit, days of failures would overflow a
 
 
 class RestartPolicy:
-    """Counts short lives in a row, and immediate failures in a row.
+    """Decides how soon to restart a process and when to give it up, from its consecutive early failures.
 
     tries:      the number of immediate failures after which the process is given up; 0 means never
     proved:     whether one life has worked. Later failures may then be temporary, and are not counted

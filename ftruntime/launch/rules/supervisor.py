@@ -85,7 +85,7 @@ class LifeEnd(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """The ``state`` that a replica enters when its last process is gone, and a node that is to be avoided."""
+    """Holds the decision on an ended replica: its next ``state``, the reason, and any node to avoid."""
 
     reason: str
     state: ProcessState
@@ -161,7 +161,8 @@ class Supervisor:
         self[number].registered = True
 
     def placed(self, number: Replica) -> None:
-        """Record that the next life has got its hosts or found too few, and so will take no more spares."""
+        """Record that the search for the replica's next hosts is over, even if it found too few. The replica
+        will take no more spares."""
         self[number].placed = True
 
     def stop_waiting(self, number: Replica) -> Verdict | None:
@@ -262,7 +263,7 @@ class Supervisor:
             replica.verdict = replica.verdict._replace(state=ProcessState.AWAY)
 
     def revive(self, number: Replica) -> bool:
-        """Forget why the replica was given up or retired. Returns whether it was away and now rests."""
+        """Let a given-up or retired replica start again. Return whether it went from AWAY to RESTING."""
         replica = self[number]
         replica.retired = False
         if replica.state is not ProcessState.AWAY:
@@ -280,14 +281,14 @@ class Supervisor:
     # -- shrinking and growing -----------------------------------------------------------------
 
     def shrink_refusal(self, number: Replica) -> str:
-        """Return why the next life must be whole even if GPUs are lost, or "" if it may be shrunk."""
+        """Return why the replica must restart with all ranks even if GPUs are lost, or "" if it need not."""
         failed = self[number].shrunk_failures >= SHRUNK_TRIES
         return f"{SHRUNK_TRIES} shrunk lives in a row have failed" if failed else ""
 
     def _count_shrunk_life(self, replica: ReplicaStatus, by_error: bool) -> None:
-        """Count a shrunk life that failed ``by_error``, or else reset the count. An error does not count
-        while all replicas that have every rank are still starting: until one has joined, shrunk lives read
-        the layout of an earlier launch, whose settings may differ."""
+        """Count the replica's consecutive failures on fewer GPUs; an end not ``by_error`` resets the count.
+        An error is ignored while all full-size replicas are still starting. Until one has joined, shrunk
+        replicas read the layout of an earlier launch, whose settings may differ."""
         whole = [r for r in self._replicas.values() if r.state is ProcessState.RUNNING and not r.missing]
         if not by_error:
             replica.shrunk_failures = 0

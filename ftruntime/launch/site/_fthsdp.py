@@ -83,7 +83,7 @@ def load(name: str) -> ModuleType:
 
 
 def call_hook(function: str, *arguments: object) -> None:
-    """Call a function of the module that the hook names, now or as soon as torch has been imported."""
+    """Call ``function`` of the module in ``FTHSDP_HOOK``, now or as soon as torch has been imported."""
     name = os.environ[HOOK]
 
     def call() -> None:
