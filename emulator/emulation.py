@@ -180,7 +180,7 @@ class Emulation:
     # -- running -----------------------------------------------------------------------------------
 
     def run(self, on_progress: Callable[[Emulation], None] | None = None) -> None:
-        """Run until the last step is committed, or the safety stop. Writes ``end`` in any case."""
+        """Run until the last step is committed or the time limit is reached. Always log an ``end`` entry."""
         if self.folds is not None:
             self.folds.begin()
         if self.hub is not None:
@@ -222,12 +222,12 @@ class Emulation:
 
     @property
     def hub_of_leaders(self) -> HubOfLeaders:
-        """The hub, or its proxy in a real-time worker."""
+        """The hub to which replica leaders report. In a real-time worker, this is a proxy for the hub."""
         return self.the_hub if self.elsewhere is None else self.elsewhere.hub
 
     def careful(self) -> frozenset[Position] | None:
-        """Return the positions whose lanes must not run ahead, or None for all. With link faults, a ring
-        message may cause a no vote that stops other positions at once."""
+        """Return the positions whose event queues (lanes) must not run ahead of the others, or None for all.
+        With link faults, a ring message may cause a "no" vote that stops other positions at once."""
         self.network.forget_old(self.kernel.now)  # no lane has come further than the next event outside
         positions = self.network.touched_positions()
         if positions is None or (self.points is not None and self.points.waits):
@@ -235,8 +235,8 @@ class Emulation:
         return positions | self._injector.careful
 
     def tie(self) -> float:
-        """Return the time up to which lanes may run ahead. There is a limit only while a fault waits for the
-        vote phase, because a leader's vote may then trigger it."""
+        """Return the time up to which the rings' event queues (lanes) may run ahead. It is finite only while
+        a fault is scheduled for the vote phase, because a leader's vote may then trigger that fault."""
         waits = self.hub is not None and self.hub.agenda.waits_for(Phase.VOTE)
         return self.lanes[0].next_time + COMMAND_S if waits else math.inf
 
@@ -362,8 +362,8 @@ class Emulation:
             self.crossing.report(report, now)
 
     def due(self, time: float, message: Command | Report) -> None:
-        """Deliver a hub's command or a host's report at ``time``. Simultaneous reports are ordered by sender,
-        whichever workers they come from, because a launcher acts on the first report about a life."""
+        """Deliver a hub's command or a host's report at ``time``. Simultaneous reports are ordered by sender
+        across all workers, because a launcher acts on the first exit that is reported for a replica."""
         if isinstance(message, Died | Left):
             self.kernel.afar(time, (message.life[0], message.position, message.life[1]), self.hear, message)
         else:
@@ -495,8 +495,8 @@ def _shared(settings: RunSettings, compute: ComputeConfig) -> Shared:
 
 
 def _proving(config: JobConfig, schedule: Schedule) -> JobConfig:
-    """Turn on the check of a new life's results (``prove``, design 3.13) if the schedule starts a different
-    program and the settings leave it unset."""
+    """Return ``config`` with ``prove`` turned on, if it is unset and a fault starts a different program.
+    ``prove`` checks that a restarted replica computes the same results as the job (design 3.13)."""
     is_needed = config.prove is None and any(isinstance(fault, OtherProgram) for fault in schedule.faults)
     return msgspec.structs.replace(config, prove=True) if is_needed else config
 

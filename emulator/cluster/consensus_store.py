@@ -44,7 +44,7 @@ class StoreConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class PendingRequest(NamedTuple):
-    """A request on its way. Sorting these gives the order of service."""
+    """Holds a request in flight to the store. Simultaneous requests are served in their sort order."""
 
     replica: Replica
     number: int
@@ -131,7 +131,7 @@ class EmulatedStore:
             waiting.append(asked)
 
     def _travel(self, replica: Replica, to_store: bool) -> float:
-        """Return the arrival time of a message that is sent now. Each direction keeps its order."""
+        """Return the arrival time of a message sent now to or from the store. Each direction is FIFO."""
         way = (replica, to_store)
         at = self._kernel.now + self._config.latency_s * self._slow
         at = self._reached[way] = max(at, self._reached.get(way, 0.0))

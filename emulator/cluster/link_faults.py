@@ -120,7 +120,7 @@ def _positions(groups: list[Group]) -> frozenset[Position] | None:
 
 
 class LinkFaults:
-    """All faults of links, and what they have left behind: broken connections and late arrivals."""
+    """Tracks all link faults and their after-effects: broken connections and delayed messages."""
 
     def __init__(self, building: Callable[[Replica], int], reset_after: float) -> None:
         self._building = building

@@ -193,8 +193,8 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return load(merge(own, self.overrides))
 
     def _timeouts(self) -> dict[str, float]:
-        """Return timeouts that fit the step's time. Replicas wait a whole step for one that joins, so two
-        chunk timeouts must be longer than a step, or the joining replica would count as stalled."""
+        """Return the protocol's timeouts, scaled to the step time. Two chunk timeouts must exceed a step:
+        replicas wait a whole step for a joining replica, which would otherwise count as stalled."""
         default = Timeouts()
         patient = PATIENCE * self.step_seconds * (1 + self.jitter)
         chunk = max(default.chunk, patient, self._delay)
@@ -395,7 +395,7 @@ def _check_mtbf(settings: RunSettings) -> None:
 
 
 def _check_device(settings: RunSettings, job: JobConfig) -> None:
-    """Refuse a GPU that is too small for a step, because its rank would die in every life."""
+    """Raise ConfigError if a step does not fit in GPU memory, since the rank would die at every restart."""
     ftar, state = job.ftar, settings.state_gib * (1 << 30)
     buffers = 2 * sum(ftar.buckets) + slots_bytes(ftar)  # gradients and their sums
     needed = int(state) + buffers + MemoryConfig().activations

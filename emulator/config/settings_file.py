@@ -111,7 +111,7 @@ def _parse(raw: bytes, as_json: bool) -> dict[str, Any]:
 
 
 def _sorted_out(raw: dict[str, Any]) -> dict[str, Any]:
-    """Return the file's values, with the keys that only ``JobConfig`` has moved under "overrides"."""
+    """Return a settings file's values, after moving the ``JobConfig``-only keys into "overrides"."""
     schema = raw.pop(SCHEMA_KEY, SCHEMA)
     if why := refusal(schema, SCHEMA, SCHEMA_KEY):
         raise ConfigError(why)

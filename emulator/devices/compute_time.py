@@ -30,7 +30,7 @@ class ComputeModel:
 
 
 class Stream:
-    """A queue of work on a device: each piece starts when it is asked for and the one before is done.
+    """Models the timing of a GPU stream: each queued operation starts once the previous one has ended.
 
     free: when all that was enqueued is done; also what an event recorded now on this stream waits for
     """

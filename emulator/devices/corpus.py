@@ -34,7 +34,7 @@ class Readable(Protocol):
 
 
 class Samples(NamedTuple):
-    """The corpus that a rank reads, and its ranges as the log has them: [[stream, start, count], ...]."""
+    """Holds a rank's corpus and its sample ranges, in the log's format: [[stream, start, count], ...]."""
 
     corpus: Corpus
     ranges: list[list[int]]

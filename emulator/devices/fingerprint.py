@@ -296,7 +296,7 @@ class FingerprintDevice:
             self.hbm.give(self.shared.memory.activations)
 
     def abort(self, now: float) -> None:
-        """Stop what was launched; gradients that were not finished are not retained."""
+        """Abort the running forward and backward pass, if any, and discard its unfinished gradients."""
         if self._computing:
             self.computed()
             self.forget_gradients()
@@ -328,7 +328,7 @@ class FingerprintDevice:
         self, round: Round, geometry: Geometry, index: int, tapped: bool = False, zeros: bool = False
     ) -> Any:
         """Allocate the buffers with which this rank, as ring member ``index``, sums gradients in ``round``.
-        With ``zeros`` the rank is a catcher, which contributes nothing. Raises OutOfMemory."""
+        With ``zeros`` the rank is still catching up, and contributes zeros. Raises OutOfMemory."""
         assert zeros or self._grads is not None, "FTAR sums gradients that were launched"
         grads = None if zeros else self._grads
         exchange = self._exchange(geometry, index, grads, tapped)
@@ -363,7 +363,7 @@ class FingerprintDevice:
         self.hbm.give(self._grad_bytes)
 
     def has(self, round: Round) -> bool:
-        """Whether sums of ``round`` are kept here that are neither applied nor dropped."""
+        """Whether this device holds gradient sums of ``round`` that it has not yet applied or dropped."""
         return round in self._rounds
 
     def measure(self, round: Round) -> tuple[float, ...]:
@@ -379,8 +379,8 @@ class FingerprintDevice:
         scalars: Sequence[float],
         now: float,
     ) -> float:
-        """Run the optimizer on the sums of ``round``, and return when it is done. Their buffer is freed,
-        unless learners still want its chunks; then it stays until the next round is applied."""
+        """Run the optimizer on the gradient sums of ``round``, and return the completion time. The sums are
+        freed, unless ranks that are catching up need them; then they stay until the next round is applied."""
         buffer = self._rounds.pop(round)
         self.state = self._updated(round, buffer.reduced(), divisor, lr_factor, scalars)
         self.step, self.lineage = self.step + 1, lineage_after
@@ -431,7 +431,7 @@ class FingerprintDevice:
         return -(-self.shared.memory.state // self.shared.ranges)
 
     def stage(self, lineage: Lineage, index: int, data: Any) -> None:
-        """Keep a range that has arrived. Raises OutOfMemory."""
+        """Store part ``index`` of a fetched state in host memory until ``install``. Raises OutOfMemory."""
         parts = self._staged.get(lineage)
         if parts is None:
             self.host.take("staged", self.shared.memory.state)

@@ -205,7 +205,7 @@ class Exchange:
         return [totals[bucket] * w & MASK for bucket, w in self._layout.finished[first:end]]
 
     def finished(self, index: int) -> int:
-        """Return the ``index``-th chunk that was finished here, which a learner has asked for."""
+        """Return the ``index``-th fully summed chunk of this rank, for a rank that is catching up."""
         if index < self._known or self._members == 1:
             return self._chunks(self._totals, index, index + 1)[0]
         return self._done[index - self._known]

@@ -158,7 +158,7 @@ def _flip(number: Tensor) -> None:
 
 
 def initial_state(shared: Shared, position: int) -> Tensor:
-    """Return the state with which every life of a rank begins. It depends only on seed and position."""
+    """Return the initial parameters and optimizer state of a rank. They depend only on seed and position."""
     config = shared.tensor
     draw = torch.Generator().manual_seed(mix(shared.seed * GOLDEN + position + 1) >> 1)
     size = config.elements * len(shared.bucket_bytes)
@@ -178,7 +178,7 @@ def shift(position: int, bucket: int) -> int:
 
 
 def skipped(scalars: Sequence[float]) -> bool:
-    """Whether the update is left out: the square norm is not a number, or infinite."""
+    """Whether the optimizer step is skipped because the squared gradient norm is NaN or infinite."""
     return bool(scalars) and not math.isfinite(scalars[0])
 
 

@@ -193,7 +193,7 @@ class TensorExchange:
 
     @property
     def gradients(self) -> Tensor:
-        """The own gradient, flat."""
+        """This rank's gradient, as one flat tensor."""
         return self._grads
 
     @property
@@ -266,7 +266,7 @@ class Sums:
         return not self._left
 
     def whole(self) -> Tensor:
-        """All pieces as one flat tensor: the same object each time, until another piece comes."""
+        """Return all pieces as one flat tensor, which is cached until another piece arrives."""
         if self._whole is None:
             pairs = zip(self.pieces, self._sizes, strict=True)
             self._whole = torch.cat([self._missing(size) if p is None else p for p, size in pairs])

@@ -73,7 +73,7 @@ class Lane:
         due.append(event)
 
     def votes(self, now: float) -> None:
-        """Note that a rank may vote now, and stop the lane before the vote's effects could come back."""
+        """Record that a rank may vote at ``now``, and stop this lane before the vote could affect it."""
         self.voting = True
         self._kernel.lane_limit = min(self._kernel.lane_limit, now + self._kernel.horizon)
 
@@ -90,7 +90,7 @@ class Lane:
         return sorted(self._due.items(), key=operator.itemgetter(0))
 
     def defer(self, time: float) -> None:
-        """Drop the queue, which ``Kernel.settle`` rebuilds on demand. Its first event is due at ``time``."""
+        """Discard the queue but keep its first event's ``time``. ``Kernel.settle`` rebuilds it on demand."""
         self._due, self._times = {}, [] if time == math.inf else [time]
 
     def replace(self, due: list[tuple[float, list[Any]]]) -> None:
@@ -149,7 +149,8 @@ class Kernel:
     )  # fmt: skip
 
     def __init__(self, lookahead: float = 0.0, levels: tuple[int, ...] = (0,)) -> None:
-        """``levels`` has the first lane of each tree level, from the root down, and then the first leaf."""
+        """Create an empty kernel at time 0. ``levels`` lists the first lane number of each level of the vote
+        tree, from the root down, followed by the number of the first leaf."""
         self.now = 0.0
         self.events = 0
         self.lookahead = lookahead
@@ -180,7 +181,7 @@ class Kernel:
         return Lane(self, number)
 
     def lane_opened(self, lane: Lane, time: float) -> None:
-        """Note that ``lane`` has its first event for ``time``, and wake it if it was idle."""
+        """Record that ``lane`` now has an event at ``time``, and mark the lane as active if it was idle."""
         kind = lane.number < self.inner_lanes
         if time < self._first[kind]:
             self._first[kind] = time
@@ -202,8 +203,8 @@ class Kernel:
         self.outside_events += 1
 
     def vote(self, time: float, handler: Handler, event: object) -> None:
-        """Schedule a yes vote. At its time it runs after the events of ``at`` and before those of
-        ``in_order``. It has no effect for ``horizon`` seconds, so lanes may run past it."""
+        """Schedule the delivery of a "yes" vote. Among simultaneous events it runs after those of ``at`` and
+        before those of ``in_order``. It has no effect for ``horizon`` seconds, so lanes may run past it."""
         due = self._votes.get(time)
         if due is None:
             self._check(time)
@@ -267,7 +268,7 @@ class Kernel:
         self._leaves_until = min(self._leaves_until, time)
 
     def _run_instant(self, time: float) -> None:
-        """Run one generation of the events outside lanes that are due at ``time``."""
+        """Run the events due at ``time`` that belong to no lane. Events that they schedule run later."""
         self._count_generation(time)
         due: list[Any] = []
         if self._times and self._times[0] == time:
@@ -414,7 +415,7 @@ class Kernel:
 
     @property
     def _next_felt(self) -> float:
-        """The earliest time at which an outside event can affect a lane."""
+        """The earliest time at which an event of the global queues can affect a ring's queue (a lane)."""
         return min(self._next_near, self.next_vote, self.felt_from_afar)
 
     @property
@@ -423,7 +424,7 @@ class Kernel:
         return self._far_times[0] + self.horizon if self._far_times else math.inf
 
     def next_of(self, entries: int) -> float:
-        """Return the next time at which the queues outside lanes are longer than ``entries``, or infinity."""
+        """Return the next time for which the global queues hold over ``entries`` items, or infinity."""
         times = [*self._times, *self._vote_times]
         return min((time for time in times if self._entries(time) > entries), default=math.inf)
 
@@ -434,7 +435,7 @@ class Kernel:
 
     @property
     def next_in_lanes(self) -> tuple[float, float]:
-        """Lower bounds on the next event of leaf lanes and of inner lanes."""
+        """Lower bounds on the next event time in the lanes of the vote tree's leaves and inner nodes."""
         return self._first[0], self._first[1]
 
     def coming(self) -> Iterator[tuple[float, list[Any], list[Handler]]]:

@@ -29,7 +29,7 @@ class Injector:
     """
 
     def __init__(self, job: EmulatedJob, hub: Hub | None, effects: Effects, of_the_hub: Effects) -> None:
-        """Take a handler for each kind: ``effects`` run in every worker, ``of_the_hub`` only at the hub."""
+        """Store each fault kind's handler. ``effects`` run in all workers, ``of_the_hub`` at the hub only."""
         self.job, self._hub = job, hub
         self._effects, self._of_the_hub = effects | of_the_hub, of_the_hub
         self.happened: list[AnyFault] = []
@@ -87,12 +87,12 @@ class Injector:
         self._log("heal", fault, now)
 
     def until_ended(self, life: Life, fault: AnyFault) -> None:
-        """Record that ``fault`` lasts until ``life`` is ended. That life may not have begun yet."""
+        """Keep ``fault`` active until the replica incarnation ``life`` ends. That may be a future one."""
         self.lasting.append(fault)
         self._of_lives.append((life, fault))
 
     def life_ended(self, ended: Life, now: float) -> None:
-        """End the faults that were tied to this life or an earlier one."""
+        """End the faults that last only as long as the replica incarnation ``ended``, or an earlier one."""
         over = [(life, fault) for life, fault in self._of_lives if life[0] == ended[0] and life <= ended]
         for each in over:
             self._of_lives.remove(each)
@@ -114,7 +114,7 @@ class Injector:
         return self._hub is not None
 
     def carefully(self, fault: AnyFault) -> None:
-        """From now on, let the lanes of the ranks that ``fault`` hits run instant by instant, never ahead."""
+        """From now on, keep the event queues of the ranks that ``fault`` hits from running ahead in time."""
         self.careful |= {position for _, position in fault.target().ranks(self.job.shape)}
 
     def targets(self, fault: AnyFault) -> list[Process]:
@@ -123,7 +123,7 @@ class Injector:
         return [process for process in found if process is not None and process.alive]
 
     def registered(self, fault: AnyFault) -> list[Process]:
-        """The targets that are registered, and so may compute gradients."""
+        """Return the fault's target processes that have joined the job, and so may compute gradients."""
         return [process for process in self.targets(fault) if process.member.incarnation]
 
 

@@ -1,4 +1,5 @@
-"""The marker of a fault point. It is a Struct, so it cannot be in the compiled ``fault_points``."""
+"""Defines the marker that says a rank has reached a fault injection point. It is a msgspec Struct, which the
+compiled module ``fault_points`` cannot contain."""
 
 from __future__ import annotations
 
@@ -6,6 +7,6 @@ from ftruntime.protocol import effects as f
 
 
 class Reached(f.Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Marks the place among a rank's effects at which it reaches the fault point ``name``."""
+    """A marker in a rank's list of effects, placed where the rank reaches the injection point ``name``."""
 
     name: str

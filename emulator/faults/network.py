@@ -61,8 +61,8 @@ def bandwidth_loss(i: Injector, fault: v.BandwidthLoss, now: float) -> None:
 def _for_a_time(
     i: Injector, fault: Any, kind: LinkFaultKind, amount: float, now: float, late: float = 0.0
 ) -> None:
-    """Hinder the fault's links for its duration. It counts as lasting ``late`` seconds longer, since delayed
-    messages are under way until then, unless their connections are reset sooner."""
+    """Apply a link fault of ``kind`` for the duration of ``fault``. Its end is logged ``late`` seconds later,
+    since delayed messages are in flight until then, unless their connections are reset sooner."""
     hinder(i, fault, kind, amount, now, now + fault.duration)
     i.later(fault.duration + min(late, i.job.reset_after_s), fault)
 

@@ -42,7 +42,7 @@ def store_empty(i: Injector, fault: v.StoreEmpty, now: float) -> None:
 
 
 def store_restored_old(i: Injector, fault: v.StoreRestoredOld, now: float) -> None:
-    """Restart the store from an older backup, or from its oldest if the schedule asks for more."""
+    """Restart the store from the backup that is ``fault.versions`` old, or else from its oldest backup."""
     versions = min(fault.versions, i.hub.store.backups)
     if versions:
         i.hub.store.restart_older(versions, STORE_RESTART_S)

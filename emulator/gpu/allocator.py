@@ -181,14 +181,14 @@ class Allocator:
         return Block(self._map(segment), segment, pool)
 
     def _map(self, size: int) -> int:
-        """Return the address of host memory that costs nothing until it is written."""
+        """Map ``size`` bytes of host memory and return the address. Pages take no RAM until written."""
         pages = mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE)
         address = ctypes.addressof(ctypes.c_char.from_buffer(pages))
         self._segments[address] = pages
         return address
 
     def _add_expandable_segment(self, size: int, pool: Pool) -> None:
-        """Add a free block that is larger than all others, so that best fit takes it last."""
+        """Add an expandable segment to ``pool`` as its largest free block, which best fit chooses last."""
         page = _page_bytes(pool)
         segment = _round_up(max(size, min(2 * self.limit_bytes, MAX_EXPANDABLE_BYTES)), page)
         address = _round_up(self._map(segment + page), page)

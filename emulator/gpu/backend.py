@@ -1,4 +1,4 @@
-"""Builds and loads ``backend.cpp``, and answers its requests."""
+"""Builds and loads the C++ mock CUDA back end (``backend.cpp``), and handles its callbacks into Python."""
 
 from __future__ import annotations
 

@@ -50,8 +50,8 @@ class BlockMasks:
         *more: Any,
         **options: Any,
     ) -> Any:
-        """Return a block mask as ``create_block_mask`` does. A very large one is also built at full size, as
-        on a GPU, unless the call is ``compiled``."""
+        """Return a block mask as ``create_block_mask`` does, sampling a very large mask at block corners.
+        Unless the call is ``compiled``, the full mask is still allocated, as it would be on a GPU."""
         small = (B or 1) * (H or 1) * Q_LEN * KV_LEN <= self._limit
         exact = small or torch.device(device or "cuda").type != "cuda"
         if exact or not (compiled or _compile):

@@ -1,4 +1,4 @@
-"""What collectives do to values. Tensors without values take part, and send no content."""
+"""Computes the results of mock collectives. Tensors that hold no values take part, but send no data."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ class Lookup(NamedTuple):
 
 
 def lookups(graph: GraphModule) -> Iterator[Lookup]:
-    """Yield the graph's embeddings, and its losses that take classes."""
+    """Yield a ``Lookup`` for each embedding in the graph, and each loss whose targets are class indices."""
     for node in graph.graph.nodes:
         if node.op == "call_function" and node.target in ARGUMENTS:
             named = dict(zip(ARGUMENTS[node.target], node.args, strict=False), **node.kwargs)
@@ -71,7 +71,7 @@ def check_lookups(machine: Machine, found: Sequence[Lookup], inputs: dict[Node, 
 
 
 def _known_indices(machine: Machine, node: Node, inputs: dict[Node, Any]) -> Tensor | None:
-    """Return the values of ``node`` as a CPU tensor of any shape, or None if only a kernel can tell them."""
+    """Return the values of ``node`` as a CPU tensor of any shape, or None if the graph must run first."""
     if any(writes(user, node) for user in node.users):
         return None
     if node in inputs:

@@ -115,7 +115,7 @@ def _flex_attention(
     *,
     return_aux: Any = None,
 ) -> Any:
-    """Compute FlexAttention unfused if its scores are small, or else skip it with a fused kernel's memory."""
+    """Compute FlexAttention unfused. If the score matrix is large, only allocate as a fused kernel would."""
     if not query.is_cuda or 4 * query.shape[:3].numel() * key.size(2) <= machine.compute_bytes:
         scores = _scores(query, key, score_mod, block_mask, scale)
         out = torch.ops.aten._safe_softmax(scores, 3).to(value.dtype) @ for_each_head(value, query)

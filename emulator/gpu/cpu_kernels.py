@@ -1,4 +1,4 @@
-"""Finds the CPU and meta kernels of an operator, including replacements where its own will not do."""
+"""Finds an operator's CPU and meta kernels, and supplies replacements where torch has no suitable ones."""
 
 from __future__ import annotations
 
@@ -124,7 +124,8 @@ def _convolution_shape(given: Tensor, weight: Tensor, *options: Any) -> Tensor:
 
 
 def _grouped_product_shape(a: Tensor, b: Tensor, offsets: Tensor | None = None, *_: Any) -> Tensor:
-    """Return a grouped product's meta result. CUDA takes three types, but torch's meta kernel only one."""
+    """Return the meta result of a grouped matmul. CUDA accepts three dtypes but torch's meta kernel only
+    bfloat16, so the shape is inferred in bfloat16."""
 
     def retyped(tensor: Tensor, dtype: torch.dtype) -> Tensor:
         return tensor.new_empty_strided(tensor.shape, tensor.stride(), dtype=dtype)

@@ -1,4 +1,4 @@
-"""``torch.cuda`` and ``torch.accelerator`` for mock GPUs: their Python code stays, its bindings are ours."""
+"""Adapts ``torch.cuda`` and ``torch.accelerator`` to mock GPUs by replacing their C++ bindings."""
 
 from __future__ import annotations
 
@@ -136,14 +136,15 @@ def patch_cuda(machine: Machine) -> None:
 
 
 def _scatter_to_one_gpu(module: Any, inputs: Any, kwargs: Any, device_ids: Sequence[int]) -> Any:
-    """Move the arguments of an ``nn.DataParallel``. With more GPUs it would need CUDA's own bindings."""
+    """Move the inputs of ``nn.DataParallel`` to its only GPU. Raises Unsupported for several GPUs, which
+    would need CUDA's own bindings."""
     if len(device_ids) > 1:
         raise Unsupported("nn.DataParallel on several GPUs", "give --mock-gpu one GPU, or use DDP")
     return _to_kwargs(inputs, kwargs, torch.device("cuda", device_ids[0]), False)
 
 
 def _patch_initialization(machine: Machine) -> None:
-    """Report CUDA as initialized only after its first use: a DeviceMesh selects a GPU only until then."""
+    """Make CUDA appear uninitialized until first use, because DeviceMesh selects a GPU only in that state."""
     select = _C._accelerator_setDeviceIndex
 
     def set_device(device: int) -> None:

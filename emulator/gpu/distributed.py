@@ -36,7 +36,8 @@ class NcclOptions:
 
 
 def patch_distributed(machine: Machine) -> None:
-    """Make new process groups mocks. That includes gloo's, which may get CUDA tensors and folded ranks."""
+    """Patch ``torch.distributed`` to create mock process groups. Gloo groups are mocked too, because they may
+    get CUDA tensors, or include folded ranks, which have no process."""
     create = c10d._new_process_group_helper
 
     def mock_group(given: Any, options: Any) -> MockGroup:
@@ -127,9 +128,9 @@ def _refuse_cuda_in_plain_gloo() -> None:
 
 
 def _forward_calls(group: dist.ProcessGroup, backend: MockGroup) -> None:
-    """Send Python's calls of a plain group to a ``ProcessGroupNCCL`` that was registered in it by hand.
+    """Forward the collectives that Python code calls on ``group`` to its mock NCCL ``backend``.
 
-    torchft makes its groups like this. A mock group is no back end that torch's C++ could call.
+    torchft registers its back ends in plain groups by hand, and torch's C++ cannot call a mock back end.
     """
 
     def attribute(self: Any, name: str) -> Any:

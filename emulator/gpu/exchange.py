@@ -97,7 +97,7 @@ class Exchange:
         return answer.parts
 
     def _shared_gpu(self, messages: list[Message]) -> str:
-        """Return NCCL's refusal if two of the processes use one GPU, else an empty string."""
+        """Return NCCL's duplicate-GPU error message if two processes use one GPU, else an empty string."""
         users: dict[str, int] = {}
         for rank, message in zip(self._real, messages, strict=True):
             if message.gpu and users.setdefault(message.gpu, rank) != rank:

@@ -1,4 +1,4 @@
-"""Stands for the compiled half of flash-attn 2, so that its Python package runs on mock GPUs.
+"""Replaces the CUDA extension of flash-attn 2, so that its Python package runs on mock GPUs.
 
 The kernels are skipped at any size. Their results have the right shapes, memory and time.
 """
@@ -40,10 +40,10 @@ def skip_attention(
     causal: bool,
     share: float | None = None,
 ) -> None:
-    """Queue an attention kernel that only gives placeholders.
+    """Queue an attention kernel that computes nothing and fills its outputs with placeholder values.
 
-    ``tensors`` are those that it reads and those that it writes. ``shape`` is that of the query, as batch,
-    heads, length and head size, and the number of keys. ``share`` is as for ``timing.work.attention``.
+    ``tensors`` is (inputs, outputs). ``shape`` is ((batch, heads, query length, head size), number of keys).
+    ``share`` is the fraction of the scores that a block mask visits, if it is known.
     """
     read, written = tensors
     if kind == "flex" and causal and share is None:

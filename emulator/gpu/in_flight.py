@@ -52,7 +52,7 @@ class InFlight:
             self.join(future, "", None)
 
     def settle(self) -> None:
-        """Wait for all actions, as a synchronization of the device does. It reports no error of NCCL."""
+        """Wait for all queued collectives without raising their errors, as a device synchronization does."""
         wait(self._last())
 
     def _last(self) -> list[Future[list[object]]]:

@@ -121,7 +121,7 @@ def _has_values(machine: Machine, tensor: Tensor) -> bool:
 
 
 class _SkippedKernel:
-    """Stands for a generated kernel. The names of its parameters tell which tensors it writes."""
+    """Replaces a Triton kernel that Inductor generated, and infers its outputs from the parameter names."""
 
     def __init__(self, machine: Machine, name: str, source: str) -> None:
         self._machine = machine

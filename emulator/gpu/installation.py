@@ -74,7 +74,7 @@ def installed() -> Machine | None:
 
 
 def _clone_storage(storage: Any) -> Any:
-    """Copy a storage into a tensor's memory, in which large zeros take no memory of the host."""
+    """Clone ``storage`` through a new tensor, so that a large all-zero storage takes no host memory."""
     with PlainTorch():
         target: Any = torch.empty(storage.nbytes(), dtype=torch.uint8, device=storage.device)
         return target.untyped_storage().copy_(storage)

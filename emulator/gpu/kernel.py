@@ -87,7 +87,7 @@ class Kernel:
         return returned if len(returned) > 1 else returned[0]
 
     def _with_tensors(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Turn the 5 of ``x % 5`` back into the tensor that the dispatcher has unwrapped."""
+        """Convert scalars that the dispatcher has unwrapped, like the 5 in ``x % 5``, back into tensors."""
         given = list(args)
         for at in self._tensor_positions:
             if at < len(args) and isinstance(args[at], int | float | complex):
@@ -194,7 +194,7 @@ class Kernel:
     # -- shapes --------------------------------------------------------------------------------
 
     def _cached_shapes(self, call: Call, named: dict[str, Any], tensors: list[Tensor]) -> Shapes | None:
-        """Check the call and return its shapes, or None if only the computation can tell them."""
+        """Validate the call and return its cached result shapes, or None if it must be run to find them."""
         if self._reads_values:
             return None
         signature = call.signature(self._with_floats)
@@ -391,7 +391,7 @@ def _argument(tensor: Tensor) -> Tensor:
 
 
 def _mark_exact(filled: Access) -> None:
-    """Note that a block holds no placeholders, if all of it has been filled with one integer."""
+    """Mark a memory block as holding real values, if all of it has been filled with one integer."""
     if filled.block is not None and filled.tensor.nbytes == filled.block.requested:
         filled.block.invented = placeholders.is_inexact(filled.tensor) and not filled.has_values
 

@@ -1,4 +1,4 @@
-"""``torch.cuda.FloatTensor`` and its siblings. A CPU build of torch has the names and refuses to use them."""
+"""Provides legacy tensor types such as ``torch.cuda.FloatTensor``, which CPU builds define but reject."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The mock GPUs of one process: their memory, their streams and what was found on them."""
+"""Holds the state of one process's mock GPUs: their memory, their streams and the data races detected."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ class Machine:
         self.backend = Backend(count, handlers)
 
     def visible(self) -> list[int]:
-        """Return the host's GPUs that this process sees. ``CUDA_VISIBLE_DEVICES`` counts as at first use."""
+        """Return the GPUs that this process sees. ``CUDA_VISIBLE_DEVICES`` is fixed at CUDA's first use."""
         return self._visible if self.user_pid else visible_gpus(self.count)
 
     def use(self, device: int = 0) -> None:
@@ -200,7 +200,7 @@ class Machine:
             return block.address
 
     def name_memory(self, tensor: Tensor, purpose: str) -> None:
-        """Say what the storage of a tensor is for. Call it with the lock."""
+        """Label a tensor's allocation with ``purpose`` for the memory report. The caller holds the lock."""
         if use := self.allocators[tensor.get_device()].uses.get(tensor.untyped_storage().data_ptr()):
             use.purpose = purpose
 
@@ -244,9 +244,9 @@ class Machine:
                 block.recorded_streams += (stream,)
 
     def access(self, tensor: Tensor, writes: bool = False, exact: bool = False) -> Access:
-        """Return an ``Access`` to ``tensor`` and its memory block. Raises RuntimeError if that is freed.
+        """Describe a read or write of ``tensor``. Raises RuntimeError if its memory has been freed.
 
-        ``exact`` says that it gets real values. An index tensor then keeps its values up to a larger size.
+        ``exact`` means that real values are written. An index tensor then keeps them up to a larger size.
         """
         if not tensor.numel():
             return Access(tensor, None, writes)
@@ -285,8 +285,8 @@ class Machine:
                     self._report(race)
 
     def as_hardware(self, damage: Action) -> None:
-        """Run ``damage``, which changes memory as a fault of the GPU does: in no stream's order, so that it
-        is no race of the program."""
+        """Run ``damage``, which corrupts GPU memory, with race detection off. It imitates a hardware fault,
+        which follows no stream order and must not be reported as a race in the program."""
         with self.lock:
             self._checks_races = False
             try:
@@ -319,8 +319,8 @@ class Machine:
             self.streams.submit(stream, action)
 
     def run_blocking(self, stream: Stream, action: Action) -> None:
-        """Run an action that waits for other processes, at once and without the lock, unless it is
-        captured."""
+        """Run ``action``, which waits for other processes, immediately and without holding the lock. If
+        ``stream`` is capturing a CUDA graph, add the action to the graph instead."""
         with PlainTorch():
             with self.lock:
                 if capture := self.capturing(stream):
@@ -372,7 +372,7 @@ class Machine:
                     self._host_waits(recording.SYNC_STREAM, stream)
 
     def _host_waits(self, action: int, stream: Stream, event: int = 0) -> None:
-        """Record a wait, unless it is that of a background thread, which does not hold up the program."""
+        """Record that the host waits for the GPU. Ignore background threads, which do not delay a step."""
         if threading.current_thread() is threading.main_thread() or in_backward():
             self.recorder.add(action, stream, event)
 

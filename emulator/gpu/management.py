@@ -27,7 +27,7 @@ def build_nvml() -> Path:
 
 
 def load_nvml(model: Model, count: int, used_bytes: Callable[[int], int]) -> None:
-    """Describe the GPUs in the environment, and make this process find the mock under NVML's name."""
+    """Load the mock NVML library in place of the real one. An environment variable tells it the GPUs."""
     fields = count, model.memory_bytes, *model.capability, DRIVER_VERSION, model.name
     os.environ[VARIABLE] = " ".join(map(str, fields))
     _callbacks.append(_USED_BYTES(used_bytes))

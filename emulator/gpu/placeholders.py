@@ -15,7 +15,7 @@ PERIOD = 262_147  # a prime, so that the rows of a matrix differ
 
 @cache
 def _pattern() -> Tensor:
-    """Return varying numbers around 1, so that a router spreads its tokens. The first is exactly 1."""
+    """Return placeholders around 1, the first exactly 1. They vary so that MoE routers spread tokens."""
     values = 0.5 + torch.rand(PERIOD, dtype=torch.float32, generator=torch.Generator().manual_seed(0))
     values[0] = 1.0
     return values
@@ -40,9 +40,10 @@ def fill_indices(target: Tensor, dim: int, choices: int) -> None:
 
 @lru_cache(maxsize=8)
 def routing(tokens: int, chosen: int, experts: int, skew: float) -> Tensor:
-    """Return ``chosen`` distinct experts for each token. The first eighth gets ``skew`` times its even share.
+    """Make up an MoE routing: return ``chosen`` distinct experts for each token.
 
-    The load falls with the expert's number by a power law. So rank 0 has the busiest experts in any layout.
+    The first eighth of the experts gets ``skew`` times its even share. The load falls with the expert's
+    number by a power law, so rank 0 has the busiest experts in any layout.
     """
     power = 1 - math.log(skew, 8)
     edges = torch.linspace(0, 1, experts + 1, dtype=torch.float64) ** power * tokens * chosen

@@ -85,7 +85,7 @@ class MockGroup(_Group):  # type: ignore[misc]
     # -- what torch asks of a group ------------------------------------------------------------
 
     def getBackendName(self) -> str:
-        """Return the back end's name, but never "gloo": torch would take the group for its own class."""
+        """Return "nccl" or "mock_gloo". Given "gloo", torch would treat this as a ``ProcessGroupGloo``."""
         return "nccl" if self.backends.get("cuda") == "nccl" else "mock_gloo"
 
     def getGroupName(self) -> str:
@@ -113,7 +113,7 @@ class MockGroup(_Group):  # type: ignore[misc]
         self.exchange.timeout = timeout
 
     def _set_sequence_number_for_group(self) -> None:
-        """Do nothing: the exchange compares the calls themselves."""
+        """Do nothing. The mock needs no sequence numbers, because it compares the ranks' calls directly."""
 
     def eager_connect_single_device(self, device: torch.device) -> None:
         """Do nothing: the group has been connected since it was made."""
@@ -336,7 +336,7 @@ class MockGroup(_Group):  # type: ignore[misc]
         return work
 
     def recv(self, tensors: Tensors, peer: int, tag: int = 0) -> Work:
-        """Start to receive a tensor. ``wait`` takes the message, after those of earlier calls."""
+        """Start an asynchronous receive. Waiting for it first completes earlier receives from ``peer``."""
         process = self.exchange.peer(peer, self._machine.on_folded_peer)
         own, work = self._enqueue(
             _call("send/recv", tensors), [], tensors, None, timing.Work("recv", "memory")

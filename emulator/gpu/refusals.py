@@ -58,7 +58,7 @@ class DeviceAssert(torch.AcceleratorError, IndexError):
 
 
 class IndexRange(NamedTuple):
-    """The values that ``indices`` may have: from ``low`` to below ``high``, and ``ignored``."""
+    """Holds the valid range of ``indices``: each must be in [``low``, ``high``) or equal ``ignored``."""
 
     indices: Tensor
     low: int
@@ -96,7 +96,7 @@ def check_capability(name: str, model: Model) -> None:
 
 
 def check_types_on_cpu(op: Any, kernel: Callable[..., Any], call: Call) -> None:
-    """Try a call with unusual types on tiny CPU tensors, and raise the errors that no size would avoid.
+    """Check unusual dtypes by running the call on tiny CPU tensors, and raise any size-independent error.
 
     The CPU's kernels take the same integers as CUDA's. Unless an operator is pointwise, its tiny call may be
     invalid, so its error counts only if the same call works in float32.

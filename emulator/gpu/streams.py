@@ -24,7 +24,7 @@ def join(target: Clock, other: Clock) -> None:
 
 
 class Streams:
-    """Orders the work of a process's streams. What one thread has waited for is finished for all threads."""
+    """Tracks the order of work on a process's streams. A synchronization by one thread counts for all."""
 
     def __init__(self, seed: int | None = None) -> None:
         self.clocks: defaultdict[Stream, Clock] = defaultdict(dict)
@@ -39,7 +39,7 @@ class Streams:
         return tick
 
     def ordered_ticks(self, earlier: Stream, later: Stream) -> int:
-        """Return how many operations of ``earlier`` end before the next one of ``later`` begins."""
+        """Return how many operations on stream ``earlier`` must end before the next on ``later`` begins."""
         return max(self.clocks[later].get(earlier, 0), self._finished.get(earlier, 0))
 
     def wait(self, stream: Stream, clock: Clock) -> None:
@@ -61,7 +61,7 @@ class Streams:
             self.execute(queue[0][0])
 
     def execute(self, clock: Clock) -> None:
-        """Run the work queued up to ``clock``, and perhaps more. The race check does not see it as a wait."""
+        """Run at least the work queued up to ``clock``. For race detection, this is no synchronization."""
         while self._random is not None and self._unfinished(clock):
             stream = self._random.choice([stream for stream in self._queues if self._can_run(stream)])
             for _ in range(self._random.choice((1, MAX_QUEUED))):

@@ -114,7 +114,8 @@ def _launch(machine: Machine, kernel: Any, /, *args: Any, grid: Any, warmup: boo
 
 
 def skip_kernel(machine: Machine, name: str, accesses: Sequence[Access], work: Work) -> None:
-    """Queue a kernel that only gives placeholders to its new outputs. Call it with the lock."""
+    """Queue a kernel that computes nothing, and fills its uninitialized outputs with placeholder values. The
+    caller must hold the machine's lock."""
     stream = machine.backend.current_stream(-1)
     outputs = [(tensor, block) for tensor, block, writes in accesses if writes and block is not None]
     new = [host_view(tensor) for tensor, block in outputs if block.has_values and not block.written]

@@ -30,8 +30,8 @@ _counted: dict[Any, int] = {}
 def launch_flops(
     kernel: Any, tensors: Sequence[Tensor], grid: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> int:
-    """Return the operations of a launch. Where its loops depend on data, or the interpreter cannot run it,
-    they are guessed from the sizes of ``tensors``."""
+    """Return the matmul FLOPs of one Triton kernel launch. If the kernel's loops depend on data, or the
+    interpreter cannot run it, estimate them from the sizes of ``tensors``."""
     if not _multiplies(kernel.fn):
         return 0
     if has_descriptor(args, kwargs):

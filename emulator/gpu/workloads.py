@@ -44,7 +44,7 @@ CUDNN_CAPABILITIES = (9, 10)  # on these, torch prefers cuDNN's attention to Fla
 def describe(
     name: str, named: dict[str, Any], read: Sequence[Tensor], written: Sequence[Tensor]
 ) -> tuple[Work, int]:
-    """Return the work of a call, and the operations that MFU counts for it.
+    """Return the ``Work`` from which an operator call's time is predicted, and its FLOPs for MFU.
 
     ``named`` are the arguments by name, and ``written`` includes the results. ``as_configured`` chooses
     among the kernels of one operator.
@@ -88,7 +88,7 @@ def computing_work(
 
 
 def _product(name: str, left: Tensor, right: Tensor) -> tuple[Work, int]:
-    """Return the work of a matrix product and its operations for MFU. A complex one counts four times."""
+    """Return the ``Work`` of a matmul and its FLOPs for MFU. A complex matmul counts as four real ones."""
     repeats = 4 if left.is_complex() else 1
     kind = PRODUCT_KINDS[left.dtype.to_real().itemsize]
     work = product(name, kind, left.shape, right.shape, left.itemsize)
@@ -140,7 +140,7 @@ def _arithmetic(name: str, named: dict[str, Any], read: Sequence[Tensor], writte
 
 
 def guessed_product_flops(tensors: Sequence[Tensor]) -> int:
-    """Return the operations of a matrix product whose three matrices are the largest of ``tensors``."""
+    """Estimate a matmul's FLOPs, assuming that the three largest ``tensors`` are its operands and result."""
     sizes = sorted((tensor.numel() for tensor in tensors), reverse=True)[:3]
     # They have m x k, k x n and m x n elements, so the root of the product is m x k x n.
     return 2 * math.isqrt(math.prod(sizes)) if len(sizes) == 3 else 0
@@ -175,7 +175,7 @@ def _packed_attention(name: str, named: dict[str, Any], backward: bool) -> tuple
 def unpacked(
     q: Tensor, k: Tensor, sequences: int, longest: int, causal: bool, window: int | None
 ) -> tuple[Sequence[int], int, bool]:
-    """Find the attention on equally long sequences that has as many scores as a call of FlashAttention.
+    """Approximate a variable-length FlashAttention call by a fixed-length one with as many scores.
 
     Returns the shape of its query, its number of keys, and whether it is causal.
     """
@@ -200,7 +200,7 @@ def attention_flops(query: Sequence[int], keys: int, backward: bool) -> int:
 
 
 def as_configured(work: Work, model: Model) -> Work:
-    """Return the work with the kernel that torch's current settings choose on this GPU."""
+    """Return ``work`` with the kernel kind, such as TF32, that torch's settings select on this GPU."""
     if work.kind == "product_32" and torch.backends.cuda.matmul.fp32_precision == "tf32":
         return work._replace(kind="product_tf32")
     if work.kind == "convolution_32" and torch._C._get_fp32_precision_getter("cuda", "conv") != "tf32":
@@ -215,7 +215,7 @@ def as_configured(work: Work, model: Model) -> Work:
 
 
 def moved_bytes(name: str, read: Sequence[Tensor], written: Sequence[Tensor]) -> int:
-    """Return what a kernel reads and writes. An operator that works in place also reads what it writes."""
+    """Return how many bytes a kernel reads and writes. An in-place operator also reads its output."""
     read_bytes = [distinct_bytes(tensor) for tensor in read]
     written_bytes = sum(map(distinct_bytes, written))
     if SELECTS.match(name):

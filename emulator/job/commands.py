@@ -27,7 +27,7 @@ class HubMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Start(HubMessage, frozen=True, array_like=True, tag=True):
-    """Start the processes of ``life``. Their throw-away first step takes ``warm_up_s``.
+    """Tells hosts to start the replica incarnation ``life``, whose warm-up step takes ``warm_up_s``.
 
     hang:           positions whose processes hang as soon as they have started
     misconfigured:  whether it starts with another configuration than the job's

@@ -54,7 +54,7 @@ class GpuPool:
         self._broken[replica].clear()
 
     def allocate(self, replica: Replica, now: float) -> ShrunkLayout | None:
-        """Take spares for the replica's next life and return its layout, or None if it must wait."""
+        """Assign spare hosts to a starting replica. Return its GPU layout, or None if it must wait."""
         layout = self.layout(replica, now)
         if layout is None or not self.spares.count(now):
             return layout

@@ -86,8 +86,8 @@ class Hosts:
             self._job.elsewhere.ended(command.life, now)
 
     def _attach_older(self, address: Address) -> None:
-        """Send the messages for ``address`` to its previous process again, if that is alive. This is needed
-        when a successor was started too early and ended before it registered, and so never fenced it."""
+        """Route the messages for ``address`` back to its previous process, if that is still alive. This is
+        needed when a successor started too early, and ended before registering and fencing that process."""
         replica, position = address
         for life in sorted((life for life in self.teams if life[0] == replica), reverse=True):
             older = self.teams[life].get(position)
@@ -181,7 +181,7 @@ class Hosts:
 
 
 def other_configuration(config: JobConfig) -> JobConfig:
-    """Return a configuration that the job refuses, as an operator may give one by mistake."""
+    """Return ``config`` with a wrong batch size, which the job rejects, to imitate an operator's mistake."""
     return msgspec.structs.replace(config, samples_per_step=config.samples_per_step + 1)
 
 

@@ -49,7 +49,7 @@ class AnyLeader(Protocol):
 
 
 class Hub:
-    """The job-wide parts of ``job``.
+    """Holds the parts of ``job`` that exist only once, such as the consensus store and the launchers.
 
     hears_of_ends: whether hosts report when a life has ended
     over:    when the run is over, virtual seconds; infinity while that is not known
@@ -111,7 +111,7 @@ class Hub:
     # -- reports from leaders -----------------------------------------------------------------------------
 
     def noted(self, leader: AnyLeader, note: f.Note, now: float) -> None:
-        """Update the trace and the replica's state from a leader's note, and inject the faults now due."""
+        """Handle a leader's progress report: update the trace and replica state, and inject due faults."""
         if note.what == "registered":
             self._log_start(leader, now)
         elif note.what == "growing":
@@ -213,7 +213,7 @@ class Hub:
             self.kernel.end_by(self.over)
 
     def life_ended(self, life: Life, now: float) -> None:
-        """End the faults that were tied to ``life``."""
+        """End the faults that last only as long as the replica incarnation ``life``."""
         self._job.injector.life_ended(life, now)
 
     def finish(self, now: float) -> None:

@@ -29,7 +29,8 @@ BACKOFF = Backoff(rest_s=0.0, first_s=10.0, longest_s=640.0, short_s=120.0)
 
 
 class HubOfLaunchers(Protocol):
-    """What launchers need of the hub. ``hears_of_ends``: hosts report when a life has ended."""
+    """The interface of the hub that launchers use. ``hears_of_ends`` is true if hosts report when all
+    processes of a replica have exited."""
 
     config: JobConfig
     settings: RunSettings
@@ -48,7 +49,7 @@ class HubOfLaunchers(Protocol):
 
 
 class Launcher:
-    """All launchers of a job.
+    """Emulates the launchers of all replicas, which start, monitor and restart their processes.
 
     lives:   how often each replica was started
     states:  "up", "catching up", "restarting" or "down" for each replica
@@ -96,7 +97,7 @@ class Launcher:
         return self.supervisor[replica].started_s or 0.0
 
     def _stays_away(self, replica: Replica) -> bool:
-        """Whether no further life of the replica is to be started."""
+        """Whether the replica is retired or removed from the job, and so must not be restarted."""
         status = self.supervisor[replica]
         return status.retired or status.state is ProcessState.AWAY
 
@@ -166,7 +167,7 @@ class Launcher:
     # -- ending --------------------------------------------------------------------------------------
 
     def _present(self, life: Life) -> bool:
-        """Whether ``life`` is the replica's newest life, and is running and not being ended."""
+        """Whether ``life`` is its replica's newest incarnation, is running, and is not being shut down."""
         replica, number = life
         return number == self.lives[replica] - 1 and self.runs(replica)
 
@@ -191,7 +192,7 @@ class Launcher:
             self.end(replica, report.reason, now)
 
     def _for_good(self, replica: Replica) -> None:
-        """Retire a replica whose life has exited without asking for a restart."""
+        """Retire a replica whose processes have exited without asking for a restart."""
         self.supervisor.retire(replica)
 
     def end(self, replica: Replica, reason: str, now: float, how: Ended = Ended.LEFT) -> None:
@@ -214,7 +215,7 @@ class Launcher:
         return self.supervisor.gone(replica).reason
 
     def _lost_gpu(self, replica: Replica) -> bool:
-        """Whether a GPU of the present life has broken."""
+        """Whether a GPU has broken since the replica last started. This base class always says no."""
         return False
 
     def _end(self, life: Life, reason: str, restart: bool, now: float) -> None:

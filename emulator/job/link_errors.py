@@ -12,7 +12,7 @@ from .process_state import ProcessState
 
 
 def refused(process: ProcessState, to: Address, back: float, now: float) -> None:
-    """Tell ``process`` at the time ``back`` that its connection to ``to`` is refused, as nobody is there."""
+    """Tell ``process`` at time ``back`` that its connection is refused, since no process runs at ``to``."""
     refused_by(process, to[0], process.job.hosts.known(to), back, now)
 
 

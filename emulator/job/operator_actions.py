@@ -38,7 +38,7 @@ class OperatedLauncher(Launcher):
     # -- launcher faults ---------------------------------------------------------------------------
 
     def hang_next(self, address: Address) -> Life:
-        """Make this rank's next process hang at start. Returns the life of that process."""
+        """Make the rank at ``address`` hang at its next start, and return (replica, number of that start)."""
         self._hangs.add(address)
         return (address[0], self.lives[address[0]])
 

@@ -85,7 +85,7 @@ class Process(ProcessState):
             self.backlog.append((handler, event))
 
     def on_tap(self, event: e.Received, now: float) -> None:
-        """Keep the data of a finished chunk that a tap has sent, and tell the protocol."""
+        """Store a summed chunk that was forwarded to this rank during catch-up, and tell the protocol."""
         if self.deaf:
             self._keep(self.on_tap, event)
             return
@@ -243,7 +243,7 @@ class Process(ProcessState):
             self._tell_near(to, message, now)
 
     def _tell_near(self, to: Address, message: m.Message, now: float) -> None:
-        """Send to a rank of the own replica over a healthy link, which needs no model of faults."""
+        """Send ``message`` to a rank of the same replica over a healthy link, bypassing the fault model."""
         found = self.near.get(to[1])
         if found is None:
             latency, _ = self.job.network.link(self.address, to)

@@ -83,7 +83,7 @@ def save_fails(process: ProcessState, effect: f.SaveShard, now: float) -> bool:
 
 
 def sends_range(process: ProcessState, data: Any) -> tuple[float, Any]:
-    """Return the seconds that sending the range ``data`` takes, and the range as faults leave it."""
+    """Return the seconds needed to send ``data``, a part of a state, and the possibly corrupted data."""
     faults, seconds = process.faults, process.device.range_bytes / process.job.host_bps
     if faults is None:
         return seconds, data

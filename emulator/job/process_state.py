@@ -146,7 +146,8 @@ class HubOfLeaders(Protocol):
 
 
 class LanesInStep(Protocol):
-    """Runs one of several equal lanes and copies the result. ``deferred_lanes`` counts pending copies."""
+    """The interface of ``LockStep``, which emulates only one of several identical rings and copies the
+    result. ``deferred_lanes`` counts the rings whose copy is still pending."""
 
     deferred_lanes: int
 
@@ -158,7 +159,7 @@ class LanesInStep(Protocol):
 
 
 class FoldedReplica(Protocol):
-    """Routes messages to the ranks that represent folded ones."""
+    """Routes a replica's messages when only one representative of each group of identical ranks is run."""
 
     def tell(self, process: ProcessState, to: Address, message: m.Message, now: float) -> None: ...
 
@@ -186,7 +187,8 @@ class PointsOfProcess(Protocol):
 
 
 class JobOfProcess(Protocol):
-    """What a process needs from its job. While lockstep records a lane, ``votes`` collects the yes voters."""
+    """The interface of the emulated job that a process uses. While ``LockStep`` records a ring's events,
+    ``votes`` collects the processes that vote yes."""
 
     config: JobConfig
     kernel: Kernel

@@ -1,4 +1,4 @@
-"""Resends the messages that a failing link inside a replica has lost, in order, until it is reset."""
+"""Resends, in order, the messages lost on a faulty link within a replica, until the connection is reset."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class _Resending:
         self.address = process.address
 
     def again(self, _: object, now: float) -> None:
-        """Send what the link lets through, and schedule a retry for the rest."""
+        """Send queued messages until the link fails, and schedule a retry for the rest."""
         process, to = self._process, self._to
         job, waiting = process.job, process.unsent[to]
         while waiting and process.alive:

@@ -48,8 +48,8 @@ def recompute(process: ProcessState, effect: f.Recompute, now: float) -> None:
 
 
 def prove(process: ProcessState, effect: f.Try, now: float) -> None:
-    """Compute the trial gradient by which a new life shows that it runs the job's program (design 3.13). Only
-    the leader's device does, or the other ranks would begin the first round with the trial still queued."""
+    """Compute the trial gradient that shows that a restarted replica runs the job's program (design 3.13).
+    Only the leader computes it; other ranks would begin the first round with the trial still queued."""
     if process.address[1] == 0:
         ranges = effect.ranges
         _, done = process.device.recompute(ranges, process.job.read(ranges).corpus, max(now, process.warm_at))
@@ -57,7 +57,7 @@ def prove(process: ProcessState, effect: f.Try, now: float) -> None:
 
 
 def attest(process: ProcessState, ranges: Ranges, done: float, tried: bool) -> None:
-    """At the time ``done``, give a leader the sketch by which its replica's gradient is compared with others.
+    """At time ``done``, give a leader a sketch (a short summary) of its gradient, to compare across replicas.
     Emulated gradients have no rounding, so the sketch only needs to tell different programs apart."""
     if process.address[1] == 0:
         device = process.device
@@ -76,7 +76,7 @@ def free_sums(process: ProcessState, effect: f.FreeSums, now: float) -> None:
 
 
 def save_shard(process: ProcessState, effect: f.SaveShard, now: float) -> None:
-    """Write the shard that the device holds; it is durable after a while."""
+    """Write this rank's checkpoint shard, and report it as saved after the storage latency."""
     if save_fails(process, effect, now):
         return
     device, member = process.device, process.member

@@ -45,7 +45,7 @@ class ShrinkingLauncher(OperatedLauncher):
             self._find_broken(replica, now)
 
     def _find_broken(self, replica: Replica, now: float) -> None:
-        """Make the life that is starting die, because one of its GPUs is broken."""
+        """Make the replica crash during its start-up, because one of its GPUs is broken."""
         self._broke.add(replica)
         self._hub.kernel.at(now + SEES_DEATH_S, self.hear, Died((replica, self.lives[replica] - 1), 0))
 

@@ -1,4 +1,4 @@
-"""Where the spare hosts of an emulated job stand, and which of them a replica gets.
+"""Tracks the buildings of an emulated job's spare hosts, and assigns spares to replicas.
 
 The launcher's rule decides (``ftruntime/placement.py``). It replaces every broken host while any building has
 a spare, so a replica can come to span buildings. That does not slow the replica here, because the network
@@ -32,7 +32,7 @@ class SpareHosts:
         self.spanning: set[Replica] = set()
 
     def count(self, now: float) -> int:
-        """Return how many hosts stand by. A repaired host becomes a spare in its own building."""
+        """Return the number of free spare hosts. A repaired host becomes a spare in its own building."""
         while self._in_repair and self._in_repair[0][0] <= now:
             self._free[heapq.heappop(self._in_repair)[1]] += 1
         return sum(self._free)

@@ -57,7 +57,7 @@ def footprint(model: nn.Module, optimizer: torch.optim.Optimizer | None = None) 
 
 
 def _optimizer(model: nn.Module, shards: dict[str, Tensor], optimizer: torch.optim.Optimizer) -> int:
-    """Return the optimizer's bytes for the real model, from the tensors that it keeps for each stand-in."""
+    """Return the bytes of the real model's optimizer state, scaled up from that of the small stand-ins."""
     size = 0
     for name, value in mocked(model).values.items():
         kept = [t for t in optimizer.state.get(value, {}).values() if isinstance(t, Tensor)]

@@ -39,7 +39,7 @@ class Mocked:
             self.common.boundary.backward = self._add_gradients
 
     def _add_gradients(self) -> None:
-        """Add the small gradients to ``.grad``, as a backward pass would. A model without FSDP needs this."""
+        """Accumulate the stand-in parameters' gradients in ``.grad``, for a model without FSDP."""
         boundary = self.common.boundary
         for name, value in self.values.items():
             gradient = small_gradient(value.detach(), boundary.seed, boundary.rows, zlib.crc32(name.encode()))

@@ -24,7 +24,7 @@ from .small import small, small_gradient
 
 
 class Bucket:
-    """A proxy for one FSDP module and its parameter ``group``, which gives the trainer small gradients.
+    """Wraps one FSDP module and its parameter ``group``, and gives the trainer small stand-in gradients.
 
     names:   the names of its trained parameters
     values:  this rank's shard of their small stand-ins
@@ -62,7 +62,7 @@ class Bucket:
         return torch.cat([local(value) for value in self.values])
 
     def gradient(self) -> Tensor:
-        """Return the small gradient that this rank's samples give for the shards of all ranks."""
+        """Return the unsharded gradient of the small stand-in parameters, for this rank's samples."""
         return small_gradient(self._whole, self._boundary.seed, self._boundary.rows, self._salt)
 
     # -- what the trainer asks of an FSDP module -------------------------------------------------

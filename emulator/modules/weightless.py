@@ -1,4 +1,4 @@
-"""Modules that are made from now on have parameters and buffers of full shape that take no memory.
+"""Puts new modules' parameters and buffers on the meta device, so they have full shapes but no memory.
 
 A parameter is replaced as a module registers it. By then torch has reserved its memory, but nothing has
 touched it, and it is given back at once: so a layer of any size costs nothing. Moving such a model to a

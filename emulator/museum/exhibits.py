@@ -1,4 +1,4 @@
-"""Lists the exhibits. Each is a schedule ``NAME.json``, with the settings of its job in ``NAME.toml``."""
+"""Lists the regression cases. Each is a fault schedule ``NAME.json``, with job settings in ``NAME.toml``."""
 
 from __future__ import annotations
 
@@ -18,6 +18,6 @@ class Exhibit(NamedTuple):
 
 
 def exhibits() -> tuple[Exhibit, ...]:
-    """Return all exhibits, in the order of their numbers."""
+    """Return all stored regression cases, in the order of their numbers."""
     files = sorted(FOLDER.glob("*.json"))
     return tuple(Exhibit(file.name, file, ("--config", str(file.with_suffix(".toml")))) for file in files)

@@ -51,7 +51,7 @@ class HostProcess:
 
     @property
     def how(self) -> str:
-        """How the worker ended, in words that follow its name in a message."""
+        """Describe how the worker ended, as a phrase for error messages, such as "ended with status 1"."""
         code = self.process.exitcode
         if code is None:
             return "is cut off"

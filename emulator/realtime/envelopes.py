@@ -44,7 +44,7 @@ class RankMessage(Envelope, frozen=True, array_like=True, tag=True):
 
 
 class Refused(Envelope, frozen=True, array_like=True, tag=True):
-    """Tells the sender ``to`` that no process runs at ``peer``, whose last life was ``incarnation``."""
+    """Tells the sender ``to`` that no process runs at ``peer``, where ``incarnation`` ran last."""
 
     to: Address
     peer: Address
@@ -103,8 +103,8 @@ class LeaderStatus(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LeaderNote(Envelope, frozen=True, array_like=True, tag=True):
-    """Reports a leader's progress. ``what`` names a note of the protocol if ``note`` is true, and otherwise
-    the method of the hub to call."""
+    """Reports a replica leader's progress to the hub. If ``note`` is true, ``what`` is the name of a protocol
+    ``Note``. Otherwise it is the name of the hub's method to call."""
 
     leader: LeaderStatus
     what: str

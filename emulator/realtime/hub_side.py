@@ -268,7 +268,7 @@ class HubSide(Side):
             self.drop(other)
 
     def _listens(self, other: int, envelope: w.Listening) -> None:
-        """Introduce the new worker ``other`` and the earlier ones to each other. The new one connects."""
+        """Announce the new worker ``other`` to existing workers, and send it their ports to connect to."""
         for number, port in self._ports.items():
             self.say(number, w.Peer(self.until, other, self.workers[other].replicas))
             self.say(other, w.Peer(self.until, number, self.workers[number].replicas, port))
@@ -344,7 +344,7 @@ class HubSide(Side):
         return max([self.until, self.now(), *(envelope.time for envelope in self.farewells)])
 
     def _waits(self) -> bool:
-        """Whether any worker can still send Farewell."""
+        """Whether any worker is still running and has not yet sent its final message, ``Farewell``."""
         return any(
             number not in self.gone and not worker.stopped and not worker.dead
             for number, worker in self.workers.items()

@@ -51,9 +51,9 @@ class Children:
         (self._folder / SETTINGS).write_bytes(pickle.dumps(rehearsal))
 
     def close(self) -> None:
-        """Kill the processes that the program has left behind, and delete the folder.
+        """Kill the processes that the program has left behind, and delete the temporary folder.
 
-        This process has adopted them as their subreaper. Those of torchrun have sessions of their own.
+        This process has adopted them as their subreaper, even torchrun's, which run in separate sessions.
         """
         while left := _child_pids() - self._earlier:
             for pid in left:

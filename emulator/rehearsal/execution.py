@@ -62,8 +62,8 @@ class RehearsedExecution(Execution):
             self.state_digest = f"miniature-{digest}"
 
     def _rehearsed_sums(self, asked: str) -> str:
-        """Return the all-reduce that runs in place of ``asked``. Network faults reach only ``ftar`` and
-        ``ring``."""
+        """Return the name of the all-reduce back end to use in place of ``asked``. Network faults can be
+        injected only into the back ends ``ftar`` and ``ring``."""
         if asked == "ftar" and not backends.missing_modules(asked):
             return asked
         if self._network_fails:

@@ -47,7 +47,7 @@ def victims(fault: AnyFault, shape: JobShape) -> dict[int, int]:
 
 
 def draw_faults(count: int, seed: int, shape: JobShape) -> tuple[AnyFault, ...]:
-    """Draw ``count`` faults of ranks, at steps 1, 4, 7 and so on."""
+    """Return ``count`` random faults that each hit one rank, at steps 1, 4, 7 and so on."""
     draw = random.Random(seed)
     faults = []
     for index in range(count):

@@ -100,7 +100,7 @@ class FoldedRank(RehearsedDriver):
         self.watchdog.paused = True  # it waits for the program, which has its own watchdog
 
     def train(self) -> None:
-        """Compute a small gradient for every work until the job ends."""
+        """Compute a small stand-in gradient for each ``Work`` that the driver issues, until the job ends."""
         try:
             for work in self.worker.works():
                 work.corpus_digest = self.digests.get()

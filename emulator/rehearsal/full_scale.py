@@ -40,7 +40,8 @@ def write_emulation(rehearsal: Rehearsal, sizes: Sizes) -> Path:
 
 
 def _at_a_phase(fault: AnyFault) -> AnyFault:
-    """Replace a fault's named point by the nearest phase, since a folded emulation has no named points."""
+    """Return ``fault`` with its injection point replaced by the nearest phase of a step, because a folded
+    emulation supports only phases."""
     if not fault.point:
         return fault
     phase = PHASE_OF.get(fault.point, Phase.FORWARD)

@@ -53,7 +53,7 @@ class Hosts(msgspec.Struct, frozen=True):
 
 
 def set_up(options: Options, gpus: str, slowdown: float | None) -> tuple[Options, Rehearsal]:
-    """Describe a rehearsal of the job of ``options``, and return the options with which to launch it.
+    """Write the settings for running the job on mock GPUs, and return its launch options and ``Rehearsal``.
 
     It gets its own folder, checkpoints and store, as it writes placeholders. Raises ConfigError, OSError.
     """
@@ -81,8 +81,8 @@ def set_up(options: Options, gpus: str, slowdown: float | None) -> tuple[Options
 
 
 def described(folder: Path, gpus: str) -> Hosts:
-    """Read a job's ``Hosts`` from its ``folder``. Raises ConfigError unless they have this node's
-    ``gpus``."""
+    """Read the rehearsal's settings from the job's ``folder``. Raises ConfigError if the job does not use the
+    same mock ``gpus`` as this node."""
     hosts = read_note(folder / FILE, Hosts)
     if hosts is None or parse_gpus(hosts.gpus) != parse_gpus(gpus):
         theirs = "real GPUs" if hosts is None else f"mock GPUs {hosts.gpus}"

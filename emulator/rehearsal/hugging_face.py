@@ -109,7 +109,7 @@ def _is_whole(file: str) -> bool:
 
 
 def _is_large(machine: Machine, shape: Sequence[int]) -> bool:
-    """Return whether a weight has no values on a mock GPU, even in 16 bits."""
+    """Return whether a weight is too large for a mock GPU to store its values, even in 16 bits."""
     return 2 * torch.Size(shape).numel() > machine.compute_bytes
 
 
@@ -128,7 +128,7 @@ def _small_weights(machine: Machine, files: Sequence[str]) -> Iterator[tuple[str
 
 
 def _placeholders(machine: Machine, model: Any, quantizer: Any) -> dict[str, Tensor]:
-    """Return a checkpoint for a model on the meta device."""
+    """Return a state dict of placeholder weights for ``model``, which is on the meta device."""
     if quantizer is not None and quantizer.quantization_config.quant_method == "bitsandbytes":
         quantizer.pre_quantized = False  # Its scales are no weights of the model, so it makes them anew.
     tied = getattr(model, "all_tied_weights_keys", {})  # The loader would untie two that it is both given.

@@ -104,7 +104,7 @@ class Launch:
 
 
 def _excused_lives(rehearsal: Rehearsal, replica: int) -> float:
-    """Return how many lives of a replica the faults so far may have ended."""
+    """Return how many restarts of ``replica`` the faults injected so far can explain."""
     indices = range(len(rehearsal.faults))
     if any(struck_file(rehearsal.folder, index).exists() for index in indices):
         return math.inf  # a fault of the whole job

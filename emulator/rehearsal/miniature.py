@@ -47,7 +47,7 @@ class Miniature(SmallShard):
         self._slots: Any = None
 
     def full_size(self, work: Work, first_ready: Callable[[int], object]) -> Work:
-        """Return a copy of ``work`` with buckets of the full size, for the body of the step.
+        """Return a copy of ``work`` with full-size gradient buckets, for the program's training step.
 
         As in a real job, the GPU holds the gradients, their sums and the slots. ``first_ready`` is called
         with the digest of the samples when bucket 0 is complete.

@@ -93,8 +93,8 @@ class MockStream(CudaStream):
 
 
 class MockWire(NixlWire):
-    """A nixl wire to the slots of ``engine``. It holds a peer's messages back, in their order, for as long as
-    ``delay_s`` says for its replica."""
+    """A nixl transport for the buffers of ``engine`` that can inject latency. It delays each peer's messages
+    by ``delay_s(replica)`` seconds, and keeps their order."""
 
     def __init__(self, me: MemberId, engine: Engine, delay_s: Callable[[int], float]) -> None:
         super().__init__(me, host_view(engine.sent), host_view(engine.received))

@@ -67,7 +67,7 @@ class ForkedOrigin:
 
 
 def _become_warm_process(connection: Connection, client: int) -> None:
-    """Fork whenever ``client`` asks. Only the forks return, set up as ``warm_server.main`` expects."""
+    """Serve fork requests from ``client``. Only the children return, ready to run ``warm_server.main``."""
     detach(client)
     WarmRanks.origin = None
     free_names()

@@ -1,5 +1,5 @@
-"""Reports that the processes of a rehearsal send to the command, through a file that it deletes at the
-end."""
+"""Defines the reports that a rehearsal's processes send to ``fthsdp run``. They go through a file, which that
+command deletes at the end."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Sizes(msgspec.Struct, tag=True):
 
 
 class Unfold(msgspec.Struct, tag=True):
-    """A request to run the program at more ranks, because it sends to them or receives from them."""
+    """Requests real processes for ``ranks``, because the program sends to them or receives from them."""
 
     ranks: list[int]
 

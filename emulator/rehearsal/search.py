@@ -44,7 +44,7 @@ class Trial(NamedTuple):
 
     @property
     def speed(self) -> float:
-        """The operations of the forward pass on each GPU, divided by the time of the whole step.
+        """The forward-pass FLOPs of one GPU, divided by the time of the whole step.
 
         For one model this is proportional to its tokens a second, whatever the batch and the layout. MFU is
         not: frozen weights lower it, and recomputing them raises it.

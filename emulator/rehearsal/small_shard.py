@@ -1,4 +1,4 @@
-"""A ``Trainee`` of a few numbers for each bucket, whose gradient follows from the step's samples."""
+"""A tiny stand-in for a rank's model shard: a few numbers a bucket, with gradients derived from samples."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The injector and the driver of a rehearsed rank. Faults are noted for ``fthsdp check``."""
+"""Injects faults into the ranks of a rehearsal, and logs them for ``fthsdp check``."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ class RehearsalInjector(Injector):
         return self.address()[0] if self.faults[index].kind in RANK_KINDS else None
 
     def claim(self, index: int, point: str, step: int, part: object = None) -> bool:
-        """Mark a fault as struck, unless another process was first, and log it. Its end is logged in advance,
-        as this process may not live to see it."""
+        """Mark fault ``index`` as injected and log it, or return False if another process already has. The
+        fault's end is logged in advance, because this process may die before then."""
         if not super().claim(index, point, step, part):
             return False
         fault = self.faults[index]
@@ -71,15 +71,15 @@ def injector_of(rehearsal: Rehearsal, address: Address) -> RehearsalInjector:
 
 
 class RehearsedDriver(StrikingDriver):
-    """The driver of a rehearsed rank. In a folded replica, it hears only from the ranks that are run."""
+    """The driver of a rank in a rehearsal. It expects no messages from ranks that folding leaves out."""
 
     def join(self, injector: RehearsalInjector) -> None:
-        """Take part in the injector's rehearsal. Call it before ``start``."""
+        """Attach the fault ``injector`` and its rehearsal's settings. Call this before ``start``."""
         self.rehearsal = injector.rehearsal
         if self.rehearsal.folded:
             self.rank.member.hear_only(self.rehearsal.seating(self.config.fan_out).family(self.address[1]))
         self.arm(injector)
 
     def gradient_ready(self, corpus_digest: int) -> None:
-        """Called when the program has computed the first bucket of a work. Only a leader of folded ranks acts
-        on it."""
+        """Called when the program has computed a step's first gradient bucket. It does nothing here, and
+        ``FoldedLeader`` overrides it."""

@@ -132,7 +132,7 @@ class Timeline:
             self._gap.quiet = False
 
     def _on_dropped(self, entry: Entry) -> None:
-        """Treat the open round as closed once a contributor drops it. Other drops delay nothing."""
+        """Mark the open round as failed when a contributing replica drops it. Other drops cost no time."""
         if entry[5] == self._round and (entry[2], entry[3]) in self._plan and self._given_up < self._round:
             self._given_up = self._round
             self._mark("close", self._round)
@@ -220,7 +220,7 @@ class Timeline:
 
 
 def attribute(entries: Iterable[Entry], steps: int | None = None) -> Stalls:
-    """Lost and effective time of a whole log, of a run that was asked for ``steps``."""
+    """Compute the lost and effective training time from a whole log. ``steps`` is the run's target step."""
     timeline = Timeline(steps)
     for entry in entries:
         timeline.observe(entry)

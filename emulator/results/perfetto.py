@@ -92,7 +92,7 @@ class TraceWriter:
             self._part.unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Complete the file and put it in its place."""
+        """Finish the trace's JSON, and rename the temporary file to ``path``."""
         self._flush()
         self._file.write(b"\n]}\n")
         self._file.close()

@@ -76,7 +76,7 @@ class RunDir:
 
     @classmethod
     def open(cls, path: Path) -> RunDir:
-        """The folder of an earlier run. Raises ConfigError if ``path`` is none."""
+        """Open the folder of an earlier run. Raises ConfigError if ``path`` is not such a folder."""
         if not path.exists():
             raise ConfigError(f"{path}: no such folder; name a run's, as {RUNS}/...")
         if not path.is_dir():

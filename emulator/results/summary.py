@@ -105,7 +105,7 @@ def track(replica: int) -> str:
 
 
 def peak_rss() -> int:
-    """Bytes of memory that this process had at most."""
+    """Return this process's peak resident memory in bytes."""
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return peak if sys.platform == "darwin" else peak * 1024
 

@@ -31,7 +31,7 @@ class Running(Protocol):
 
 
 class Progress:
-    """Shows nothing; the base of the displays that do. A context manager."""
+    """The base class of progress displays, which are context managers. By itself it shows nothing."""
 
     def __enter__(self) -> Progress:
         return self
@@ -61,7 +61,7 @@ class Progress:
 
 
 class Lines(Progress):
-    """A line every ``LINE_SECONDS``, for logs and pipes."""
+    """Prints a progress line every ``LINE_SECONDS``, for logs and pipes."""
 
     def __init__(self, steps: int, stream: TextIO, clock: Callable[[], float] = time.monotonic) -> None:
         self._steps, self._stream, self._clock = steps, stream, clock
@@ -98,7 +98,7 @@ class Lines(Progress):
 
 
 class Live(Progress):
-    """A few lines on a terminal that are drawn over and over."""
+    """Shows progress on a terminal, as a few lines that are redrawn in place."""
 
     def __init__(self, steps: int, stream: TextIO) -> None:
         from rich.console import Console
@@ -148,7 +148,7 @@ def progress(steps: int, quiet: bool = False, stream: TextIO | None = None) -> P
 
 
 def fields(run: Running, steps: int, wall: float) -> dict[str, str]:
-    """The progress fields of a run, in order. ``wall``: seconds since it began."""
+    """Return the labels and values of the progress display. ``wall`` is the seconds since the run began."""
     return {
         "step": f"{run.step_reached:,} of {steps:,}{_left(run.step_reached, steps, wall)}",
         "virtual time": clock(run.now),

@@ -157,7 +157,8 @@ def _crew(
 
 
 def _keep_faults(settings: RunSettings, folder: RunDir, emulation: Any) -> str:
-    """Save the faults first, since they make the run repeatable. Returns a traceback on failure, else ""."""
+    """Save the injected faults, and return "" or the traceback of a failure. They are saved before the other
+    results, because they make the run repeatable."""
     try:
         folder.write_schedule(settings.shape(), emulation.faults_injected)
     except ScheduleError:

@@ -1,1 +1,1 @@
-"""Exact shortcuts: positions that do the same are run once."""
+"""Speeds up an emulation without approximating it, by running ranks that behave identically only once."""

@@ -58,7 +58,8 @@ class Folds:
         self.seating = Seating(classes(self._links, self._fan_out), self._fan_out)
 
     def repeat(self, seats: list[tuple[Round, list[Position]]]) -> None:
-        """Replay the seatings of an earlier run. They may depend on faults that were due after its end."""
+        """Reuse an earlier run's choices of representative ranks, for a replay. Those choices may depend on
+        faults that were due only after that run's end."""
         self._repeated = dict(seats)
 
     def begin(self) -> None:
@@ -82,7 +83,7 @@ class Folds:
     # -- messages in a replica -----------------------------------------------------------------------
 
     def seat(self, process: Process) -> None:
-        """Let ``process`` represent its class from now on."""
+        """Make ``process`` the representative of all positions that behave like its own."""
         position = process.address[1]
         process.weight = self.seating.counts[position]
         process.rank.member.hear_only(self.seating.family(position))
@@ -130,7 +131,7 @@ class Folds:
     # -- seating -------------------------------------------------------------------------------------
 
     def committed(self, round: Round) -> None:
-        """If a new seating is due, schedule an attempt at it for the middle of the update of ``round``."""
+        """If the representative ranks are due to change, try that midway through the update of ``round``."""
         if self._due(round):
             self._job.kernel.at(self._job.now + LOOK_AFTER_S, self._look, round)
 

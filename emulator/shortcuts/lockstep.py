@@ -40,7 +40,7 @@ FEWEST = 4  # with fewer lanes, comparing them does not pay
 
 
 class LaneRank(NamedTuple):
-    """A rank of a lane. ``share`` is its part in the round that it is reducing, or None if it is idle."""
+    """Pairs a ring member's process with ``share``, its state in the current all-reduce (None if idle)."""
 
     process: Process
     share: Share | None
@@ -50,8 +50,8 @@ class LaneRank(NamedTuple):
         return -1 if self.share is None else self.share.plan.round
 
     def image(self, free: float) -> object:
-        """Return a snapshot of all of this rank's state that affects its lane, without its position and data.
-        ``free`` is the time at which its NIC is free."""
+        """Return a snapshot of the rank's state that affects its ring, so that rings can be compared. It
+        omits the position and the gradient data. ``free`` is the time at which the rank's NIC is free."""
         if self.share is None:
             return self.process.member
         assert self.share.ring is not None
@@ -79,7 +79,7 @@ class RecordedRank(NamedTuple):
 
 
 class Recording(NamedTuple):
-    """The result of running a lane, which equal lanes copy.
+    """Holds the result of running one ring's event queue (lane), to be copied to lanes in the same state.
 
     number: identifies the recording, and so the state in which it leaves a lane
     marks:  the resulting state of each rank of the lane
@@ -182,7 +182,7 @@ class LockStep:
         return lane.voting, self._links_of(lane.number), images, moving
 
     def _links_of(self, position: Position) -> tuple[Tier, ...]:
-        """Return the network tiers of a ring's links. Only they tell apart rings with nothing in flight."""
+        """Return the network tiers of a ring's links. Rings with nothing in flight differ only in these."""
         links = self._links.get(position)
         if links is None:
             links = self._links[position] = self._job.network.topology.across(position)
@@ -303,7 +303,7 @@ class LockStep:
             self._fill(process, share)
 
     def _fill(self, process: Process, share: Share) -> None:
-        """Give a rank the data that its copied counters imply: its fully summed chunks and its slots."""
+        """Fill in a rank's summed chunks and slot buffers, to match the counters copied from another ring."""
         ring, round, i = share.ring, share.plan.round, share.task.index
         assert ring is not None
         shares = self._shares[process.address[1]][round]
@@ -373,7 +373,7 @@ class _Before:
         self._voted = part.share is not None and part.share.state >= ShareState.VOTED
 
     def mark(self, votes: list[ProcessState], free: float) -> RecordedRank:
-        """Return the rank's present state, leaving out its vote, because each rank casts its own."""
+        """Return the rank's state for other rings to copy, without the vote: each rank casts its own."""
         process, share = self.part
         sent = process.sent - self._sent - votes.count(process)
         stale = process.rank.member.stale - self._stale
@@ -446,7 +446,7 @@ def _plain(due: Due, party: Party) -> Plain | None:
 
 
 def _ready_in_ring(event: e.BucketReady, process: Process, share: Share | None) -> bool:
-    """Whether a bucket that is ready is for the round that the rank is reducing, or for stopped work."""
+    """Whether ``event`` belongs to the round that the rank is reducing, or to a stopped backward pass."""
     return process.computing != event.round or (share is not None and share.plan.round == event.round)
 
 

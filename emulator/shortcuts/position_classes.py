@@ -28,7 +28,8 @@ class Route(NamedTuple):
 
 
 def classes(colours: Sequence[int], fan_out: int) -> list[int]:
-    """Return each position's class in the coarsest refinement of ``colours`` that no message can tell apart.
+    """Split positions of equal ``colours`` into the fewest classes whose members exchange the same messages,
+    and return each position's class.
 
     The upward pass labels a position by its colour and its children's labels, so equal labels mean equal
     subtrees. The downward pass derives its class from that label and its parent's class.
@@ -63,7 +64,7 @@ def link_colours(topology: Topology, fan_out: int) -> list[int]:
 
 
 def combined(ranks: int, *shades: Sequence[Hashable] | dict[Position, Hashable]) -> list[int]:
-    """Merge several colourings of the positions into one, in which colours are equal only if all were."""
+    """Merge several labellings of the positions. Two positions share a label only if they do in every one."""
     names: dict[object, int] = {}
     found = []
     for position in range(ranks):
@@ -103,7 +104,7 @@ class Seating:
         return self.counts[self.stands_in[position]] == 1
 
     def family(self, position: Position) -> tuple[Position, ...]:
-        """Return the children that the representative ``position`` talks to: the first of each class."""
+        """Return one child of ``position`` for each class of equivalent children. Only these get messages."""
         first: dict[Position, Position] = {}
         for child in self._children(position):
             first.setdefault(self.stands_in[child], child)

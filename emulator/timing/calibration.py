@@ -112,7 +112,7 @@ def _read(file: Path) -> _Trace:
 
 
 def _kernels(events: list[_Event]) -> Iterator[tuple[Work, float]]:
-    """Yield the work of each operator that has a model, and the seconds of the kernels that it launched."""
+    """Yield the ``Work`` and measured kernel seconds of each traced operator that the cost model covers."""
     operators = defaultdict[int | str, list[_Event]](list)  # by thread
     for event in sorted(events, key=lambda event: event.ts):
         known = any(pattern.match(event.name) for pattern in (PRODUCTS, ATTENTION, ELEMENTWISE, FUSED))

@@ -77,7 +77,7 @@ class TypicalStep(NamedTuple):
 
 
 def representatives(recordings: Sequence[Recording]) -> list[Recording]:
-    """Return the recordings that a prediction needs: those of one job, without ranks that repeat another."""
+    """Return the recordings that a prediction needs: those of one job, omitting duplicate ranks."""
     jobs = defaultdict[str, list[Recording]](list)
     for recording in sorted(recordings, key=lambda each: (each.job, each.rank)):
         if len(_boundaries(recording)) > 1:

@@ -103,7 +103,7 @@ class Recorder:
 
     @contextlib.contextmanager
     def as_one_kernel(self, name: str) -> Iterator[None]:
-        """Record the memory-bound kernels of this context as one that moves all their bytes."""
+        """Record the memory-bound kernels in this context as one fused kernel that moves all their bytes."""
         outer = self._fused
         parts: list[tuple[int, int]] = []
         self._fused = parts

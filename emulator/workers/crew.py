@@ -102,7 +102,7 @@ class Crew:
         self.parts: list[WorkerResult] = []
 
     def gently(self) -> AbstractContextManager[None]:
-        """Return a context in which Ctrl-C ends the run between two windows, at one time for all workers."""
+        """Return a context that defers Ctrl-C until the workers next synchronize, so all stop together."""
         return nullcontext() if self.crossing is None else gently(self.crossing)
 
     def finish(self) -> None:
@@ -178,7 +178,7 @@ def crew(
 
 
 def _check_cores(workers: int) -> None:
-    """Raises WorkersError for so many processes that they would take minutes to start, and gain nothing."""
+    """Raise WorkersError for far more workers than cores: they would start slowly and give no speed-up."""
     cores = len(os.sched_getaffinity(0))
     if workers > PER_CORE * cores:
         raise WorkersError(

@@ -1,7 +1,7 @@
-"""What can go wrong between workers, in one clear line."""
+"""Defines the exception for failures between worker processes. Its message is one line."""
 
 from __future__ import annotations
 
 
 class WorkersError(Exception):
-    """Workers cannot meet, do not match, or one is lost. The message says what to do."""
+    """Raised if workers cannot connect, do not match, or lose a peer. The message says what to do."""

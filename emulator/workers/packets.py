@@ -28,8 +28,8 @@ _message = msgspec.msgpack.Decoder(InTree)
 
 
 class Delivery(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Delivers the packet's message number ``message`` from one rank of ``life`` to another at ``time``. If
-    ``ordered``, it comes after the other events of that time."""
+    """Says when, and between which ranks of a replica, a message is delivered. ``message`` is its index in
+    the packet. If ``ordered``, it is delivered after the other events at ``time``."""
 
     time: float
     life: Life

@@ -66,7 +66,7 @@ def _latency(network: Network, a: Position, b: Position) -> float:
 
 
 def split(ranks: int, fan_out: int, workers: int) -> Split:
-    """Deal ``ranks`` positions to ``workers``, about equally many to each. Raises ConfigError."""
+    """Assign ``ranks`` positions to ``workers``, about equally many to each. Raises ConfigError."""
     if not 1 <= workers <= ranks:
         raise ConfigError(
             f"workers is {workers}: it must be 1 to {ranks}, for each runs some of the {ranks} positions"

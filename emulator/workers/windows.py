@@ -202,7 +202,7 @@ class Windows:
 
 
 class EffectBounds:
-    """Computes how soon this worker's events outside lanes, which ``coming`` yields, can affect another.
+    """Computes how soon this worker's non-ring events, which ``coming`` yields, can affect another worker.
 
     distances: by position, the least delay until an event there affects another worker. Events without a
                position, such as the hub's, get the smallest of these
@@ -214,7 +214,8 @@ class EffectBounds:
         self._known: dict[float, tuple[int, float]] = {}  # of each time: events looked at, least distance
 
     def soonest(self) -> float:
-        """Return that earliest time in virtual seconds. It examines only early events, and each once."""
+        """Return the earliest virtual time at which a queued event can affect another worker. Only early
+        events are examined, and each only once."""
         found, known = math.inf, {}
         for time, due, last in self._coming():
             if time + self._least >= found:
