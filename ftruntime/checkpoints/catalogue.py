@@ -189,8 +189,8 @@ def flush(folder: Path) -> None:
 
 
 def write_stream(path: Path, produce: Callable[[Write], T]) -> T:
-    """Write a new file with what ``produce`` writes, and return its result once the file is durable. It may
-    be run a second time. Raises OSError."""
+    """Create the file ``path``, and call ``produce`` with a function that writes to it. Return the result of
+    ``produce`` once the file is durable. A retried upload calls ``produce`` again. Raises OSError."""
     if (remote := as_object(path)) is not None:
         return remote.upload(produce)
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -202,8 +202,8 @@ def write_stream(path: Path, produce: Callable[[Write], T]) -> T:
 
 
 def read_into(buffers: Sequence[memoryview], path: Path, start: int) -> int:
-    """Fill ``buffers``, one after another, with a file's bytes from ``start`` on. Return the number of bytes,
-    which is smaller than theirs if the file ends first. Raises OSError."""
+    """Read the file ``path`` from offset ``start`` into ``buffers``, filling one after another. Return the
+    number of bytes read, which is less than the buffers hold if the file ends first. Raises OSError."""
     if (remote := as_object(path)) is not None:
         content = io.BytesIO(remote.read_range(start, start + sum(map(len, buffers))))
         return sum(map(content.readinto, buffers))
@@ -219,8 +219,8 @@ def with_checksum(value: object) -> bytes:
 
 
 def checked(content: bytes, needed: bool = False) -> bytes:
-    """Verify the result of ``with_checksum``, and return it without the checksum. Raises ValueError. Unless a
-    checksum is ``needed``, an object of format 1 may lack it."""
+    """Verify the checksum that ``with_checksum`` added to the JSON ``content``, and return the JSON without
+    it. Raises ValueError. Content of format 1 may have no checksum, unless ``needed`` is true."""
     body, key, rest = content.rstrip().rpartition(_CHECKSUM_KEY)
     if key and rest == checksum_of(body).encode() + b'"}':
         return body + b"}"
@@ -245,7 +245,7 @@ def is_published(final: Path) -> bool:
 def publish(draft: Path, final: Path) -> None:
     """Publish the complete ``draft`` as checkpoint ``final``, or delete it if another replica was first.
 
-    Raises OSError. An uploaded draft may then be in use all the same, so it must not be deleted (!).
+    Raises OSError. An uploaded draft may be published despite the error, so do not delete it then (!).
     """
     if as_object(final) is not None:
         create_once(final / POINTER, msgspec.json.encode(Pointer(draft.name)))
@@ -263,7 +263,7 @@ def publish(draft: Path, final: Path) -> None:
 
 
 def delete(path: Path) -> None:
-    """Delete the files that a job writes into a checkpoint, and its folder unless that holds any others.
+    """Delete the checkpoint at ``path``. Files that a job does not write are kept, along with their folder.
 
     The seal goes first, so that a half-deleted checkpoint is never taken as valid. The file that shows whose
     checkpoint it is goes last. Another replica may be deleting it too. Raises OSError.
@@ -301,8 +301,8 @@ def files_of(path: Path) -> Path:
 
 
 def recorded(path: Path) -> list[Path]:
-    """Return the checkpoint at ``path``, or the recorded ones up to two levels below it that no operator has
-    withdrawn. Copies that were written elsewhere count only if there are no others. Raises OSError."""
+    """Return the valid (sealed) checkpoints: ``path`` itself if it is one, or else those up to two levels
+    below it that no operator has withdrawn. Copies count only if there are no originals. Raises OSError."""
     if (path / RECORDED).exists():
         return [path]
     sealed = [one for one in below(path, 2) if holds(one, RECORDED)]
@@ -324,8 +324,8 @@ def is_original(path: Path) -> bool:
 
 
 def below(folder: Path, levels: int) -> Iterator[Path]:
-    """Yield the paths up to ``levels`` below ``folder``, but none in a checkpoint, which has files for each
-    rank. Raises OSError."""
+    """Yield the paths up to ``levels`` levels below ``folder``. Checkpoints are not entered, because they
+    hold files for every rank. Raises OSError."""
     for path in folder.glob("*"):
         yield path
         if levels > 1 and not re.match(r"step-\d+-|initial($|\.)", path.name) and not holds(path, RECORDED):
@@ -353,8 +353,8 @@ def sizes_in(folder: Path) -> dict[str, int]:
 
 
 def newest(path: Path, era: Callable[[Path], tuple[int, ...]] = lambda checkpoint: ()) -> Path:
-    """Return the checkpoint at ``path``, or else the intact recorded checkpoint below it that has the highest
-    ``era``, and in that the highest step.
+    """Return the newest intact, recorded checkpoint at or below ``path``. Checkpoints are ordered by
+    ``era(checkpoint)`` first, and then by step.
 
     Raises BadCheckpoint if there is none.
     """
@@ -489,8 +489,8 @@ def sums_of(rank: int) -> str:
 
 
 def read_sums(folder: Path, rank: int, first: Sums | None = None) -> Sums:
-    """Read the checksums that ``rank`` has written, which must be of the same checkpoint as the ``first``.
-    Raises OSError and BadCheckpoint."""
+    """Read the file checksums that ``rank`` has stored in ``folder``. If another rank's checksums are given
+    as ``first``, both must belong to the same checkpoint. Raises OSError and BadCheckpoint."""
     file = folder / sums_of(rank)
     content = file.read_bytes()
     try:
@@ -527,7 +527,7 @@ def checksum_of(content: bytes, like: str = FAST) -> str:
 
 
 def checksum_of_files(path: Path) -> str:
-    """Return the checksum that a seal keeps of rank 0's ``Sums``. Raises OSError and BadCheckpoint."""
+    """Hash rank 0's checksum file, for the checkpoint's ``Seal``. Raises OSError and BadCheckpoint."""
     try:
         return checksum_of((files_of(path) / sums_of(0)).read_bytes())
     except FileNotFoundError:  # raw states have their checksums in themselves

@@ -65,7 +65,8 @@ class JobHome(msgspec.Struct, frozen=True):
         return not differing(dict(self.variables), dict(other.variables))
 
     def is_same(self, other: JobHome) -> bool:
-        """Whether both are of one job. Containers on one host may have the same paths."""
+        """Whether ``other`` describes the same job: host, folder and environment variables all match. The
+        variables are compared because containers on one host may have the same paths."""
         return (self.host, self.folder) == (other.host, other.folder) and self.has_variables_of(other)
 
 
@@ -155,8 +156,8 @@ def _note_home(home: JobHome, place: Path, jobs: set[str]) -> None:
 
 
 def are_separate(place: Path, *jobs: str) -> bool:
-    """Whether launchers have noted in ``place`` that neither of two ``jobs`` continues the other. Raises
-    ConfigError."""
+    """Whether the launch records in ``place`` show that the two ``jobs``, given by id, are independent, so
+    that neither resumes the other. Raises ConfigError."""
     try:
         one, other = (read_note(place / f"job-{job}.json", JobHome) for job in jobs)
     except OSError as error:
@@ -192,8 +193,8 @@ def _inherited(folder: Path, place: Path, here: JobHome) -> set[str]:
 
 
 def _lost_home(here: JobHome, place: Path, others: dict[str, JobHome]) -> JobHome | None:
-    """Return where the job last ran that the new folder ``here`` continues, or None if it continues none. The
-    candidates are ``others``, the jobs that keep checkpoints in ``place``."""
+    """Find the earlier job that a launch in the new folder ``here`` resumes, and return its ``JobHome``, or
+    None if there is none. The candidates are ``others``, the jobs that keep checkpoints in ``place``."""
     homes = set(others.values())
     # A pod that is made anew has the same paths on another host. So has each job of a sweep, which only its
     # command and its variables tell apart.

@@ -138,7 +138,7 @@ class ObjectPath:
         return [self / name for name in sorted(self.sizes())]
 
     def glob(self, pattern: str) -> Iterator[ObjectPath]:
-        """Match one level at a time, so that the files of all checkpoints need not be listed."""
+        """Yield the paths that match ``pattern``, level by level to avoid listing all checkpoints' files."""
         first, _, rest = pattern.partition("/")
         if set(first) & set("*?["):
             matches = [child for child in self.iterdir() if fnmatch.fnmatchcase(child.name, first)]
@@ -168,7 +168,8 @@ class ObjectPath:
             raise
 
     def upload(self, produce: Callable[[Write], T]) -> T:
-        """Store what ``produce`` writes, in parts, and return its result. It may be run a second time."""
+        """Upload this object in parts: call ``produce`` with a function that writes to it, and return the
+        result of ``produce``. A retry calls ``produce`` again."""
 
         def attempt(client: Any) -> T:
             file = request(lambda: client.open(self.url, "wb", block_size=PART_BYTES))
@@ -196,7 +197,7 @@ class ObjectPath:
             self._call(lambda client: client.rm_file(self.url))
 
     def rmdir(self) -> None:
-        """Do nothing, because a prefix ends with its last object."""
+        """Do nothing, because an object store has no folders to remove."""
 
 
 def as_object(path: object) -> ObjectPath | None:

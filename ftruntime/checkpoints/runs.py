@@ -130,7 +130,8 @@ def has_runs(checkpoints: Path) -> bool:
 
 
 def note_weights(folder: Path, replica: int, program: Program) -> None:
-    """Note in a run's ``folder`` which weights the script has made at ``replica``. Raises OSError."""
+    """Store the seed and the initial weights' digest of ``replica`` in a run's ``folder``, if the replica is
+    one of ``NOTED_REPLICAS``. Raises OSError."""
     if replica in NOTED_REPLICAS:
         made = {"seed": program.seed, "weights": program.weights}
         within(

@@ -85,8 +85,8 @@ class RingBytes:
         self.sums = self.grads if geometry.members == 1 else blocks(pool, geometry)
 
     def produce(self, number: int) -> Bytes:
-        """Return this member's gradient for sent chunk ``number``, which begins its way round the ring
-        here."""
+        """Return the local gradient bytes of outgoing chunk ``number``, for which this member is the first
+        sender in the ring."""
         block, spot = self.sent(number)
         return block[spot.start : spot.end]
 

@@ -89,7 +89,7 @@ class Awaited(Protocol):
     """Background work, such as a copy, that a state change has to wait for."""
 
     def result(self) -> object:
-        """Return when it is over."""
+        """Block until the background work has finished."""
 
 
 class Work:

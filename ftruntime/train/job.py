@@ -61,8 +61,8 @@ from .update import Schedule, Update, UpdateHook, UpdateHooks
 
 
 class Inspected(NamedTuple):
-    """The result of ``Job._inspect``: what a job trains, and the factories of the ``form`` of its loop, which
-    collects the gradients, and of its ``trainee``, which applies them."""
+    """Holds what ``Job._inspect`` has found out about the model. ``form`` creates the object that collects
+    gradients in the training loop, and ``trainee`` creates the object that applies them."""
 
     model: nn.Module
     optimizers: Optimizers

@@ -383,7 +383,7 @@ class RankProcess:
 
     @property
     def head(self) -> Head | None:
-        """The newest head that this process has seen, if it leads its replica."""
+        """The latest head (the job's agreed state) seen here, or None unless this is the replica's leader."""
         leader = self.drivers[0].rank.leader if self.drivers else None
         return None if leader is None else leader.session.client.head
 

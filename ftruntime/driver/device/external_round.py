@@ -70,6 +70,6 @@ class ExternalRound:
             self.sums = held
 
     def finished(self, index: int) -> Any:
-        """Return the sums of chunk ``index``, counting chunks as they finish at the ring's first member."""
+        """Return summed chunk ``index``, in the order in which the ring's first member completes chunks."""
         spot = self._table.finished[index]
         return self.sums[spot.bucket][spot.start : spot.end]

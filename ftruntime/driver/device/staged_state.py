@@ -39,8 +39,8 @@ def check_ranges(size: int, c: CatchUp) -> None:
 class RangeMemory:
     """Receive buffers for the ranges of a state of ``size`` bytes.
 
-    The first transfer of each range gets its slice of the block reserved for snapshots, unless a checkpoint
-    holds it. That costs no page faults, no pinning and no further memory. Any other transfer gets a
+    The first transfer of each range gets a slice of the block reserved for snapshots, if no checkpoint is
+    using that block. That costs no page faults, no pinning and no further memory. Any other transfer gets a
     block of its own. The reserved block returns to the pool with its last slice.
     """
 

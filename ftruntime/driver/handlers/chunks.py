@@ -149,7 +149,7 @@ class Chunks:
 
     @staticmethod
     def grouped(effects: list[f.Effect]) -> list[f.Effect]:
-        """Return ``effects``, with one ``Posts`` in place of the posts of a round that follow each other."""
+        """Return ``effects`` with consecutive ``Post`` effects of a round merged into one ``Posts``."""
         if len(effects) < 2:
             return effects
         result: list[f.Effect] = []

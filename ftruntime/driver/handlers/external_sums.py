@@ -79,7 +79,7 @@ class ExternalSums:
         self._inbox.put((wanted, memory))
 
     def give_up(self, round: Round) -> None:
-        """End the sum of ``round`` soon, if it has not ended."""
+        """Ask the back end to abort the all-reduce of ``round``, if that has not finished."""
         self._over = max(self._over, round)
         self._news.set()
         self._loop.after(self._patience, lambda: self._check_ended(round, again=True))
@@ -182,8 +182,8 @@ class ExternalSums:
                 self._met[peer] = card
 
     def _named(self, report: ErrorReport, wanted: Summing) -> ErrorReport:
-        """Return ``report``, changed to blame the round's members whose processes are gone if it blames
-        nobody. Some back ends cannot detect deaths themselves."""
+        """If the error ``report`` blames no replica, return one that blames the round's dead members, and
+        otherwise return it unchanged. Some back ends cannot detect a dead peer themselves."""
         lost = tuple(member.replica for member in wanted.members if member in self._lost)
         if report.accused or not lost or report.error_class in FATAL:
             return report

@@ -54,7 +54,7 @@ class SlowRankReports:
                 self._judge()
 
     def _judge(self) -> None:
-        """Report the slow ranks once two windows in a row agree, so that one long step names nobody."""
+        """Report slow ranks once two time windows in a row agree on them, so one long step is ignored."""
         slow = slow_ranks(self._holdups.busiest, self._parts.settings.config.slow_seconds)
         positions = [one.position for one in slow]
         if positions == self._candidates and positions != self._named:

@@ -129,7 +129,7 @@ class Links:
         return link is not None and link.state is LinkState.UP
 
     def takes_joined(self, peer: Address) -> bool:
-        """Whether ``peer`` has said that it takes several chunks in one frame."""
+        """Whether ``peer`` has announced that it accepts several gradient chunks in one frame."""
         return self._link(peer, "ring").takes_joined
 
     def pause_bulk(self, paused: bool) -> None:

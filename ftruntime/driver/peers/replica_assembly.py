@@ -49,8 +49,8 @@ class ReplicaAssembly:
         self._begin()
 
     def update_endpoints(self, endpoints: Iterable[RankEndpoint]) -> None:
-        """Record new endpoints. Stop waiting if one belongs to a later life of this replica: the store then
-        accepts no endpoint of this life. Registration detects the later life and ends this one (!)."""
+        """Record which ranks have announced an endpoint. Stop waiting if a later life of this replica has
+        one: the store then refuses this life's endpoints, and registering ends it (!)."""
         lives = [(s.life, s.position) for s in endpoints if s.replica == self._replica]
         here = {position for life, position in lives if life == self._life}
         if any(life > self._life for life, _ in lives):

@@ -141,7 +141,7 @@ class TorchShelf:
         return ""
 
     def _agree(self, failure: str) -> None:
-        """Wait for all ranks, and raise OSError at all of them if any has a ``failure``."""
+        """Wait for all ranks. If any rank passes a non-empty ``failure``, raise OSError at every rank."""
         if self._group is None and failure:
             raise OSError(failure)
         if self._group is not None and (found := first_given(failure, self._group)) is not None:
@@ -192,7 +192,7 @@ class TorchShelf:
                 raise OSError(str(error)) from None
 
     def _layout(self, own: list[Stage]) -> list[Stage]:
-        """Gather and return the ``own`` pipeline stages of all ranks. Equal stages are sent only once."""
+        """Gather each rank's pipeline stages (``own``) into one list. Equal stages are sent only once."""
         by_digest = {checksum_of(msgspec.json.encode(stage.tensors)): stage for stage in own}
         if self._group is None:
             return list(by_digest.values())

@@ -120,7 +120,7 @@ def _mark_start(starts: Path, me: Environment) -> Path:
 
 
 def _claim(file: Path, own: Claim) -> str:
-    """Try to write the claim ``own``, and return the content of the claim that was written first."""
+    """Write the claim ``own`` to ``file`` unless that exists already, and return the file's content."""
     create_once(file, msgspec.json.encode(own))
     return file.read_text()
 

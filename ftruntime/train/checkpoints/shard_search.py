@@ -107,8 +107,8 @@ class ShardSearch:
         return entry.size
 
     def overlaps(self) -> Iterator[tuple[Any, Box, Box, Tensor]]:
-        """Yield each stored shard that overlaps a local one: its entry in the index, its box, the box of the
-        overlap, and the local elements that are to get it."""
+        """For each stored shard that overlaps a local shard, yield its index entry, its box (region of the
+        tensor), the box of the overlap, and the view of the local tensor into which the overlap is loaded."""
         for key, tensor in self._tensors.items():
             chunks = getattr(self.found.state_dict_metadata[key], "chunks", ())
             for box in _boxes(tensor):

@@ -100,8 +100,8 @@ class _HashedItem:
                 self._block.reset()
 
     def _are_elements(self, view: memoryview) -> bool:
-        """Whether this part of torch's archive is the tensor's own memory. Its size alone would not show
-        that: the pickle before a small tensor can be just as long."""
+        """Whether ``view``, which ``torch.save`` is writing, is the tensor's data. Addresses are compared
+        because sizes are not enough: the pickle before a small tensor can be just as long."""
         tensor = self._tensor
         if tensor is None or not view or len(view) != tensor.nbytes or not tensor.is_contiguous():
             return False
@@ -224,8 +224,8 @@ class Piece(NamedTuple):
 
 
 def pieces_of(entry: Any, stored: Box, wanted: Box, target: Tensor) -> Iterator[Piece]:
-    """Yield what must be read to fill ``target`` with the box ``wanted`` of the item ``entry``, which holds
-    the box ``stored``. Of a large item, that is only the blocks with the wanted rows."""
+    """Yield the byte ranges to read in order to load the region ``wanted`` of a tensor into ``target``. The
+    item ``entry`` holds the region ``stored``. Of a large item, only blocks with wanted rows are read."""
     blocks = _blocks(entry)
     if blocks is None or not blocks.elements or entry.length <= BLOCK_BYTES:
         at = entry.offset + blocks.elements if blocks is not None and blocks.elements else 0
@@ -271,7 +271,8 @@ def _continues(pieces: Sequence[Piece], piece: Piece) -> bool:
 
 
 def _read_range(buffer: memoryview, folder: Path, pieces: Sequence[Piece]) -> None:
-    """Read adjoining ``pieces`` with one request. What cannot go straight into a target passes ``buffer``."""
+    """Read adjacent ``pieces`` of a file with one request, verify them, and fill their target tensors. Bytes
+    that cannot be read directly into a target are staged in ``buffer``."""
     first, last = pieces[0], pieces[-1]
     file = folder / first.entry.relative_path
     blocks = _blocks(last.entry)
@@ -293,8 +294,8 @@ def _read_range(buffer: memoryview, folder: Path, pieces: Sequence[Piece]) -> No
 
 
 def _middle(piece: Piece) -> tuple[int, memoryview] | None:
-    """If the target of ``piece`` is laid out like the stored elements, return the offset in the file of the
-    blocks that hold nothing else, and the target's memory for them."""
+    """Find the whole checksum blocks of ``piece`` that can be read directly into its target tensor. Return
+    their file offset and the target's memory for them, or None if there are none or the layouts differ."""
     blocks = _blocks(piece.entry)
     if blocks is None or not piece.elements or piece.wanted != piece.stored:
         return None
@@ -310,8 +311,8 @@ def _memory_of(tensor: Tensor) -> memoryview:
 
 
 def _complete(piece: Piece, content: memoryview, start: int, middle: memoryview) -> bool:
-    """Copy the elements around ``middle`` from ``content``, in which the middle itself is a gap. Return
-    whether all of ``piece`` has the right checksums."""
+    """Finish loading ``piece``, whose ``middle`` was read directly into the target tensor, by copying the
+    bytes before and after it from ``content``. Return whether all checksums of ``piece`` match."""
     head = content[: start - piece.start]
     tail = content[len(head) + len(middle) :]
     target = _memory_of(piece.target)
@@ -323,7 +324,7 @@ def _complete(piece: Piece, content: memoryview, start: int, middle: memoryview)
 
 
 def _unpack(piece: Piece, content: memoryview) -> bool:
-    """Fill the target of ``piece`` from ``content``, if its checksums fit. Return whether they do."""
+    """Copy ``content`` into the target tensor of ``piece`` if the checksums match; return whether they do."""
     if not _fits(piece, content):
         return False
     if (blocks := _blocks(piece.entry)) is not None and piece.elements:
@@ -337,7 +338,7 @@ def _unpack(piece: Piece, content: memoryview) -> bool:
 
 
 def _fits(piece: Piece, *parts: memoryview) -> bool:
-    """Whether ``parts``, which each begin with a block and together are ``piece``, have its checksums."""
+    """Whether the bytes of ``piece``, given as block-aligned ``parts``, match its stored checksums."""
     if (blocks := _blocks(piece.entry)) is None:
         return True  # in older formats the whole file has been verified
     views = (part[at : at + BLOCK_BYTES] for part in parts for at in range(0, len(part), BLOCK_BYTES))
@@ -347,7 +348,7 @@ def _fits(piece: Piece, *parts: memoryview) -> bool:
 
 
 def has_block_sums(entry: Any) -> bool:
-    """Whether the item ``entry`` can be verified without its whole file, as it can since format 6."""
+    """Whether ``entry`` has block checksums (since format 6), so it can be verified on its own."""
     return _blocks(entry) is not None
 
 

@@ -52,7 +52,7 @@ def fingerprint(content: Any) -> str:
 
 
 def sampled(read: Callable[[Key], Any], keys: Iterable[Key]) -> dict[Key, str]:
-    """Return a hash of what ``read`` gives for each of ``keys``, as far as time allows.
+    """Return a hash of the sample ``read(key)`` for each of ``keys``, stopping after ``SAMPLING_S`` seconds.
 
     An unreadable sample is left out. If any sample differs between two reads, for example through an
     augmentation with its own generator, the result is empty: the other samples may have matched by chance.

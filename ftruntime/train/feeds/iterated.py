@@ -203,7 +203,7 @@ class IteratedFeed(Feed):
             )
 
     def _announce_end(self, batches: list[Batch]) -> None:
-        """Print that a shard has ended, and whether it waits or begins again, once for each shard length."""
+        """Print that a data shard has run out, and whether it waits or restarts, once per shard length."""
         if self._waits and all(batch.samples for batch in batches):
             return
         then = "begins again, even if others have rows left"

@@ -37,7 +37,7 @@ class Ramp:
         return self.samples_before(slot + 1) > self.samples_before(slot)
 
     def samples_before(self, slot: int) -> int:
-        """Return how many of the slots before ``slot`` have a sample."""
+        """Return the number of samples before ledger position ``slot``, not counting empty positions."""
         share, offset = divmod(slot, self.most * self.microbatch)
         step, replica = divmod(share, self.replicas)
         stages = pairwise([*(stage for stage in self.stages if stage[0] <= step), (step, 0)])

@@ -24,7 +24,7 @@ class Repeated:
 
 
 def sample_in(slot: int, global_batch: int, times: int) -> int:
-    """Return the sample that fills ``slot`` of the ledger, in which each step has ``global_batch`` slots."""
+    """Return the sample's number at ledger position ``slot``, if each batch is trained ``times`` times."""
     step, offset = divmod(slot, global_batch)
     return step // times * global_batch + offset
 

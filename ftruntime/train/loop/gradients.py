@@ -162,7 +162,7 @@ class Gradients(SubmittedGradients):
             self.in_backward = False
 
     def _named_pass(self, named: Loss, loss: Tensor, weight: Number, accumulation: int, retain: bool) -> None:
-        """Run the pass of a named loss, whose gradients stay in ``param.grad`` until the next one."""
+        """Run the backward pass of a named loss. Its gradients stay in ``param.grad`` until the next pass."""
         with self.around_named_pass():
             for _, param, _ in self._params:
                 param.grad = None
@@ -172,7 +172,7 @@ class Gradients(SubmittedGradients):
             self._collect_named(named)
 
     def _collect_named(self, loss: Loss) -> None:
-        """Add the gradients that a pass of ``loss`` has left to its buckets, and drop all others."""
+        """Add the gradients of the parameters that ``loss`` trains to its buckets, and clear all others."""
         assert self._work is not None
         if any(sharded.unreduced() for sharded in self._sharded):
             raise ConfigError(
@@ -194,7 +194,7 @@ class Gradients(SubmittedGradients):
 
     @property
     def in_unit_of_sums(self) -> bool:
-        """Whether pending gradients are unscaled, so that those of a summed loss may be added to them."""
+        """Whether the accumulated gradients have scale 1, so a summed loss's gradients can be added."""
         return is_one(self._unit)
 
     def _change_unit(self, unit: Number) -> None:
@@ -336,14 +336,14 @@ class Gradients(SubmittedGradients):
             raise ConfigError("no parameter has a gradient: a step's body must call backward on its loss")
 
     def _taken(self, group: Group) -> Iterator[tuple[Piece, Tensor | None]]:
-        """Yield the gradients of the parameters of a bucket outside FSDP."""
+        """Yield each piece of a non-FSDP bucket with its gradient, which on a GPU is then freed."""
         for piece in group.pieces:
             yield piece, None if piece.param.grad is None else _flat_gradient(piece.param)
             if not self._place.on_cpu:
                 piece.param.grad = None  # makes room for the next bucket
 
     def _filled(self, work: Work, bucket: int) -> None:
-        """Sum a full bucket of non-FSDP parameters over the ranks that had other data, and send it."""
+        """All-reduce a full bucket of non-FSDP gradients within the replica, except along tp, and send it."""
         group = self._groups[bucket % len(self._groups)]
         flat = self._floats(work, bucket)
         for dims, run in groupby(group.pieces, lambda piece: self._layout.outside(piece.param)):

@@ -84,7 +84,7 @@ def _is_sum(node: Any) -> bool:
 
 
 def _terms(root: Any, passed: tuple[str, ...]) -> list[Any]:
-    """Return the nodes that are reached from ``root`` through nodes of the ``passed`` kinds."""
+    """Walk the autograd graph from ``root`` through ``passed`` node types; return the end nodes."""
     terms = []
     nodes = [root]
     for _ in range(MAX_NODES):

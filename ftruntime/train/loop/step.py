@@ -57,7 +57,7 @@ class Step:
         return self._samples
 
     def batches(self, of: int) -> Iterator[list[bytes]]:
-        """Yield ``samples``, ``of`` at a time. Replicas begin to sum gradients in the last backward pass."""
+        """Yield ``samples`` in batches of size ``of``. The all-reduce starts in the last batch's backward."""
         for start in range(0, len(self.samples), of):
             batch = self.samples[start : start + of]
             self._set_last(start + of >= len(self.samples))
@@ -98,7 +98,7 @@ class Step:
         raise needs_data("step.backward()")
 
     def record(self, loss_sum: Tensor | float, weight: Tensor | float | None = None) -> None:
-        """Report a sum over ``weight`` items on which the script has run the backward pass itself."""
+        """Report a loss summed over ``weight`` items, whose backward pass the script has run itself."""
         raise needs_data("step.record()")
 
     def submit(self, gradients: Mapping[str, Tensor | None], scale: Tensor | float = 1.0) -> None:
@@ -318,7 +318,7 @@ class WeightedStep(Step):
         return [batch.samples for batch in self._batches[self._reported : self._taken]]
 
     def _report(self, count: int) -> None:
-        """Note that the first ``count`` microbatches have their loss, and undo a filler's buffer changes."""
+        """Mark the first ``count`` microbatches' losses as reported; undo a filler batch's buffer changes."""
         if self._before_filler is not None:
             self._buffers.revert(self._before_filler)
         self._reported = count

@@ -89,7 +89,7 @@ class SubmittedGradients:
     def _hand_in(
         self, work: Work, bucket: int, gradients: Iterable[tuple[Piece, Tensor | None]], scale: Number
     ) -> None:
-        """Copy ``gradients`` x ``scale`` to their places in one bucket, which may then be full."""
+        """Copy ``gradients`` times ``scale`` into ``bucket``, and pass the bucket on once it is full."""
         flat = self._floats(work, bucket)
         targets = []
         sources = []
@@ -172,10 +172,10 @@ class SubmittedGradients:
         return None
 
     def set_last(self, last: bool) -> None:
-        """Say whether the next backward pass is the step's last. A framework knows that itself."""
+        """Say whether the next backward pass is the step's last. Ignored here: the framework tracks that."""
 
     def mark_unused(self) -> None:
-        """Let the update skip parameters without a gradient. Does nothing here: a submitted None is zeros."""
+        """Make the update skip parameters without a gradient. Ignored here: None counts as zeros."""
 
     def reshard(self) -> None:
         """Free gathered parameters, which would be stale after a change of the shards."""

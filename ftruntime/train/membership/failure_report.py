@@ -32,7 +32,7 @@ class LayoutError(ConfigError):
 
 
 class MisfitError(ConfigError):
-    """The script does not fit its job or its adapter, so it would be refused on any host."""
+    """Raised when the script is incompatible with its job or adapter, and so would fail on any host."""
 
     is_final = True
 
@@ -55,7 +55,8 @@ class FailureReport:
         sys.excepthook = self
 
     def prepared(self, rank: str) -> None:
-        """Note that the Trainer of ``rank`` is made. Later refusals are the script's fault, and final."""
+        """Record that ``rank`` has built its Trainer. A later ConfigError is the script's fault, and causes
+        no restart."""
         self._rank = rank
 
     def working(self, rank: str, work: Work) -> None:

@@ -16,7 +16,7 @@ POLL_S: Final = 0.05
 
 
 def trained_last(driver: Driver) -> bool:
-    """Return whether ``driver`` is the leader of the first contributor to the newest committed step."""
+    """Return whether ``driver`` leads the first of the replicas that trained the last committed step."""
     leader = driver.rank.leader
     head = None if leader is None else leader.session.client.head
     contributors = () if head is None else head.end.contributors

@@ -89,8 +89,8 @@ class ReplicaLayout:
         return self._spanned[mesh]
 
     def outside(self, param: Tensor) -> list[Dim]:
-        """Return the dimensions along which ranks hold copies of ``param`` that no DTensor placement
-        describes."""
+        """Return the mesh dimensions along which ``param`` is replicated implicitly: all that are not part of
+        its own DTensor mesh, except the pipeline dimension."""
         inside = self.spanned(param.device_mesh) if isinstance(param, DTensor) else []
         return [dim for dim in self.dims if dim.name != "pp" and dim not in inside]
 

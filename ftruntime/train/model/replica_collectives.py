@@ -19,7 +19,7 @@ MOST_DISTINCT: Final = 64  # each distinct value takes three collectives; more t
 
 
 class Held(NamedTuple, Generic[T]):
-    """A ``value`` that ``ranks`` ranks hold, of which ``first`` is the lowest."""
+    """A gathered ``value``, the number of ``ranks`` that hold it, and the lowest such rank (``first``)."""
 
     value: T
     first: int
@@ -103,7 +103,7 @@ def _device(group: dist.ProcessGroup | None) -> str:
 
 
 def replica_digest(own: bytes) -> str:
-    """Return a digest of ``own`` at all ranks, and of their order. All ranks must call it."""
+    """Return one hash of the bytes ``own`` of all ranks, sensitive to their order. All ranks must call it."""
     position = dist.get_rank() if dist.is_initialized() else 0
     digest = hashlib.blake2b(b"%d:%b" % (position, own), digest_size=16).digest()
     parts = list(struct.unpack("<4I", digest))

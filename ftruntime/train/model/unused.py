@@ -42,7 +42,7 @@ class UnusedParameters:
         ]
 
     def firsts(self, sums: Sequence[Tensor]) -> Tensor:
-        """Return the bits of the first element of each gradient, given the bytes of each bucket."""
+        """Return the first element of each parameter's gradient in the buckets ``sums``, viewed as int32."""
         starts = zip(sums, self._starts, strict=False)
         return torch.cat([flat.view(torch.int32).index_select(0, at.to(flat.device)) for flat, at in starts])
 

@@ -1,4 +1,4 @@
-"""Holds what a starting process has found of its job, and reads the descriptions in the store's records."""
+"""Holds what a starting process knows about its job, and reads run settings from the store's records."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Found(NamedTuple):
 
 
 def published(head: Head, records: Iterable[Record]) -> Run | None:
-    """Return the description of the run of ``head`` that a Trainer has put into one of ``records``."""
+    """Return the settings of the current run (that of ``head``) from the replicas' ``records``, or None."""
     return next((run for _, run in all_published(head, records)), None)
 
 

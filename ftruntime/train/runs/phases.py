@@ -145,10 +145,10 @@ class Phase:
                 write_note(folder_of(self._me.checkpoints, head.chain[0].lineage) / STOPPED, head.until)
 
     def following(self, head: Head | None) -> Phase:
-        """Return the next phase if this one had ended before this life reached it. Otherwise raise
-        SystemExit, because a life trains only one phase.
+        """Return the next phase if the job had finished this phase before this process reached it. Otherwise
+        raise SystemExit, because a process trains only one phase and must restart for the next.
 
-        If this life has trained the phase, ``head`` is the last head that rank 0 has seen.
+        If this process has trained the phase, ``head`` is the last head that rank 0 has seen.
         """
         me = self._me
         if me.checkpoints is None:
@@ -172,8 +172,8 @@ class Phase:
         raise SystemExit(AGAIN)
 
     def _reached(self, head: Head | None) -> PhaseEnd | None:
-        """Return the end of the phase that has finished with ``head``, or None if an operator has stopped
-        it."""
+        """Return the final checkpoint and step of this phase, according to its last ``head``. Return None if
+        an operator has stopped the job before the phase was complete."""
         me = self._me
         assert head is not None and me.checkpoints is not None
         folder = folder_of(me.checkpoints, head.chain[0].lineage)

@@ -134,7 +134,7 @@ class Resumption:
 
     @property
     def folder_must_exist(self) -> bool:
-        """Whether the joined run has stored something, so that only a faulty host lacks its folder."""
+        """Whether this process joins a run with saved state, whose folder only a faulty host would lack."""
         head = self._found.head
         return self.joins and (self.stateless or (head is not None and bool(head.checkpoints)))
 
@@ -145,7 +145,7 @@ class Resumption:
 
     @property
     def inherited_feed(self) -> dict[str, int]:
-        """The feed's constants that a stateless process would have found in the initial state."""
+        """The run's data-order constants if this process starts without its initial state, else {}."""
         return self._previous.feed if self.stateless and self._previous is not None else {}
 
     # -- what is there -------------------------------------------------------------------------
@@ -192,7 +192,7 @@ class Resumption:
         return Found(None, run, running) if running or not self._changes(run, Kind.SHARED) else Found()
 
     def _locate_phase(self) -> None:
-        """Call ``Phase.locate`` with what was found. Only the job's starting phase uses ``begin_with``."""
+        """Determine which phase the job has reached. Only the job's starting phase uses ``begin_with``."""
         head = self._found.head
         run = self._found.run
         path = self._me.begin_with
@@ -232,7 +232,7 @@ class Resumption:
         return None
 
     def _refuse_older_store(self, head: Head) -> None:
-        """Raise ConfigError if a checkpoint is newer than ``head`` knows, since the job would delete it."""
+        """Raise ConfigError if a checkpoint is newer than the store's ``head``: the job would delete it."""
         known = max(saved_step(head), 0 if head.rollback is None else head.rollback.from_step)
         with contextlib.suppress(OSError):
             for path in recorded(self._folder_of(head)):
@@ -308,8 +308,8 @@ class Resumption:
             raise ConfigError(f"the job cannot begin with {error}") from None
 
     def _begin_with(self, path: Path, origin: Origin, run: Run | None) -> None:
-        """Continue the job from its checkpoints alone, or branch from another job, which may keep its
-        checkpoints in the same place."""
+        """Start from the checkpoint at ``path``. This either resumes the job without its store, or branches
+        from another job, which may keep its checkpoints in the same place."""
         position = self._me.position
         own = self._is_own(path)
         if own and run is not None:
@@ -353,7 +353,7 @@ class Resumption:
             self._load_initial_state(run)
 
     def _follow(self, run: Run) -> None:
-        """Adopt the running ``run``'s shared settings. Raises MisfitError if we would train differently."""
+        """Adopt the shared settings of the active ``run``. Raises MisfitError if the updates would differ."""
         replica = self._me.replica
         if changes := self._changes(run, Kind.UPDATE):
             raise MisfitError(
@@ -366,7 +366,7 @@ class Resumption:
         self.config = replace(self.config, **{name: getattr(run.config, name) for name in SHARED_SETTINGS})
 
     def _continue_from(self, path: Path, origin: Origin, run: Run | None, own: bool) -> None:
-        """Begin a new run with the checkpoint at ``path``, of the job's ``own`` or another's ``run``."""
+        """Begin a new run from checkpoint ``path`` of ``run``. ``own`` says whether this job wrote it."""
         me = self._me
         script = self._script
         if own and (run is None or not self._has_tensors_of(run)):
@@ -424,7 +424,7 @@ class Resumption:
                 raise MisfitError(f"the job has begun already, and not with {given}: {NEW_JOB}")
 
     def _refuse_other_job(self, run: Run, programs: Mapping[int, Program]) -> None:
-        """Refuse a script that is meant to begin with other weights than the stopped ``run`` did."""
+        """Raise MisfitError if the script deliberately has other initial weights than the stopped ``run``."""
         inherits = run.began_with or self._phase.earlier
         if inherits or self._program is None or run.program is None or not self._has_layout_of(run):
             return
@@ -484,7 +484,7 @@ class Resumption:
 
     @property
     def branched_at(self) -> int:
-        """The step of another job's checkpoint, if this run has begun with one, or else 0."""
+        """The step at which this run branched from another job's checkpoint, or 0 if it did not."""
         is_first = not self._number and not self._phase.earlier
         return self.config.origin.step if self._began_with and is_first else 0
 

@@ -91,7 +91,7 @@ class ScriptProgram:
         )
 
     def edited_constants(self, of_job: Program | None) -> list[str]:
-        """Return the non-persistent buffers for which this script computes other values than the job's did.
+        """Return the names of the non-persistent buffers whose values differ between this script and the job.
 
         If the script is unchanged and its seed differs, they may be random draws, and none are returned.
         """
@@ -149,7 +149,7 @@ class ScriptProgram:
             raise ConfigError(reason) if is_running else MisfitError(reason)
 
     def refuse_other_job(self, of_job: Program, of_replicas: Mapping[int, Program]) -> None:
-        """Raise MisfitError if the script is meant to begin with other weights than the job did."""
+        """Raise MisfitError if the script deliberately starts from other weights than the existing job."""
         seeds = {program.seed for program in of_replicas.values()}
         has_new_seed = len(seeds) == 1 and self.own.seed not in seeds
         if has_new_seed and not self.own.edits(of_job):

@@ -1,5 +1,4 @@
-"""Records the settings that a script chooses, and makes a changed one win over a checkpoint's
-(docs/resume.md).
+"""Records a script's hyperparameters, so that edited values override a checkpoint's (docs/resume.md).
 
 A checkpoint holds rates, weight decay and the state of schedulers, and loading it overwrites the script's.
 That is right for a value that training has moved, and wrong for one that the user has edited. The two are
@@ -60,7 +59,7 @@ class ScriptSettings:
         self.values = of_replica(given | _sampled_rates(trainee, schedule) | _in_state(trainee))
 
     def before_edit(self, trained: bool) -> dict[str, str]:
-        """Guess the settings (``values``) of a run that did not record them, from its state, just loaded.
+        """Infer the settings of an earlier run that did not record them from its newly loaded state.
 
         If that state is ``trained``, only the options that no schedule changes are taken from it.
         """
@@ -162,7 +161,7 @@ def _shortened(text: str) -> str:
 
 
 def _joined(texts: Iterable[str]) -> str:
-    """Return one text for the values of several parameter groups or ranks, which mostly agree."""
+    """Return the common value if all ``texts`` are equal, and otherwise a shortened list of them."""
     every = list(texts)
     return every[0] if len(set(every)) == 1 else _shortened(f"[{', '.join(every)}]")
 
@@ -189,7 +188,7 @@ def _needs_metric(scheduler: Any) -> bool:
 
 
 def _steps_in(state: Mapping[str, Any]) -> int | None:
-    """Return how often a scheduler with ``state`` has stepped. A chain leaves the counting to its members."""
+    """Return the step count in a scheduler's ``state``, or else in that of the first scheduler it chains."""
     inner = state.get("_schedulers")
     steps: int | None = state.get("last_epoch", _steps_in(inner[0]) if inner else None)
     return steps
@@ -204,7 +203,7 @@ def _with_inner(scheduler: object) -> list[object]:
 
 
 def _structure(trainee: TorchTrainee) -> dict[str, str]:
-    """Return the schedulers' classes and the keys of the script's dicts as settings, so that edits show."""
+    """Return the schedulers' class names and the keys of the script's state dicts, to detect edits."""
     classes = [type(inner).__name__ for one in _schedulers(trainee) for inner in _with_inner(one.target)]
     dicts = {one.name: one.target for one in trainee.content.objects if isinstance(one.target, dict)}
     keys = {KEYS_OF + name: shown(sorted(map(str, own))) for name, own in dicts.items()}

@@ -223,7 +223,7 @@ class Buffers:
             block.restore()
 
     def commit(self) -> None:
-        """Take the model's present buffers as the state, since an update's hooks may have changed them."""
+        """Copy the model's current buffers into the training state, as update hooks may have changed them."""
         for block in self._blocks:
             block.values.copy_(block.live())
         for buffer in self._constant:
@@ -276,8 +276,8 @@ def _agree(buffers: Sequence[_Buffer], sharded: bool) -> tuple[dict[str, int], T
 def _set_keys(buffers: Sequence[_Buffer], sharded: bool) -> None:
     """Set each buffer's ``key``, so that ranks which hold different values of it get different keys.
 
-    A plain model takes those of rank 0, as under DDP. Each rank of a sharded model keeps its own, as under
-    FSDP.
+    An unsharded model takes rank 0's values, as under DDP. Each rank of a sharded model keeps its own, as
+    under FSDP.
     """
     every = distinct({b.name: _checksum(b.value) for b in buffers})
     for buffer in buffers:

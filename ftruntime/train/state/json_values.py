@@ -16,7 +16,7 @@ def is_json(content: bytes) -> bool:
 
 
 def from_json(content: bytes) -> list[Any]:
-    """Return the numbers of the optimizer's parameter groups, followed by each object's state_dict."""
+    """Decode ``content`` into the parameter groups' hyperparameters, then each object's state_dict."""
     groups, states = json.loads(content, object_hook=_numbered)
     return [[{key: _in_tuples(value) for key, value in group.items()} for group in groups], *states]
 

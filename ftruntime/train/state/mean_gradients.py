@@ -14,8 +14,8 @@ from ftruntime.train.model.bucket_groups import Group, local
 
 
 def set_gradients(group: Group, sums: Tensor, divisor: float, clip: float) -> None:
-    """Give each parameter its part of ``sums``, divided and then clipped. That order gives the bits of
-    torch's own HSDP."""
+    """Set each parameter's gradient to its slice of ``sums``, divided by ``divisor`` and then multiplied by
+    ``clip``. This order makes the result bitwise equal to that of torch's own HSDP."""
 
     def mean(into: Tensor) -> Tensor:
         torch.div(sums[: len(into)], divisor, out=into)

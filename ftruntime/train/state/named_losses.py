@@ -21,7 +21,7 @@ TrainedBy: TypeAlias = nn.Module | Iterable[nn.Parameter]
 
 
 class Loss(NamedTuple):
-    """One named loss: the parameters that it trains, and the number of the first bucket of its set."""
+    """Describes a named loss: the parameters that it trains, and the index of its first gradient bucket."""
 
     params: frozenset[Tensor]
     first_bucket: int
@@ -68,7 +68,7 @@ class NamedLosses:
         return [bucket.view(torch.uint8) for bucket in combined]
 
     def trained(self, weights: Mapping[str, float]) -> set[Tensor]:
-        """Return the parameters of the losses that had any weight in a step."""
+        """Return the parameters that are trained by a loss whose entry in ``weights`` is not zero."""
         return {param for name, loss in self.by_name.items() if weights[name] for param in loss.params}
 
 

@@ -77,8 +77,8 @@ class StateObject:
         return pack(values, self.name), tensors
 
     def commit(self, seen: set[int]) -> None:
-        """Record ``target`` after an update. ``seen`` has the addresses of the state's other tensors, and
-        this object's are added to it."""
+        """Record the current values and tensors of the tracked object after an update. ``seen`` holds the
+        addresses of the state's other tensors, and this object's addresses are added to it."""
         if self._first.keys() - self._rebound:
             now = dict(_mutables(self.target, self.name))
             self._rebound |= {key for key, first in self._first.items() if now.get(key) is not first}
@@ -94,7 +94,7 @@ class StateObject:
 
     @property
     def originals(self) -> list[Tensor]:
-        """The tensors that ``target`` held at the last ``commit``, of which ``parts`` may have copies."""
+        """The tracked object's own tensors at the last ``commit``; ``parts`` may hold copies of them."""
         return [tensor for tensor, _ in self._read.values()]
 
     def changed(self, tensors_too: bool = True) -> str:

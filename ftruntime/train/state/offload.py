@@ -109,8 +109,8 @@ class Offload:
         self._leaving.append((new, self._queue.copy(_pairs(home, new))))
 
     def _free_but_one(self) -> None:
-        """Release the device memory of the buckets that are being copied home, except the newest. Later work
-        on the device waits for those copies."""
+        """Free the device memory of all but the newest bucket whose optimizer state is being copied to the
+        host. Later work on the device waits for those copies."""
         while len(self._leaving) > 1:
             self._leaving[0][1].before_next()
             self._leaving.popleft()

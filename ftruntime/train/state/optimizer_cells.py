@@ -21,7 +21,7 @@ NOT_CELLS: Final = ("state", "param_groups", "_opt_called", "_warned_capturable_
 
 
 class Cell(NamedTuple):
-    """Locates a cell in the same way in every process.
+    """Identifies one entry (cell) of an optimizer's dicts, in the same way in every process.
 
     table:      the index of the dict that contains the cell
     parameter:  the number of the parameter that is the cell's key in that dict, or -1 if the key is ``key``
@@ -58,7 +58,7 @@ class Cells:
         return [*self._optimizers.states, *map(vars, self.holders), *{id(g): g for g in groups}.values()]
 
     def items(self) -> Iterator[tuple[Cell, Any]]:
-        """Yield each cell with its value. The empty state of a parameter counts as absent."""
+        """Yield each optimizer entry (cell) with its value, skipping parameters whose state is empty."""
         for number, table in enumerate(self.tables()):
             skipped = self._skipped(number, table)
             for key, value in table.items():
@@ -87,12 +87,13 @@ class Cells:
         return cell.table < self.state_tables
 
     def label(self, cell: Cell) -> str:
-        """Return the name of the parameter that ``cell`` belongs to, or another name for it."""
+        """Return a readable name for the optimizer entry ``cell``: its parameter's name, or else its key."""
         name = self.outliner.label(self.key(cell))
         return name if cell.parameter >= 0 else f"the optimizer's {name} ({cell.table})"
 
     def read(self, number_of: Callable[[Cell, str, Tensor], int]) -> dict[Cell, Outline]:
-        """Return the outline of each cell. Raises ConfigError for a state that cannot be outlined.
+        """Return an outline (a description in plain values) of each optimizer entry. Raises ConfigError if
+        the optimizer's state holds an unsupported type.
 
         An attribute with an object that was made later, such as a compiled function, is left out.
         """
@@ -116,8 +117,8 @@ class Cells:
         present: Mapping[Cell, Outline],
         tensor_of: Callable[[int], Tensor],
     ) -> None:
-        """Change the cells from the ``present`` outlines to the ``wanted`` ones. Equal cells are not
-        touched."""
+        """Set the optimizers' entries to the values that ``wanted`` describes. ``present`` describes their
+        current values: entries that are equal in both are not touched, and those not wanted are removed."""
         tables = self.tables()
         for cell in present.keys() - wanted.keys():
             tables[cell.table].pop(self.key(cell), None)

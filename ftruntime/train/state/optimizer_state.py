@@ -83,7 +83,7 @@ class OptimizerState:
             self._read()
 
     def _describe(self, trained: Sequence[Tensor], standard: bool) -> None:
-        """Order and name the slots. A ``standard`` optimizer has the layout of torch's state_dicts."""
+        """Sort and name the optimizers' tensors. ``standard`` means the layout of torch's state_dicts."""
         place = {param: at for at, param in enumerate([*trained, *self._outside])}
         counts = Counter[tuple[Any, str]]()
         described = []
@@ -164,7 +164,8 @@ class OptimizerState:
         self.values = b"" if self._undecided else self._packed(self._outlines)
 
     def _take(self, cell: Cell, path: str, tensor: Tensor) -> int:
-        """Put ``tensor`` into its slot, as a copy if its memory order differs. Returns the slot's number."""
+        """Store an optimizer's ``tensor`` in the slot reserved for it, and return the slot's index. The
+        tensor is copied if its memory layout differs from the slot's."""
         number = self._numbers.get(slot_key(cell, path, tensor))
         if number is None:
             raise ConfigError(

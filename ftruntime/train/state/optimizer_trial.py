@@ -58,7 +58,7 @@ def address_of(tensor: Tensor) -> tuple[Any, ...]:
 
 
 def is_laid_out_like(tensor: Tensor, other: Sequence[list[int]]) -> bool:
-    """Return whether the bytes of ``tensor`` are in the order that ``layout_of`` gave for another tensor."""
+    """Return whether ``tensor`` is dense and has the memory layout ``other``, a result of ``layout_of``."""
     return all(is_dense(local(inner)) for _, inner in inner_tensors(tensor)) and layout_of(tensor) == other
 
 
@@ -110,7 +110,8 @@ class Trial:
         self._finish()
 
     def _remember(self) -> None:
-        """Copy all that a step may change, for ``_undo``. Existing objects count as constants at first."""
+        """Save everything that a trial optimizer step may change, so that ``_undo`` can restore it. Objects
+        that exist already are at first treated as constants."""
         outliner = self._cells.outliner
         self._first_constant = len(outliner.constants)
         outliner.accepts = lambda value: True
@@ -176,8 +177,8 @@ class Trial:
                 )
 
     def _read(self, seen: Callable[[int, Tensor], object]) -> dict[Cell, Outline]:
-        """Return the outline of each cell. Each new tensor gets a slot, and ``seen`` is called with the
-        slot's number and the tensor for every tensor that is found."""
+        """Return an outline (a description in plain values) of each optimizer entry, and reserve a slot for
+        each new tensor. ``seen(slot_index, tensor)`` is called for every tensor that is found."""
         first: dict[tuple[Any, ...], int] = {}
         tensors = list(self._updated)
 
@@ -205,8 +206,8 @@ class Trial:
         return found
 
     def _choose_fill(self, number: int, tensor: Tensor) -> None:
-        """Choose the content of a placeholder. No optimizer reads it, but it is part of the digest that names
-        a job, so it must stay what earlier releases began with."""
+        """Choose the placeholder value for an optimizer tensor that does not exist yet. No optimizer reads
+        it, but it enters the digest that identifies a job, so it must match earlier releases."""
         slot = self.slots[number]
         if slot.cell.parameter < 0 or not self._cells.is_state(slot.cell):
             return
@@ -299,8 +300,8 @@ def _is_helper(value: object) -> bool:
 
 
 def _summary(helper: object) -> list[object]:
-    """Return a value by which a change of the object ``helper`` can be noticed. It covers the numbers and
-    tensors in its attributes, or the whole content if it has none, as a set or a generator of NumPy."""
+    """Return a fingerprint of ``helper``, to detect changes. It covers the numbers and tensors in the
+    object's attributes, or the whole object if it has no ``__dict__``, like a set or a NumPy generator."""
     if not hasattr(helper, "__dict__"):
         try:
             return [pickle.dumps(helper)]

@@ -1,4 +1,4 @@
-"""Treats the optimizers of a script as one, and reads and sets the numbers of their parameter groups."""
+"""Wraps a script's optimizers as a single one, and reads and sets their groups' hyperparameters."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class Optimizers:
         return found
 
     def set_rates(self, rates: float | Sequence[float]) -> None:
-        """Set one rate for all groups, or one for each."""
+        """Set the learning rates, from one value for all parameter groups or from one value for each."""
         groups = self.param_groups
         rates = plain_rates(rates)
         if not isinstance(rates, list):
@@ -240,7 +240,7 @@ def not_in_the_model(what: str) -> ConfigError:
 
 
 def options(group: Options) -> Options:
-    """Return the numbers of a parameter group, and its tuples of numbers.
+    """Return the hyperparameters of a parameter group that are numbers or tuples of numbers.
 
     Schedules change more than the rate: OneCycleLR also moves the momentum (!). The rate is None for an
     optimizer that chooses its own.
@@ -256,8 +256,8 @@ def _plain(value: object) -> bool:
 
 
 def set_options(group: Options, given: Options) -> None:
-    """Set the ``given`` numbers in ``group``. A rate that is a tensor stays one, since compiled steps hold
-    it."""
+    """Set the ``given`` hyperparameters in the parameter ``group``. A tensor, such as a learning rate, is
+    updated in place, because a compiled optimizer step keeps a reference to it."""
     for key, value in given.items():
         if isinstance(group.get(key), Tensor):
             group[key].fill_(value)

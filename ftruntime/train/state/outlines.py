@@ -107,7 +107,7 @@ class Outliner:
         return [CONSTANT, self._constant(key, value, path)]
 
     def value(self, outline: Outline, tensor_of: Callable[[int], Tensor]) -> Any:
-        """Return a value that has ``outline``. ``tensor_of`` returns the tensor with a given number."""
+        """Rebuild the value that ``outline`` describes. ``tensor_of`` looks a tensor up by its number."""
         if type(outline) is not list:
             return outline
         tag, *rest = outline

@@ -28,7 +28,7 @@ def seed_torch(device: torch.device, seed: int) -> None:
 
 
 def saved_random_state(device: torch.device) -> Callable[[], None]:
-    """Return a function that gives the global random generators their present state again."""
+    """Save the state of the global random generators, and return a function that restores it."""
     of_python = random.getstate()
     of_numpy = np.random.get_state()
     of_host = torch.get_rng_state()

@@ -1,4 +1,4 @@
-"""Lets a framework apply the summed gradients to its shards, and recompute what follows from them."""
+"""Lets a framework apply the summed gradients to its shards, and refresh the values derived from them."""
 
 from __future__ import annotations
 

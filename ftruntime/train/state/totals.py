@@ -90,7 +90,7 @@ class TotalsFormat:
         torch.split_with_sizes_copy(bucket.view(torch.uint8), list(map(len, blocks)), out=list(blocks))
 
     def head_of(self, first: Tensor) -> Tensor:
-        """Return the floats at the start of the ``first`` bucket of totals, which hold all of ``Totals``."""
+        """Return a float32 view of the start of the bucket ``first``, where the fields of ``Totals`` lie."""
         return first[: 4 * self._head].view(torch.float32)
 
     def read(self, blocks: Sequence[Tensor], head: Tensor | None = None) -> tuple[Totals, Tensor]:

@@ -120,7 +120,7 @@ class TorchTrainee:
         )
 
     def _order_views(self) -> None:
-        """Note which of ``State.views`` each bucket's optimizer step changes, and which others can change."""
+        """Record which state tensors each bucket's optimizer step changes, and which others can change."""
         pairs = zip(self.content.parts, self.content.owners, strict=True)
         parts = [(part, owner) for part, owner in pairs if local(part.tensor).numel()]
         of_owner: dict[Tensor | None, list[int]] = {}
@@ -323,7 +323,7 @@ class TorchTrainee:
                 raise not_in_the_model(unused[0])
 
     def _shares(self, plan: Plan) -> float:
-        """Return the samples of ``plan``, counted in batches of a whole replica."""
+        """Return the number of samples in ``plan``, divided by one replica's samples per step."""
         return sum(map(sample_count, plan.ranges)) / self.samples_per_step
 
     def _describe(self, plan: Plan, totals: Totals, norm: float) -> Update:

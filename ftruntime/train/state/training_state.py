@@ -122,7 +122,7 @@ class State:
         return len(content).to_bytes(4, "little") + content
 
     def commit(self) -> None:
-        """Take what the optimizers, buffers and objects hold now as the state. Call it after each update."""
+        """Record the current values of optimizers, buffers and script objects. Call it after each update."""
         self._follow()
         packed = self._packed()
         if len(packed) > len(self.values):  # a job of an earlier release has reserved no room for it
@@ -137,7 +137,7 @@ class State:
         self._used = len(packed)
 
     def _follow(self) -> None:
-        """Look all tensors up again, since optimizers and objects may replace one instead of changing it."""
+        """Refresh the references to the state's tensors, which optimizers and objects may have replaced."""
         self.optimizer.commit()
         if self._buffers is not None:
             self._buffers.commit()
@@ -175,7 +175,7 @@ class State:
         self._follow_objects()
 
     def changed(self, tensors_too: bool = True) -> tuple[str, str] | None:
-        """Return what the script has changed outside an update and what it should do instead, or None."""
+        """Detect a change of the state outside an update. Return its description and a remedy, or None."""
         groups = self._optimizers.param_groups
         if len(groups) != len(self._numbers):
             return "the number of parameter groups", "add all groups before the Trainer is made"
@@ -212,7 +212,7 @@ def used_bytes(values: Bytes) -> int:
 
 
 def unpack_values(values: Bytes) -> list[Any]:
-    """Return the numbers of all parameter groups, followed by the plain values of each object."""
+    """Decode ``values`` into the parameter groups' hyperparameters, then each object's non-tensor state."""
     return [
         entry for entry in _unpacked(values) if not (_has(entry, VALUES_NAME) or _has(entry, LAST_UPDATE))
     ]
