@@ -57,7 +57,7 @@ class Step:
         return self._samples
 
     def batches(self, of: int) -> Iterator[list[bytes]]:
-        """Yield ``samples`` in batches of size ``of``. The all-reduce starts in the last batch's backward."""
+        """Yield ``samples``, ``of`` at a time. Replicas begin to sum gradients in the last backward pass."""
         for start in range(0, len(self.samples), of):
             batch = self.samples[start : start + of]
             self._set_last(start + of >= len(self.samples))
@@ -98,7 +98,7 @@ class Step:
         raise needs_data("step.backward()")
 
     def record(self, loss_sum: Tensor | float, weight: Tensor | float | None = None) -> None:
-        """Report a loss summed over ``weight`` items, whose backward pass the script has run itself."""
+        """Report a sum over ``weight`` items on which the script has run the backward pass itself."""
         raise needs_data("step.record()")
 
     def submit(self, gradients: Mapping[str, Tensor | None], scale: Tensor | float = 1.0) -> None:
