@@ -6,10 +6,13 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
 
+from ftruntime.launch.ranks import descendants
+from ftruntime.launch.ranks.families import Families
 from ftruntime.launch.rules.join_deadline import JoinDeadlines
 from ftruntime.wire import Loop
 from tests.stores.served import ROOT
@@ -77,6 +80,17 @@ subprocess.run([sys.executable, "-c", f"import time\\nwhile time.time() < {time.
     said = launch(tmp_path, script, FTHSDP_HANG_SECONDS="1").communicate(timeout=120)[1]
     assert "life 1: resting, it has not joined the job, and has been idle for 1 s" in said
     assert "life 1: done" in said
+
+
+@pytest.mark.parametrize(("cpu_s", "computes"), [([2.0] * 8, False), ([0.0] * 7 + [10.0], True)])
+def test_many_waiting_ranks_do_not_add_up_to_one_that_computes(monkeypatch, cpu_s, computes):
+    families = Families(SimpleNamespace(now=iter([0.0, 100.0]).__next__))
+    with monkeypatch.context() as patch, subprocess.Popen(["true"], start_new_session=True) as rank:
+        families.add(0, rank.pid)
+        patch.setattr(descendants, "find", lambda marks, sessions: dict(enumerate(cpu_s)))
+        found = families.computes(0)
+    families.close()
+    assert found == computes
 
 
 def seconds_allowed(deadlines, computes):

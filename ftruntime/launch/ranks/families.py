@@ -21,7 +21,7 @@ from .descendants import MARKS
 KILL_S: Final = 10.0  # a killed process is gone sooner, unless it hangs in the kernel
 GRACE_S: Final = 0.2  # for the helpers that free a dead process's shared memory; they ignore SIGTERM
 POLL_S: Final = 0.02
-WORKING_SHARE: Final = 0.02  # of one core; processes that only wait use less
+WORKING_SHARE: Final = 0.05  # of one core; the background threads of a waiting rank use up to about 0.02
 
 
 class Families:
@@ -45,13 +45,15 @@ class Families:
                 self._janitor = subprocess.Popen(command, start_new_session=True)
 
     def computes(self, replica: Replica) -> bool:
-        """Return whether the processes of ``replica`` have used the CPU since the last call."""
+        """Return whether any process of ``replica`` has done more than wait since the last call."""
         if replica not in self._sessions:
             return False
         then, before = self._last_look[replica]
         now, found = self._last_look[replica] = self._loop.now(), self._find(replica)
-        used_s = sum(max(0.0, cpu_s - before.get(pid, 0.0)) for pid, cpu_s in found.items())
-        return used_s > WORKING_SHARE * (now - then)
+        # Each process is judged alone: in a sum, the many waiting ranks of a host would look like work.
+        return any(
+            cpu_s - before.get(pid, 0.0) > WORKING_SHARE * (now - then) for pid, cpu_s in found.items()
+        )
 
     def sweep(self, replica: Replica, then: Callable[[], object]) -> None:
         """End the processes that the exited ranks of ``replica`` left; call ``then`` when all are gone."""
