@@ -14,6 +14,8 @@ from torch.utils.data import DataLoader
 
 from emulator.modules.model import MARK
 from fthsdp import ConfigError, Trainer
+from ftruntime.train.loop.forgotten import FOLLOWED, ForgottenState
+from ftruntime.train.state.buffers import Buffers
 from ftruntime.train.state.reachable import reachable_tensors
 
 
@@ -109,6 +111,21 @@ def test_logs_scratch_constants_and_declared_state_train_without_a_word(script, 
     assert "training changes" not in capfd.readouterr().err
 
 
+@pytest.mark.parametrize("batches", [[1, 1], [0]], ids=["computed twice", "without samples"])
+def test_the_batch_is_not_named_after_an_unusual_step(batches, capfd):
+    model = nn.Linear(4, 4)
+    job = Trainer(model, torch.optim.SGD(model.parameters(), 0.1), DataLoader(torch.randn(40, 4), 2))
+    held = {"batch": torch.randn(4), "sum": torch.zeros(4)}
+    forgotten = ForgottenState(job.trainee, {}, Buffers(model, {}, torch.device("cpu")))
+    for number in range(FOLLOWED + 2):
+        for attempt, count in enumerate(batches if number == FOLLOWED else [1]):
+            with forgotten.watching(first_attempt=attempt == 0):
+                for _ in range(count):
+                    held["batch"] = torch.randn(4)
+        held["sum"] = held["sum"] + 1
+    assert "training changes held['sum'], which" in capfd.readouterr().err
+
+
 def test_a_copy_of_the_model_and_sums_that_no_loss_uses_are_named_once(capfd):
     def after(it):
         it.teacher.load_state_dict(it.model.state_dict())
@@ -138,7 +155,10 @@ def test_the_search_looks_into_classes_slots_and_named_tuples():
         shared = torch.ones(2)
         own: torch.Tensor
 
-    roots = {"bank": Bank(torch.ones(2)), "pair": namedtuple("Pair", "mean count")(torch.ones(2), 1)}
+    class Branch(Bank):
+        pass
+
+    roots = {"bank": Branch(torch.ones(2)), "pair": namedtuple("Pair", "mean count")(torch.ones(2), 1)}
     found = reachable_tensors(nn.Identity(), roots)
     assert {"Bank.shared", "bank.own", "pair[0]"} <= found.keys()
 

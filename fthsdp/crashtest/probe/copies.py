@@ -1,4 +1,7 @@
-"""Finds the objects that a script's variables lead to, without running any of their code."""
+"""Finds the objects that a script's variables lead to, without running any of their code.
+
+The Trainer has a similar search (``train/state/reachable.py``). This one checks it, so they share no code.
+"""
 
 from __future__ import annotations
 

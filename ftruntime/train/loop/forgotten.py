@@ -85,8 +85,13 @@ class ForgottenState:
         self._flow = _Flow()
 
     @contextmanager
-    def watching(self) -> Iterator[None]:
-        """Wrap the first attempt at a step. Raises ConfigError for a tensor that the table above refuses."""
+    def watching(self, first_attempt: bool) -> Iterator[None]:
+        """Wrap the body of a step. Raises ConfigError for a tensor that the table above refuses."""
+        if not first_attempt:
+            yield
+            if self._after_body:  # the body has replaced its batch again, which must not be blamed on a hook
+                self._look_after_body()
+            return
         number = self._steps
         self._steps += 1
         if number <= FOLLOWED + 1 or number in LATE_LOOKS:
@@ -105,7 +110,8 @@ class ForgottenState:
         for name, tensor in self._outside_the_state().items():
             if name in self._changing and tensor.numel() > 1:
                 self._after_body[name] = weakref.ref(tensor)
-                if name in self._flow.sources_of(tensor):
+                # A step without samples leaves the last batch where it was.
+                if name in self._flow.sources_of(tensor) and not self._seen[name].is_of(tensor):
                     self._kept[name] = None
 
     def _alive(self, names: Iterable[str]) -> dict[str, Tensor]:

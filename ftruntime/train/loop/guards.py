@@ -194,8 +194,8 @@ class Guards(StateGuards):
             stack.enter_context(_replaced(clip_grad, "_clip_grads_with_norm_", _refuse_clipping))
             stack.enter_context(_replaced(nn.utils, "clip_grads_with_norm_", _refuse_clipping))
             stack.enter_context(before_backward(lambda root: self._gradients.before_own_backward()))
-            if self._forgotten is not None and step.first_attempt:
-                stack.enter_context(self._forgotten.watching())
+            if self._forgotten is not None:
+                stack.enter_context(self._forgotten.watching(step.first_attempt))
             if self._attempts < ATTEMPTS_COMPARED:
                 stack.enter_context(self._norms_of_state_kept())
             if not self._attempts and isinstance(step, WeightedStep):

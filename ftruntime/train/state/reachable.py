@@ -22,15 +22,12 @@ from ftruntime.copies import PACKAGES
 MOST_OBJECTS: Final = 100_000  # are searched, the nearest first
 MOST_FOREIGN: Final = 2  # objects of libraries on the way to a tensor, as a framework and its callbacks
 MOST_ITEMS: Final = 2_000  # of one container
-RUNTIME: Final = (
-    "ftruntime",
-    "_fthsdp",
-    "torch",
-)  # their objects hold no tensors of the script, except for modules
+# The objects of these packages hold no tensors of the script, except for modules.
+RUNTIME: Final = ("ftruntime", "_fthsdp", "torch")
 STANDARD: Final = sysconfig.get_path("stdlib")
 PLAIN: Final = (str, bytes, int, float, type(None), Dataset, Optimizer)
 # Attributes of a module that are not the script's: torch's own, and the gradients of a mocked model.
-NOT_THE_SCRIPTS: Final = frozenset((*vars(nn.Module()), "_fthsdp_mocked"))
+INTERNAL_ATTRIBUTES: Final = frozenset((*vars(nn.Module()), "_fthsdp_mocked"))
 
 
 def reachable_tensors(model: nn.Module, roots: Mapping[str, object]) -> dict[str, Tensor]:
@@ -49,7 +46,7 @@ def reachable_tensors(model: nn.Module, roots: Mapping[str, object]) -> dict[str
             found.setdefault(name, value)
         elif issubclass(type(value), nn.Module):
             tables = [value._modules, *(() if value in own else (value._parameters, value._buffers))]
-            tables.append({key: item for key, item in vars(value).items() if key not in NOT_THE_SCRIPTS})
+            tables.append({key: item for key, item in vars(value).items() if key not in INTERNAL_ATTRIBUTES})
             waiting += [(f"{name}.{key}", item, 0) for table in tables for key, item in table.items()]
         elif (foreign := foreign + _is_foreign(type(value))) <= MOST_FOREIGN:
             with contextlib.suppress(RuntimeError):  # another thread has changed a container
@@ -98,10 +95,11 @@ def _inside(name: str, value: Any) -> Iterator[tuple[str, Any]]:
             attributes = object.__getattribute__(value, "__dict__")
             if not issubclass(kind, ModuleType) or _is_own_code(attributes):
                 yield from ((f"{name}.{key}", item) for key, item in _public(attributes))
-        for key, slot in _public(vars(kind)) if _is_own_class(kind) else ():
-            if type(slot) is MemberDescriptorType:
-                with contextlib.suppress(AttributeError):  # it has no value yet
-                    yield f"{name}.{key}", slot.__get__(value)
+        for base in filter(_is_own_class, kind.__mro__):
+            for key, slot in _public(vars(base)):
+                if type(slot) is MemberDescriptorType:
+                    with contextlib.suppress(AttributeError):  # it has no value yet
+                        yield f"{name}.{key}", slot.__get__(value)
 
 
 def _is_foreign(kind: type) -> bool:
