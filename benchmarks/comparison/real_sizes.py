@@ -170,16 +170,20 @@ def main() -> None:
         parser.error("kill and empty need torchft: pip install torchft-nightly, and give --torchft-python")
     load = os.getloadavg()[0]
     rows = []
+    failed = []
     for name in options.only or parts:
         began_s = time.monotonic()
         try:
             found = list(parts[name]())
         except Lost as error:
             print(error, file=sys.stderr)
-            found = [Row(name, f"failed: {str(error).splitlines()[0]}")]
+            failed.append(name)
+            continue
         rows += [row.cells() for row in found]
         print(*(" | ".join(row.cells()) for row in found), sep="\n")
         print(f"{name} took {time.monotonic() - began_s:.0f} s", file=sys.stderr, flush=True)
+    if failed:
+        sys.exit(f"{', '.join(failed)} failed, so real_sizes.md stays as it is")
     if torchft and not options.only:
         where = f"{date.today().isoformat()}; {machine()}. {versions(torchft, 'torchft-nightly')}."
         table = markdown(["what", "fthsdp", "beside", "ratio"], rows)

@@ -143,7 +143,9 @@ def plot(rows: list[dict[str, Any]], path: Path) -> str:
 
 def page(rows: list[dict[str, Any]], options: argparse.Namespace) -> str:
     """Return the table together with the command that made it."""
-    compiled = "FTHSDP_COMPILED=build/compiled " if os.environ.get("FTHSDP_COMPILED") else ""
+    compiled = (
+        "" if os.environ.get("FTHSDP_COMPILED", "") in ("", "off") else "FTHSDP_COMPILED=build/compiled "
+    )
     flags = (" --fold" if options.fold else "") + (f" --steps {options.steps}" if options.steps != 2 else "")
     core = "the compiled core" if compiled else "Python alone"
     return (

@@ -93,7 +93,7 @@ def main() -> None:
                 found.append(fresh.submit(measure, settings, schedule).result())
             if not options.json:
                 print(row(found[-1]), flush=True)
-    core = "compiled core" if os.environ.get("FTHSDP_COMPILED") else "Python"
+    core = "Python" if os.environ.get("FTHSDP_COMPILED", "") in ("", "off") else "compiled core"
     if options.json:
         print(json.dumps({"core": core, "python": platform.python_version(), **shape, "runs": found}))
     else:

@@ -36,12 +36,19 @@ def _row(mutant: Mutant, hunted: Hunted, found: Sequence[Hunted]) -> str:
     cells = (
         f"`{hunted.name}`",
         f"{mutant.rule} ({mutant.section})",
-        ", ".join(hunted.labels) or beside(mutant, found) or "**survived**",
+        ", ".join(map(_check, hunted.labels)) or beside(mutant, found) or "**survived**",
         _after(hunted),
         "?" if hunted.differed is None else f"{hunted.differed:,}",
         f"{hunted.failed:,} of {hunted.counted:,}" if hunted.counted else "not counted",
     )
     return f"| {' | '.join(cell.replace('|', '/') for cell in cells)} |"
+
+
+def _check(label: str) -> str:
+    """Name the check that caught a mutant. The text of its error is left to the command's output."""
+    if label.startswith("explored: "):
+        return "exploration"
+    return label.replace("AssertionError in", "an assertion in")
 
 
 def _after(hunted: Hunted) -> str:
