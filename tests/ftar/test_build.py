@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def built():
@@ -18,7 +20,6 @@ def built():
     return json.loads(ended.stdout)
 
 
-@pytest.mark.slow
 def test_the_kernel_fits_512_threads_without_register_spills(built):
     assert [row["dtype"] for row in built] == ["float32", "bfloat16", "float16", "float32/bfloat16"]
     for row in built:
@@ -42,7 +43,6 @@ def test_data_moves_in_vectors_of_16_bytes(built):
         assert set(loads) == {".v4.b32"} | narrow, loads
 
 
-@pytest.mark.slow
 def test_interpreted_kernels_are_not_compiled():
     words = [sys.executable, "-m", "ftruntime.ftar.build"]
     ended = subprocess.run(words, env=os.environ | {"TRITON_INTERPRET": "1"}, capture_output=True, text=True)
