@@ -1,4 +1,5 @@
-"""Keeps a compiled core in the user's cache, built in the background after the first long emulation.
+"""Caches the *core*, the protocol's and the emulator's busiest modules compiled by mypyc, in the user's cache
+folder. The core is built in the background after the first long emulation.
 
 Only the command line uses the cache, and only while ``FTHSDP_COMPILED`` is unset. A core is found by the
 digest of its sources and the Python ABI, so a stale one is never loaded. Whatever prevents a build leaves the
@@ -48,12 +49,12 @@ def cached_core() -> Iterator[None]:
 
 
 def core_folder() -> Path:
-    """Return the cache folder for the compiled core of these sources and this Python."""
+    """Return the cache folder for the mypyc-compiled modules of these sources and this Python version."""
     return cache_folder() / f"core-{sysconfig.get_config_var('SOABI')}-{finder.fingerprint()[:20]}"
 
 
 def missing_tool() -> str:
-    """Return which tool this machine lacks to compile the core, or "" if it has them all."""
+    """Return a message that names a tool which the mypyc build needs and this machine lacks, or ""."""
     compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc").split()[0]
     if importlib.util.find_spec("mypyc") is None or importlib.util.find_spec("setuptools") is None:
         return "fthsdp's extra 'compiled' is not installed"
@@ -65,8 +66,8 @@ def missing_tool() -> str:
 
 
 def start_build(folder: Path, opt_level: str = "3") -> subprocess.Popen[bytes] | None:
-    """Start compiling the core into ``folder`` in a detached process, and return that process. Return None if
-    a build is running, failed recently or cannot work."""
+    """Start a detached process that compiles the busiest modules with mypyc into ``folder``, and return it.
+    Return None if a build is running, failed recently or cannot work."""
     if missing_tool():
         return None
     command = ["nice", "-n19", sys.executable, "-m", "ftruntime.build", str(folder), "--opt-level", opt_level]

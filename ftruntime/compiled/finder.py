@@ -44,7 +44,7 @@ CORE = (
 
 
 def fingerprint(root: Path = ROOT) -> str:
-    """Return a digest of the core's sources, the packages that they depend on, and the build script."""
+    """Return a digest of the sources that mypyc compiles, the packages they use, and the build script."""
     digest = hashlib.sha256()
     leant_on = [file for package in PACKAGES for file in sorted((root / package).rglob("*.py"))]
     for file in [*leant_on, root / BUILDER]:
@@ -55,7 +55,7 @@ def fingerprint(root: Path = ROOT) -> str:
 
 
 class NoCore(ImportError):
-    """The requested core is missing or stale. The message is one line with a remedy."""
+    """The requested mypyc-compiled modules are missing or stale. The message is one line with a remedy."""
 
 
 class CompiledCore:
@@ -90,7 +90,7 @@ class CompiledCore:
 
 
 def core_in_use() -> str:
-    """Return "compiled" if the compiled core is in use, and otherwise "Python"."""
+    """Return "compiled" if this process imports the mypyc-compiled modules, and otherwise "Python"."""
     return "compiled" if any(isinstance(finder, CompiledCore) for finder in sys.meta_path) else "Python"
 
 

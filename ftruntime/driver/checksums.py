@@ -44,7 +44,7 @@ def range_matches(part: Bytes, check: object) -> bool:
 
 
 def _earlier_range_check(part: Bytes) -> int:
-    """Return the first release's checksum: a CRC of the row and column sums of each piece."""
+    """Return the checksum that fthsdp's first release used: a CRC of the row and column sums of each MiB."""
     whole = len(part) // PIECE * PIECE
     check = zlib.crc32(part[whole:].data)
     for piece in part[:whole].view(np.uint64).reshape(-1, ROWS, PIECE // 8 // ROWS):

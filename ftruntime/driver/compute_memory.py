@@ -1,7 +1,7 @@
-"""The memory in which a rank computes, and which holds its gradients, their sums and its state.
+"""Abstracts the memory, of the host or of a GPU, that holds a rank's gradients, their sums and its state.
 
-A *block* is a run of bytes in that memory: a NumPy array on a CPU, a tensor on a GPU. Copies of the state are
-always in host memory, because donors and checkpoints read them there.
+A *block* is a contiguous byte buffer in that memory: a NumPy array on a CPU, a tensor on a GPU. Copies of the
+state are always in host memory, because donors and checkpoints read them there.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ class ComputeMemory(Protocol):
         """Return a device event that completes after the work that this thread has queued; None on a CPU."""
 
     def norm(self, blocks: Sequence[Any], dtype: str) -> float:
-        """Return the squared norm of ``blocks``, some of which may be on the host. Equal bytes give equal
-        bits."""
+        """Return the squared norm of the buffers ``blocks``, some of which may be in host memory. The result
+        is bitwise reproducible."""
 
     def finite(self, block: Any, dtype: str) -> bool:
         """Whether ``block`` has no infinity or NaN."""
@@ -52,15 +52,16 @@ class ComputeMemory(Protocol):
         Without an event, wait for the device work that this thread has queued."""
 
     def save(self, part: Any, into: Bytes, after: Any) -> None:
-        """Copy a live part of the state to the host, concurrently with computation, and wait for the copy.
-        ``after``: a mark that follows the part's last change."""
+        """Copy ``part`` of the training state to the host buffer ``into``, overlapped with computation, and
+        wait for the copy. It starts after the device event ``after``, which follows the part's last
+        change."""
 
     def load(self, parts: Sequence[Any], state: Bytes) -> None:
         """Copy ``state`` into ``parts``, filling one after the other."""
 
     def summing(self, make: Callable[[], AllReduce]) -> AllReduce:
-        """Create the all-reduce back end with ``make``, on a stream of its own. The all-reduce thread calls
-        this before anything else."""
+        """Create the all-reduce back end by calling ``make``, on a separate device stream. The all-reduce
+        thread calls this before anything else."""
 
 
 def host_pieces(memory: ComputeMemory, block: Any, after: Any) -> Iterator[Bytes]:

@@ -1,8 +1,7 @@
-"""Serves the drivers of several positions from one training thread, in a shrunk replica (docs/shrink.md).
+"""Lets one training thread serve several positions, in a replica that runs on fewer GPUs (docs/shrink.md).
 
-All positions of a replica get the same work, updates and installs in the same order. Each item waits here
-until every position of the process has received it. Other orders, such as a watchdog's, are carried out at
-once.
+Each position's driver queues the same gradient computations and state changes in the same order. Such a task
+runs once all drivers of the process have queued it. Other tasks, such as a watchdog's probe, run at once.
 """
 
 from __future__ import annotations
@@ -17,7 +16,8 @@ from .worker import Item, Order, Work, Worker, carry_out
 
 
 class JointWork(Work):
-    """Combines the same work of several positions. The gradients go into the memory of its ``parts``."""
+    """One gradient computation for all positions that this process runs. ``parts`` has each position's
+    ``Work``, whose buffers receive the gradients."""
 
     def __init__(self, parts: Sequence[Work]) -> None:
         first = parts[0]
@@ -39,7 +39,7 @@ class _Forwarder(Worker):
 
 
 class JointWorker:
-    """Merges the inboxes in ``workers``, one for the driver of each position."""
+    """Merges the task queues of several positions' drivers (``workers``) for one training thread."""
 
     def __init__(self, positions: int) -> None:
         self._inbox: queue.SimpleQueue[tuple[int, Item]] = queue.SimpleQueue()
@@ -50,7 +50,7 @@ class JointWorker:
         self._inbox.put((index, item))
 
     def works(self) -> Iterator[JointWork]:
-        """Yield each piece of joint work until there is nothing more to train."""
+        """Yield each gradient computation once all positions have requested it, until training ends."""
         while (work := self._next()) is not None:
             yield work
 

@@ -1,6 +1,7 @@
-"""The event log of a real process, for the checker. An entry is written before its effect can be seen.
+"""Writes a process's event log, from which the checker verifies the guarantees.
 
-A process that is killed leaves at most one torn block. Time is the machine's monotonic clock.
+An entry is written before others can observe the event. A killed process leaves at most one partly written
+entry. Timestamps come from the machine's monotonic clock.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Journal:
-    """Appends entries to ``path``, a block for each, after cutting off a torn block. Raises OSError.
+    """Appends compressed entries to ``path``, after removing a partly written last one. Raises OSError.
 
     limit_bytes:  a larger file is renamed to ``path``.1, replacing the one before
     """

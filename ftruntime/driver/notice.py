@@ -19,9 +19,9 @@ SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
 class Notice:
-    """Calls ``act`` on the loop at each of ``SIGNALS`` that would kill the process, until ``close``, even
-    while the main thread is busy in a library. Does nothing if the script has its own handler of SIGTERM, or
-    this is not the main thread."""
+    """Calls ``act`` on the event loop when a termination signal (``SIGNALS``) arrives, even while the main
+    thread is in native code. This lasts until ``close``, and skips signals that already have a handler. It
+    does nothing if the script handles SIGTERM itself, or if it is created outside the main thread."""
 
     def __init__(self, loop: Loop, act: Callable[[], object]) -> None:
         self._loop = loop

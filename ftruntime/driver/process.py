@@ -252,8 +252,7 @@ class Driver:
             self._notice.close()
 
     def pause(self, paused: bool, final: bool = False) -> None:
-        """Tell the protocol, from the training thread, that the script begins or ends a pause
-        (``events.Pause``)."""
+        """Tell the protocol, from the training thread, that the script enters or leaves ``job.pause()``."""
 
         def tell() -> None:
             self.journal.paused(paused)
@@ -440,8 +439,8 @@ class Driver:
         self._settled()
 
     def warm_up(self, effect: f.WarmUp) -> None:
-        """Record and save the initial state, and queue the throw-away step. A rank does this first after it
-        has registered."""
+        """Journal and checkpoint the initial state, and queue a warm-up step that changes no state. A rank
+        does this first after it has registered."""
         self._has_joined.set()
         self.journal.initial()
         if self.checkpoint_writer.keeps and not self.settings.stateless:
@@ -501,7 +500,7 @@ class Driver:
             self._carry_out([f.Note("unsaved", 0, problem)])
 
     def note(self, effect: f.Note) -> None:
-        """Pass a note of the protocol to the journal, and print it if it reports a non-fatal problem."""
+        """Pass a diagnostic message of the protocol to the journal, and print it if it is a warning."""
         self.journal.note(effect)
         if effect.what in NOTICES:
             say(f"replica {self.address[0]}: {effect.detail}")

@@ -1,8 +1,8 @@
-"""The data plane of FTAR on the host: chunks are bytes of real gradients (design 3.4, docs/driver.md).
+"""Holds and sums the gradient buffers of the ring all-reduce on CPUs (design 3.4, docs/driver.md).
 
-No chunk is copied. A first share is sent from the gradient itself; every other chunk lands in its place among
-the sums, and is summed and sent on from there. A finished chunk overwrites the partial sum that it was made
-from. The right neighbour has consumed that one by then, and discards it if it is sent again.
+No chunk is copied. The first ring step sends directly from the gradient buffer. Later chunks are received
+into the result buffer, and are summed and forwarded from there. A fully reduced chunk overwrites its own
+partial sum. That is safe because the next rank has consumed the partial sum, and discards it if it is resent.
 """
 
 from __future__ import annotations
@@ -61,10 +61,10 @@ def follows(spot: Spot, before: Spot) -> bool:
 
 
 class RingBytes:
-    """Holds the gradients and sums of one round at one member of the ring.
+    """Holds one ring member's input and output buffers for the all-reduce of one round.
 
     grads:  this member's gradient for each bucket. With None it sends zeros, of ``item`` bytes an element
-    sums:   the sums, complete once every chunk was taken; in a ring of one member they are ``grads``
+    sums:   the result, complete once all received chunks are processed; in a ring of one it is ``grads``
     """
 
     learned = False
@@ -91,7 +91,7 @@ class RingBytes:
         return block[spot.start : spot.end]
 
     def sent(self, number: int) -> tuple[Bytes, Spot]:
-        """Return the block in which sent chunk ``number`` lies, and its place there."""
+        """Return the buffer that holds outgoing chunk ``number``, and the chunk's location in that buffer."""
         spot = self._table.sent[number]
         return (self.sums if spot.step else self.grads)[spot.bucket], spot
 
@@ -100,8 +100,8 @@ class RingBytes:
         return self._sum(self._table.received[number])
 
     def joined_landing(self, number: int, count: int) -> Bytes | None:
-        """Return the memory of ``count`` received chunks from ``number`` on, or None if they are not
-        neighbours."""
+        """Return one receive buffer for ``count`` chunks starting at ``number``, or None if they are not
+        adjacent in memory."""
         spots = self._table.received[number : number + count]
         if len(spots) < count or not all(map(follows, spots[1:], spots)):
             return None
@@ -113,8 +113,8 @@ class RingBytes:
         return self.landing(number)
 
     def take_all(self, number: int, count: int) -> None:
-        """Add this member's gradient to ``count`` received chunks from ``number`` on, except to finished
-        sums."""
+        """Add this member's gradient in place to ``count`` received chunks starting at ``number``. Chunks
+        that are already fully reduced are skipped."""
         spots = self._table.received[number : number + count]
         start = spots[0].start
         for spot, after in zip_longest(spots, spots[1:]):
@@ -129,7 +129,8 @@ class RingBytes:
         return self.sums[spot.bucket][spot.start : spot.end]
 
     def finished(self, index: int) -> Bytes:
-        """Return finished chunk ``index``, counted in the order in which chunks finish here."""
+        """Return fully reduced chunk ``index``, counted in the order in which this member completes
+        chunks."""
         return self._sum(self._table.finished[index])
 
 

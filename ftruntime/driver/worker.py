@@ -1,7 +1,7 @@
-"""Passes work and state changes from the control thread to the training thread.
+"""Passes gradient computations and state changes from the control thread to the training thread.
 
-The training thread sleeps in ``Worker.next`` without holding the interpreter. It gets the items in the order
-in which the protocol gave them, so an optimizer step and a gradient never overtake each other.
+The training thread sleeps in ``Worker.next`` without holding the GIL. It gets the tasks in the order in which
+the protocol issued them, so optimizer steps and gradient computations are never reordered.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class Trainee(Protocol):
     """What the driver trains at one rank: the model, its optimizer and any other state. The driver calls it
     on the training thread, except for ``state``, which a copying thread reads while nothing changes it.
 
-    Equal state and sums must give equal bits, whatever the replica (design 3.1).
+    The same state and all-reduced gradients must give a bitwise equal update on every replica (design 3.1).
     """
 
     dtype: str
@@ -53,13 +53,14 @@ class UpdatesInParts(Protocol):
     """
 
     def turns(self) -> Sequence[int]:
-        """Return the indices of the views of ``state``, in the order in which an update changes them."""
+        """Return the indices of the buffers in ``state()``, in the order in which the optimizer changes
+        them."""
 
     def apply_in_turn(
         self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float], free: Callable[[int], None]
     ) -> None:
-        """Do what ``apply`` does, with the same bits, but call ``free(view)`` before changing a view. That
-        call may wait."""
+        """Run the optimizer step with bitwise the same result as ``apply``, but call ``free(index)`` before
+        changing each buffer of the state. That call blocks while the buffer is still to be copied."""
 
 
 @runtime_checkable
@@ -93,25 +94,25 @@ class Awaited(Protocol):
 
 
 class Work:
-    """Asks the training thread for the forward and backward pass of ``ranges`` on the state ``base``.
+    """Asks the training thread for a forward and backward pass of the samples ``ranges`` on state ``base``.
 
-    grads:        a block of the rank's ``ComputeMemory`` for each bucket's raw sum over these samples
-    events:       for each bucket reported so far, the device's event after which it is complete
-    round:        the round that needs the gradients now; it changes when a retry reuses them
-    plan:         the plan that asked for it, or None in a warm-up and in a catcher's trial computation
-    not_finite:   the buckets in which a check found an infinity or a NaN
-    discarded:    whether its gradients are only compared with others, so that it must leave no other trace
-    repeated:     whether it is discarded and the next work must give the same gradients
-    lent:         whether ``grads`` is emptied when the training thread goes on, so that a script that still
-                  refers to the work keeps no memory
-    scales:       if it is not None, the training loop may note here a factor by which a float32 bucket on a
-                  GPU is yet to be multiplied. ``param.grad`` can then lie there at its usual scale
-    attest:       if it is not None, the training loop must call it with the replica's ``Result``, which is
-                  compared between replicas. That covers all samples or, if ``attests_early``, perhaps only
-                  the first microbatch; ``attests_state`` adds a checksum of the state
-    before_ready: a hook of the training loop that reads each finished bucket and returns the event to await
-    began_s:      when the training thread took it up, on the monotonic clock
-    waited_s:     returns, once the gradients are ready, how long it waited for other ranks of the replica
+    grads:         one output buffer for each bucket, for the gradient summed (not averaged) over the samples
+    events:        for each bucket reported so far, the device event after which it is complete
+    round:         the round that needs the gradients now; it changes when a retry reuses them
+    plan:          the plan that asked for it, or None in a warm-up and in a catcher's trial computation
+    not_finite:    the buckets in which a check found an infinity or a NaN
+    discarded:     whether the gradients are only compared with others, so the pass must have no side effects
+    repeated:      whether this is the discarded first of two passes that must give the same gradients
+    lent:          whether ``grads`` is cleared when the next work is requested, so that a script that still
+                   refers to this object keeps no memory
+    scales:        if not None, the training loop may store here a factor by which a float32 bucket on a GPU
+                   must still be multiplied. The bucket can then serve as ``param.grad`` at its usual scale
+    attest:        if not None, the training loop must call it with a fingerprint of the pass (``Result``),
+                   which replicas compare. That covers all samples or, if ``attests_early``, perhaps only the
+                   first microbatch; ``attests_state`` adds a checksum of the state
+    before_ready:  a hook of the training loop that reads each finished bucket and returns the event to await
+    began_s:       when the training thread started the pass, on the monotonic clock
+    waited_s:      returns, once the gradients are ready, how long it waited for other ranks of the replica
     """
 
     def __init__(
@@ -172,8 +173,8 @@ Item: TypeAlias = Work | Order | None
 
 
 def carry_out(orders: Sequence[Order]) -> None:
-    """Carry out ``orders`` together: first all their waits, then all ``act`` calls, then all ``done`` calls.
-    The positions that run in one process need that, because they share parts of their state."""
+    """Run several tasks in phases: wait for all their prerequisites, call every ``act``, then every ``done``.
+    Positions that run in one process need this, because they share parts of their state."""
     for order in orders:
         for copy in order.after:
             copy.result()
@@ -200,7 +201,7 @@ class Worker:
         self._inbox.put(item)
 
     def works(self) -> Iterator[Work]:
-        """Yield each piece of work until there is nothing more to train."""
+        """Yield each request to compute gradients, until there is nothing more to train."""
         while True:
             try:
                 work = self.next()
@@ -209,9 +210,10 @@ class Worker:
             yield work
 
     def next(self) -> Work:
-        """Carry out orders until there is work. Raises Stopped.
+        """Run queued tasks, such as optimizer steps, until a request for gradients arrives, and return it.
 
-        Obsolete work is still done: the ranks of a replica compute together, and one of them may have begun.
+        Raises Stopped when training ends. Even an obsolete request is returned, because the ranks of a
+        replica compute together, and another may have begun it.
         """
         if self._last_work is not None and self._last_work.lent:
             self._last_work.grads = []

@@ -1,1 +1,1 @@
-"""Keeps a rank's gradients, sums and state copies, and runs the work on them."""
+"""Holds a rank's gradients, all-reduce results and state snapshots, and schedules the work on them."""

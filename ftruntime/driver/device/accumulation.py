@@ -1,8 +1,8 @@
-"""Adds up gradients that are computed in parts. With a constant batch, the retry of a failed round gives a
-replica further samples, whose gradients are added to those that it has computed already.
+"""Accumulates gradients across the attempts at one step.
 
-The training loop sees an ordinary ``Work`` with the added samples alone. Each part has memory of its own,
-because transfers of the failed round may still read that of the part before.
+If the global batch is constant, the retry of a failed round gives a replica additional samples. The training
+loop computes only those, as an ordinary ``Work``, and their gradients are added to the earlier ones. Each
+attempt has its own buffers, because transfers of the failed round may still read the previous ones.
 """
 
 from __future__ import annotations
@@ -16,11 +16,9 @@ from ftruntime.driver.worker import Work
 
 
 class Accumulation:
-    """Receives the finished buckets of one part, adds the same bucket of the ``earlier`` part to each, and
-    passes it on to ``ready``.
-
-    Runs on the training thread, which has finished the earlier part by then.
-    """
+    """Adds the gradients of an ``earlier`` attempt at the same step to each newly computed bucket, and then
+    passes the bucket to ``ready``. It runs on the training thread, which has finished that attempt by
+    then."""
 
     def __init__(
         self,
@@ -36,7 +34,7 @@ class Accumulation:
         self._earlier: dict[int, tuple[Any, Any, Any]] | None = None if earlier is None else earlier._totals
 
     def move_earlier_to_host(self) -> None:
-        """Move the earlier part's gradients to host memory: a nearly full GPU cannot hold two parts."""
+        """Move the previous attempt's gradients to host memory: a nearly full GPU cannot hold two sets."""
         assert self._earlier is not None, "there is an earlier part"
         for bucket, (block, event, scale) in self._earlier.items():
             self._earlier[bucket] = self._memory.fetch(block, event), None, scale

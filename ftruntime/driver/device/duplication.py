@@ -13,7 +13,8 @@ from ftruntime.driver.worker import Work
 
 
 class Duplication:
-    """Receives the finished buckets of both passes on the training thread, through ``first`` and ``second``.
+    """Compares the gradients of a step that is computed twice, to detect transient errors. The training
+    thread passes each bucket of the first computation to ``first``, and of the second to ``second``.
 
     ready:    is called with each bucket that has the same bits in both passes
     differs:  is called with the first bucket that differs; ``ready`` is not called after that

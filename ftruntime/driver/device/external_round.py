@@ -1,4 +1,4 @@
-"""Holds the memory of a round that is summed by an all-reduce back end, and not by the protocol's ring."""
+"""Holds the result buffers of a round that an all-reduce back end, such as FTAR or NCCL, reduces."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from .gradient_blocks import weighted
 
 
 class ExternalRound:
-    """Holds the ``sums`` of ``grads``. The all-reduce thread calls ``allocate`` and ``complete``.
+    """Holds ``sums``, the buffers for the result of one round's all-reduce of ``grads``.
 
-    By then that thread has released the previous round. So a retry reuses the memory of the failed round, and
-    a GPU holds only one buffer of sums at a time.
+    The all-reduce thread calls ``allocate`` and ``complete`` after it has released the previous round. So a
+    retry reuses the memory of the failed round, and a GPU holds only one set of result buffers at a time.
 
-    scales:   the ``Work.scales`` of the gradients. Scaled gradients are written to ``sums`` and summed there
-    held_in:  at a replica that catches up on a GPU, the host memory to which the sums are moved
-    reader:   background work that may still read the sums of an earlier round
+    scales:   a factor for each bucket; the scaled gradients are written to ``sums`` and reduced in place
+    held_in:  at a replica that catches up on a GPU, the host memory pool to which the result is moved
+    reader:   background work that may still read the result of an earlier round
     """
 
     learned = False
@@ -61,7 +61,7 @@ class ExternalRound:
         return wanted._replace(grads=grads, sums=tensors)
 
     def complete(self) -> None:
-        """Move the finished sums to host memory, if ``held_in`` was given. Raises MemoryError."""
+        """Move the all-reduce result to host memory, if this is a catcher on a GPU. Raises MemoryError."""
         if self._held_in is not None:
             summed = self._memory.mark()
             held = [self._held_in.take(size) for size in self._sizes]

@@ -1,4 +1,4 @@
-"""The memory of one computation's gradients, of which each bucket is allocated when it is first used.
+"""Allocates the gradient buffers of one step lazily: each bucket is allocated when it is first used.
 
 A GPU then holds no more gradients during the forward pass than a plain loop does, and never those of two
 steps at once.
@@ -16,7 +16,7 @@ from ftruntime.protocol.config import JobConfig
 
 
 class BucketViews(Sequence[Any]):
-    """A sequence of ``count`` blocks that ``view`` returns on demand."""
+    """A lazy sequence of ``count`` bucket buffers, in which looking up item ``i`` calls ``view(i)``."""
 
     def __init__(self, count: int, view: Callable[[int], Any]) -> None:
         self._buckets = range(count)
@@ -40,8 +40,8 @@ def takes_scales(memory: ComputeMemory, config: JobConfig) -> bool:
 def weighted(
     grads: Sequence[Any], scales: Mapping[int, Any] | None, into: Sequence[Any] | None = None
 ) -> Sequence[Any]:
-    """Return ``grads`` multiplied by their ``Work.scales``. A bucket is multiplied whenever it is looked
-    up, on the calling thread's stream, into its block of ``into`` or else into new memory."""
+    """Return a lazy sequence of the buckets ``grads``, each multiplied by its factor in ``scales``. Every
+    lookup multiplies on the caller's stream, and writes to that bucket of ``into`` or else to new memory."""
     if scales is None:
         return grads
     import torch  # a driver on the host runs without torch

@@ -28,10 +28,10 @@ from .threads import DeviceThreads
 class GradientCallbacks(NamedTuple):
     """The callbacks by which one computation of gradients reports its progress, on the control thread.
 
-    ready:    gets the buckets that have become ready, which continue those reported before
+    ready:    gets the indices of the buckets that have just become ready, in order
     timed:    gets the time at which the last bucket was finished; None if the work is not timed
     differs:  if given, the gradients are computed twice, and it gets a bucket whose two results differ
-    attest:   gets the ``Result`` with which a catcher's own is compared, if the task asks for one
+    attest:   gets a fingerprint of the computation, if one was requested to check that a catcher agrees
     """
 
     ready: Callable[[Work, range], object]
@@ -123,7 +123,7 @@ class Gradients:
         return False
 
     def recompute(self, plan: Plan, ranges: Ranges, done: Callable[[bytes], object]) -> None:
-        """Compute the gradients of ``ranges`` beside the current work, and give ``done`` their checksums."""
+        """Queue an extra gradient computation for the samples ``ranges``, and pass ``done`` its checksums."""
         ready = Recomputation(
             self._memory, self._threads.checksum, lambda sums: self._loop.call(lambda: done(sums))
         )
@@ -131,7 +131,7 @@ class Gradients:
 
     def prove(self, trial: Try, done: Callable[[Result], object]) -> None:
         """Compute the gradients of ``trial`` outside any round, to test whether this replica computes as the
-        others do. ``done`` gets the replica's result, and the gradients are discarded."""
+        others do. ``done`` gets a fingerprint to compare with theirs, and the gradients are discarded."""
         work = self._discarded(None, trial.ranges, lambda work, bucket, event: None)
         work.attest = partial(self._attest, done)
         work.attests_state = trial.with_state
@@ -208,7 +208,7 @@ class Gradients:
 
     @property
     def computed(self) -> bool:
-        """Whether every bucket of the current work is ready."""
+        """Whether all gradient buckets of the most recently launched computation are ready."""
         return self.work is not None and self.reported == len(self.bucket_bytes)
 
     def work_as_lists(self, work: Work) -> list[list[float]]:

@@ -1,4 +1,4 @@
-"""Puts together the parts that hold a rank's data, in the order in which a step passes through them."""
+"""Defines ``RankDevice``, which bundles a rank's state, gradients, all-reduce results and snapshots."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tracks which state a rank holds, and orders each change of it after the readers of the old one.
+"""Tracks which training state a rank holds, and delays each update until reads of the old state have ended.
 
 Methods are called on the control thread. The training thread carries out the changes. Copies and checksums
 read the state on background threads, and a change waits for those that are under way.
@@ -24,7 +24,7 @@ from .threads import DeviceThreads
 
 
 class RankState:
-    """Identifies the state of ``trainee`` by ``step`` and ``lineage``, starting from ``initial``.
+    """Tracks the ``step`` and ``lineage`` of the trainee's state, and queues updates and copies of it.
 
     audit:        whether ``digest`` is computed after each change, for the journal of a small model
     last_change:  a device event (``ComputeMemory.mark``) that completes after the last change of the state
@@ -62,13 +62,14 @@ class RankState:
         self._before_change.append(callback)
 
     def warm_up(self, done: Callable[[], object]) -> None:
-        """Queue the trainee's throw-away step, and call ``done`` on the loop after it."""
+        """Queue a warm-up step that changes no state, and call ``done`` on the event loop after it."""
         self.worker.put(Order(self.trainee.warm_up, lambda: self._loop.call(done)))
 
     # -- readers -------------------------------------------------------------------------------
 
     def begin_copy(self) -> StateCopy:
-        """Return a ``StateCopy`` of this state, for the caller to ``make``. Later changes wait for it."""
+        """Return a pending host copy of the state, which the caller must run with ``StateCopy.make``. Later
+        changes of the state wait for that copy."""
         order = () if self._in_parts is None else self._in_parts.turns()
         last_change = self.last_change
         copy = StateCopy(
@@ -89,10 +90,9 @@ class RankState:
         return (*self._checksums, *self.unfinished_copies())
 
     def checksum(self, done: Callable[[bytes, tuple[str, ...]], object]) -> None:
-        """Call ``done`` on the loop with the checksums and the names of the current state's parts.
-
-        State changes wait for the checksums. That delays no update, since the round's vote needs them too.
-        """
+        """Checksum each part of the state in the background, and pass the checksums and the parts' names to
+        ``done`` on the event loop. Changes of the state wait for this. That delays no optimizer step, because
+        the round cannot commit without the checksums either."""
         last_change = self.last_change  # wait for the last update, but not for later computation (!)
 
         def compute() -> None:
@@ -107,8 +107,8 @@ class RankState:
     def apply(
         self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float], done: Callable[[], object]
     ) -> None:
-        """Queue the optimizer step from ``sums``. It waits for unfinished copies of the state, or, if the
-        trainee updates in parts, only for the part that it changes next."""
+        """Queue the optimizer step with the all-reduced gradients ``sums``. The step waits for unfinished
+        copies of the state; a trainee that updates part by part waits only until the next part is copied."""
         in_parts = self._in_parts
         copies = self.unfinished_copies()
         unapplied = [sums]  # emptied by the update, so that the sums are freed before the next round begins
@@ -127,7 +127,7 @@ class RankState:
         self._change(update, plan.base.step + 1, plan.lineage_after, awaited, done)
 
     def install(self, staged: StagedState, step: Step, lineage: Lineage, done: Callable[[], object]) -> None:
-        """Queue the replacement of the state by ``staged``."""
+        """Queue a task that overwrites the rank's state with ``staged``, a fetched or restored state."""
         assert staged.whole, "a state is installed when all of its ranges are staged"
 
         def replace() -> None:
@@ -163,7 +163,8 @@ class RankState:
         self.worker.put(Order(change, on_training_thread, readers, changes_state=True))
 
     def _record_change(self) -> None:
-        """Record a device event and, in an audit, the state's digests, on the thread that changed it."""
+        """Record a device event that marks the latest change of the state, and hash the state if the job is
+        audited. Call this on the thread that made the change."""
         self.last_change = self.memory.mark()
         if self._audit:
             digest = hashlib.blake2b(digest_size=8)

@@ -1,4 +1,5 @@
-"""Holds the sums of each open round at one rank, from the round's start to its update or its failure."""
+"""Holds a rank's all-reduced gradients for each round, until the optimizer applies them or the round
+fails."""
 
 from __future__ import annotations
 
@@ -26,10 +27,11 @@ TRIM_EVERY_STEPS: Final = 32
 
 
 class RoundSums:
-    """Allocates the sums of rounds, measures them, and applies them to ``state``.
+    """Manages each round's all-reduced gradients: allocates their buffers, computes their norm, and queues
+    the optimizer step that applies them to ``state``.
 
-    rounds:  the memory of each open round
-    kept:    the finished chunks of applied rounds, which a catching-up replica may still need
+    rounds:  the buffers of each round in progress
+    kept:    the all-reduced chunks of rounds already applied, which a catcher may still need
     """
 
     def __init__(self, loop: Loop, state: RankState, gradients: Gradients, threads: DeviceThreads) -> None:
@@ -49,7 +51,8 @@ class RoundSums:
         self._measuring: Future[Any] | None = None
 
     def open(self, round: Round, geometry: Geometry, index: int, zeros: bool) -> None:
-        """Open a round of the protocol's ring, in which this rank is member ``index``."""
+        """Allocate a round's buffers for the built-in ring all-reduce, where this rank is member
+        ``index``."""
         work = self._gradients.work
         assert round not in self.rounds, f"round {round} is open already"
         assert zeros or work is not None, "FTAR sums gradients that were launched"
@@ -58,8 +61,8 @@ class RoundSums:
         self.rounds[round] = RingBytes(self._memory.pool, geometry, index, grads, self._add, item)
 
     def open_external(self, plan: Plan, geometry: Geometry, zeros: bool) -> tuple[Summing, ExternalRound]:
-        """Open a round of an external all-reduce. Return the request for the back end, and the object that
-        will allocate its sums. With ``zeros`` this rank contributes zeros in place of gradients."""
+        """Prepare a round for an all-reduce back end such as NCCL. Return the request for the back end, and
+        the object that will allocate the result buffers. With ``zeros``, this rank contributes only zeros."""
         memory = self._memory
         gradients = self._gradients
         assert plan.round not in self.rounds, f"round {plan.round} is open already"
@@ -79,16 +82,16 @@ class RoundSums:
         return wanted, opened
 
     def hold(self, round: Round, geometry: Geometry, index: int) -> None:
-        """Open a round whose sums this rank receives from ring member ``index`` while it catches up."""
+        """Allocate buffers for the all-reduced gradients that ring member ``index`` sends to this catcher."""
         assert round not in self.rounds, f"round {round} is open already"
         self.rounds[round] = HeldBytes(self._held_in, geometry, index)
 
     def drop(self, round: Round) -> bool:
-        """Free the sums of ``round``, and return whether it was open."""
+        """Free the all-reduce buffers of ``round``, and return whether it had any."""
         return self.rounds.pop(round, None) is not None
 
     def finished(self, round: Round, index: int, done: Callable[[Bytes], object]) -> None:
-        """Give finished chunk ``index`` of ``round`` to ``done``: at once, or after a copy to the host."""
+        """Pass all-reduced chunk ``index`` of ``round`` to ``done``, after a copy to the host if on a GPU."""
         chunk = self.kept[round][index] if round in self.kept else self._chunk(round, index)
         if self._memory.on_cpu:
             done(chunk)
@@ -107,11 +110,13 @@ class RoundSums:
         return opened.finished(index)
 
     def keep(self, round: Round, chunks: int) -> None:
-        """Keep the finished chunks of ``round`` after its update. Its gradients are freed as usual."""
+        """Keep the all-reduced chunks of ``round`` for a catcher to read after the optimizer step. The rank's
+        own gradients are freed as usual."""
         self.kept[round] = [self._chunk(round, index) for index in range(chunks)]
 
     def measure(self, round: Round, done: Callable[[tuple[float, ...], bool], object]) -> None:
-        """Give ``done`` the squared norm of the sums, and whether this rank's own gradient is not finite."""
+        """Compute the squared norm of the round's all-reduced gradients. ``done`` gets the norm, and whether
+        this rank's own gradient contains an infinity or a NaN."""
         opened = self.rounds[round]
         dtype = self._state.trainee.dtype
 
@@ -130,7 +135,8 @@ class RoundSums:
         return self._memory.norm(sums, self._state.trainee.dtype)
 
     def apply(self, plan: Plan, scalars: Sequence[float], done: Callable[[], object]) -> list[Any]:
-        """Close the plan's round, queue the optimizer step from its sums, and return them."""
+        """Queue the optimizer step with the round's all-reduced gradients, forget the round, and return
+        them."""
         sums = self.rounds.pop(plan.round).sums
         self._state.apply(sums, plan, scalars, done)
         if plan.base.step % TRIM_EVERY_STEPS == 0:

@@ -32,7 +32,8 @@ class Snapshot(NamedTuple):
 
 
 class Snapshots:
-    """Copies ``state`` for donors and checkpoints, and stages a state that arrives in ``ranges`` ranges."""
+    """Takes host snapshots of ``state`` for catchers and checkpoints. It also collects a state that this rank
+    fetches in ``ranges`` pieces, until that is installed."""
 
     def __init__(self, loop: Loop, state: RankState, threads: DeviceThreads, ranges: int) -> None:
         self._loop = loop
@@ -50,7 +51,8 @@ class Snapshots:
         return self._state.size_bytes
 
     def reserve(self) -> None:
-        """Allocate memory for one state before the rank registers, so that no copy waits for pages."""
+        """Preallocate host memory for one snapshot at startup, so that no later copy waits for page
+        faults."""
         _if_there_is_memory(lambda: self._state.memory.pool.reserve(self.state_bytes))
 
     # -- states that leave -----------------------------------------------------------------------
@@ -68,7 +70,7 @@ class Snapshots:
         return bool(self._frozen)
 
     def pause_serving(self, paused: bool) -> None:
-        """Suspend or resume a donor's snapshots and range checksums (``bulk_pause.py``)."""
+        """Suspend or resume copying and checksumming the state for catchers (see ``bulk_pause.py``)."""
         if paused:
             self._not_paused.clear()
         else:
@@ -78,7 +80,8 @@ class Snapshots:
             snapshot.copy.pause(paused and len(self._state.unfinished_copies()) == 1)
 
     def release(self, lineage: Lineage) -> None:
-        """Drop a snapshot and cancel its copy, which would delay the next copy and the step."""
+        """Drop a snapshot. Cancel its copy if unfinished, since that would delay later copies and the
+        step."""
         snapshot = self._frozen.pop(lineage, None)
         if snapshot is not None:
             snapshot.copy.give_up()
@@ -86,8 +89,8 @@ class Snapshots:
     def range_data(
         self, lineage: Lineage, index: int, done: Callable[[RangePart, memoryview | None], object]
     ) -> None:
-        """Call ``done`` with range ``index`` of a snapshot and its ``RangePart`` once the copy is complete,
-        or with None if there was no memory for the copy."""
+        """Once a snapshot is complete, call ``done`` with (state size, checksum) and the bytes of its piece
+        ``index``. The bytes are None if there was no memory for the snapshot."""
         snapshot = self._frozen.get(lineage)
         if snapshot is None:
             return
@@ -124,7 +127,7 @@ class Snapshots:
     # -- states that arrive ----------------------------------------------------------------------
 
     def check_range(self, index: int, part: object, data: memoryview, done: Callable[[bool], object]) -> None:
-        """Tell ``done`` whether range ``index`` matches the ``RangePart`` that came with it."""
+        """Tell ``done`` whether piece ``index`` of a fetched state has the size and checksum in ``part``."""
         where = bounds(self.state_bytes, self._ranges, index)
 
         def check() -> None:
@@ -136,7 +139,7 @@ class Snapshots:
         self._threads.transfer(check)
 
     def stage(self, lineage: Lineage, index: int, data: memoryview) -> None:
-        """Keep a range that has arrived and was checked."""
+        """Store a verified piece of the state that is being fetched, until that state is installed."""
         if lineage not in self._staged:
             self._staged[lineage] = StagedState(self.state_bytes, self._ranges)
         self._staged[lineage].keep(index, data)
@@ -149,7 +152,7 @@ class Snapshots:
         self._staged.pop(lineage, None)
 
     def install(self, step: Step, lineage: Lineage, done: Callable[[], object]) -> None:
-        """Replace the rank's state by the staged one, and call ``done`` on the loop afterwards."""
+        """Overwrite the rank's state with the fetched or restored one, then call ``done`` on the loop."""
         self._state.install(self._staged.pop(lineage), step, lineage, done)
 
     def resources(self) -> dict[str, int]:

@@ -1,7 +1,7 @@
-"""Collects the ranges of a state that this rank is fetching, each in the memory into which it was received.
+"""Collects the pieces (*ranges*) of a state that this rank is fetching, without copying them.
 
-Two donors may send the same range at once, when the first was slow. No two transfers share memory, so what
-was checked cannot change any more, whatever still arrives (!).
+If a donor is slow, a second one may send the same range at the same time. Each transfer therefore has its own
+receive buffer, so that late bytes cannot overwrite a range whose checksum was already verified.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ def check_ranges(size: int, c: CatchUp) -> None:
 
 
 class RangeMemory:
-    """Receive buffers for the ranges of a state of ``size`` bytes.
+    """Allocates receive buffers for a state of ``size`` bytes that is fetched in ``ranges`` pieces.
 
-    The first transfer of each range gets a slice of the block reserved for snapshots, if no checkpoint is
-    using that block. That costs no page faults, no pinning and no further memory. Any other transfer gets a
-    block of its own. The reserved block returns to the pool with its last slice.
+    The first transfer of each piece gets a slice of the buffer preallocated for snapshots, unless a
+    checkpoint is using it. That avoids page faults, pinning and extra memory. Any other transfer gets a new
+    buffer. The preallocated buffer returns to the pool when its last slice is freed.
     """
 
     def __init__(self, pool: Pool, size: int, ranges: int) -> None:
@@ -65,8 +65,7 @@ class RangeMemory:
 
 
 class StagedState:
-    """Holds the ranges that have arrived of a state of ``size`` bytes, which is cut into ``ranges``
-    ranges."""
+    """Collects the pieces of a state of ``size`` bytes that is fetched in ``ranges`` pieces."""
 
     def __init__(self, size: int, ranges: int) -> None:
         self._size = size

@@ -14,11 +14,11 @@ PIECE: Final = 16 << 20  # bytes between checks for cancellation: a few millisec
 
 
 class StateCopy:
-    """Copies ``state()`` into one block of ``pool``. A copying thread calls ``make``; any other thread may
-    call the other methods.
+    """Copies the buffers that ``state()`` returns into one host buffer from ``pool``. A background thread
+    calls ``make`` to run the copy; any other thread may call the other methods.
 
-    order:  the indices of the views to copy first, in the order in which the update changes them
-    save:   copies one view into memory of the host
+    order:  the indices of the buffers to copy first, in the order in which the optimizer changes them
+    save:   copies one buffer into host memory
     """
 
     def __init__(
@@ -89,8 +89,8 @@ class StateCopy:
             self._news.notify_all()
 
     def free(self, view: int) -> None:
-        """Wait until ``view`` is copied and may be changed. For a view that is not in ``order``, wait for the
-        whole copy."""
+        """Wait until state buffer number ``view`` is copied and may be changed. If that buffer has no place
+        in the requested copy order, wait for the whole copy."""
         turn = self._turn.get(view)
         if turn is None:
             return self.result()
@@ -98,7 +98,7 @@ class StateCopy:
             self._news.wait_for(lambda: self.over or self._copied > turn)
 
     def result(self) -> None:
-        """Wait until the whole state may be changed."""
+        """Wait until the copy has finished or was cancelled, after which the state may be changed."""
         with self._news:
             self._all_awaited = True
             self._news.notify_all()

@@ -1,4 +1,4 @@
-"""The background threads of a rank, one for each kind of work that must not wait for another kind."""
+"""Creates a rank's background threads: one each for copies, norms and so on, so that none blocks another."""
 
 from __future__ import annotations
 

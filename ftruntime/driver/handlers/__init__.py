@@ -1,1 +1,1 @@
-"""Carries out the protocol's effects, one topic a file, and reports the results as events."""
+"""Handlers that carry out the actions (effects) which the protocol requests, and report back with events."""

@@ -1,10 +1,9 @@
-"""Pauses a donor's sending of its state around the end of each step, so that it does not slow the job.
+"""Pauses a donor's state transfer around the end of each step, so that it does not slow the job.
 
-From the last gradient to the next launch the job waits for a chain of small messages. Each would queue behind
-ranges of a fetch: in the network, on the control thread, and for a core. Before that, computing hides delays.
-
-A pause begins shortly before the last gradient is expected, so that ranges in flight have drained by then, or
-at the latest with that gradient. It ends shortly after the next launch.
+Between the last gradient and the start of the next step, the job waits for a series of small messages. These
+would queue behind the state transfer in the network, on the control thread and for a CPU core. Earlier in the
+step, computation hides such delays. A pause begins shortly before the last gradient is expected, so that data
+in flight can drain, or at the latest when that gradient is ready. It ends just after the next step starts.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ LAUNCH_S: Final = 1e-3  # for the training thread to take up its work
 
 
 class BulkPause:
-    """Times the pauses. It calls ``pause(True)`` to suspend a donor's work and ``pause(False)`` to resume it,
-    but only while ``serving()`` says that there is such work."""
+    """Pauses a donor's state transfer around the end of each step, by calling ``pause(True)`` and later
+    ``pause(False)``. It does so only while ``serving()`` reports a transfer."""
 
     def __init__(self, loop: Loop, pause: Callable[[bool], None], serving: Callable[[], bool]) -> None:
         self._loop = loop
@@ -34,8 +33,8 @@ class BulkPause:
         self._compute_s = self._credit_s = 0.0
 
     def launched(self) -> None:
-        """Schedule the pause of a step that has just begun, expecting it to compute for as long as the last
-        one."""
+        """Schedule a pause of state transfers for the end of the step that has just begun. The step is
+        assumed to compute for as long as the previous one."""
         self._launched_at = self._loop.now()
         if self._end_timer is not None and self._end_timer.due > self._launched_at + LAUNCH_S:
             self._end_timer.cancel()
@@ -46,14 +45,14 @@ class BulkPause:
             self._begin_timer = self._loop.after(self._compute_s - DRAIN_S, self._begin)
 
     def computed(self) -> None:
-        """Begin the pause now, because the last gradient of the step is ready."""
+        """Pause state transfers now, because the last gradient of the step is ready."""
         self._compute_s = self._loop.now() - self._launched_at
         if self._begin_timer is not None:
             self._begin_timer.cancel()
         self._begin()
 
     def _begin(self) -> None:
-        """Begin a pause, with a timer that ends it, since the round may be waiting for the fetch."""
+        """Pause state transfers, but only until a timer fires, because the round may be waiting for them."""
         if self._end_timer is None and self._serving():
             self._account(PER_SECOND_SENT)
             self._end_timer = self._loop.after(min(LONGEST_S, self._credit_s), self._end)

@@ -1,8 +1,8 @@
-"""Receives, sums and forwards gradient chunks (docs/driver.md).
+"""Receives, sums and forwards gradient chunks in the built-in ring all-reduce (docs/driver.md).
 
-Chunks that are posted together and are neighbours in memory travel *joined*, in one frame with the number of
-the first, and are summed in one call. The protocol still sees them one by one. A chunk that is sent again
-travels alone, so a frame is either new to its receiver or a duplicate, and never partly both (!).
+Chunks that are ready together and adjacent in memory are *joined*: sent in one frame under the first one's
+number, and summed in one call. The protocol still sees them one by one. A resent chunk is never joined, so
+that no frame mixes new chunks with duplicates.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ SLOW_LINK: Final = 512 << 10  # bytes a second at which a joined frame still arr
 
 
 class Posts(f.Effect, frozen=True):
-    """Groups consecutive ``Post`` effects of one round, so that their chunks are handled together."""
+    """Batches consecutive ``Post`` effects (requests to sum or send a chunk) of one round."""
 
     posts: list[f.Post]
 
 
 class _Outgoing:
-    """What one round sends to the right neighbour.
+    """Tracks the chunks that one round sends to the next rank in the ring.
 
-    slots:    the block and the place of the chunk in each send slot, by the slot's index
+    slots:    for each send slot, the buffer that holds its chunk and the chunk's location in it
     fresh:    the lowest chunk number that has never been sent
-    lent_by:  the round's ring, set once a chunk was sent without a copy, so that the socket reads its pages
+    lent_by:  the ring's protocol state; set after a zero-copy send, whose pages the socket may still read
     """
 
     def __init__(self, slot_count: int) -> None:
@@ -51,7 +51,7 @@ class _Outgoing:
 
 
 class Chunks:
-    """Holds the send slots of every open round, and moves the chunks that pass through them."""
+    """Receives, sums and forwards the gradient chunks of the ring all-reduce, for each round in progress."""
 
     def __init__(self, parts: DriverParts) -> None:
         self._parts = parts
@@ -89,7 +89,7 @@ class Chunks:
         return round in self._open
 
     def reconnected(self, peer: Address, reason: str) -> None:
-        """Report to the rings that the connection was replaced and that frames in flight are lost."""
+        """Tell the protocol that the connection to ``peer`` was replaced, so frames in flight were lost."""
         for round in list(self._open):
             self._parts.handle(e.Transient(round, peer[0], reason))
         if not self._open:  # state checksums must be resent too
@@ -189,7 +189,8 @@ class Chunks:
             self._send(round, outgoing, sent)
 
     def _send(self, round: Round, outgoing: _Outgoing, sent: list[tuple[f.Post, Bytes, Spot]]) -> None:
-        """Send chunks in as few frames as possible. A chunk with ``push`` is the last of its frame."""
+        """Send chunks to the next rank in the ring, merging adjacent ones into as few frames as possible. A
+        chunk with the ``push`` flag ends its frame."""
         parts = self._parts
         share = parts.rank.member.shares[round]
         assert share.task.right is not None

@@ -1,4 +1,4 @@
-"""Writes the journal entries of one real rank, from what its device did (design 4)."""
+"""Writes a rank's journal: the log of computations and state changes that the checker verifies (design 4)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ from ftruntime.seams import Ranges
 
 
 class AuditFacts(NamedTuple):
-    """Describes an audited rank's data and parameters, as ``conformance/checker/entries.py`` explains."""
+    """Describes a rank's samples, gradient layout and state parts, so that the checker can compare data and
+    name parameters. ``conformance/checker/entries.py`` gives the format."""
 
     samples: dict[str, str]
     gradients: list[tuple[str, int, int, int]]
@@ -71,7 +72,8 @@ class EventJournal:
         return me.replica, me.incarnation, self._position
 
     def note(self, note: f.Note) -> None:
-        """Record the start of a life, a shrunk layout, or the order to grow, if ``note`` announces one."""
+        """Add a journal entry if ``note`` says that the replica has registered (with its layout, if it runs
+        on fewer GPUs), or that it was told to restart with more GPUs."""
         if note.what == "registered" and self._log is not None:
             replica, life, _ = self._who()
             first = "first" if life == 1 else "restarted"
@@ -196,4 +198,4 @@ def _rows(ranges: Ranges) -> list[list[int]]:
 
 
 def _nothing() -> None:
-    """Stand in for a journal entry where there is no journal."""
+    """Do nothing. This replaces the callback that writes an entry when the rank has no journal."""

@@ -1,4 +1,4 @@
-"""Runs an all-reduce back end outside the protocol, one round after another (docs/driver.md).
+"""Runs an all-reduce back end, such as FTAR or NCCL, for one round after another (docs/driver.md).
 
 A thread of its own calls the back end. So neither the control thread nor the training thread waits for it,
 and a round is summed while its later gradients are still computed.
@@ -26,8 +26,8 @@ FATAL: Final = (ErrorClass.LOCAL_FATAL, ErrorClass.JOB_FATAL)
 
 
 class SumCallbacks(NamedTuple):
-    """The reports of ``ExternalSums``, all called on the loop: ``made`` once its ``card`` can be published,
-    ``summed`` with the result of a round, and ``failed`` when the back end is unusable."""
+    """The callbacks by which the all-reduce thread reports to the event loop: ``made`` when the back end has
+    been created, ``summed`` with each round's outcome, and ``failed`` when the back end is unusable."""
 
     made: Callable[[], object]
     summed: Callable[[Summed], object]
@@ -35,8 +35,8 @@ class SumCallbacks(NamedTuple):
 
 
 class ExternalSums:
-    """Queues rounds for the back end, which ``make`` creates once the rank has registered and has a member
-    id.
+    """Runs each round's all-reduce on a background thread. ``make`` creates the back end, such as FTAR or
+    NCCL, once the rank has registered and has a member id.
 
     card_of:   returns the card that another member has published, or None if there is none yet
     patience:  seconds to wait for a card. The rank fails if the back end ignores ``give_up`` twice as long
@@ -67,13 +67,14 @@ class ExternalSums:
         self._met: dict[MemberId, bytes] = {}
 
     def begin(self, me: MemberId) -> None:
-        """Start the thread that sums, now that the rank has registered as ``me``."""
+        """Start the all-reduce thread, now that the rank has registered as ``me``."""
         self._thread = RankThread(target=self._run, args=(me,), name="ft-sums", daemon=True)
         self._thread.start()
 
     def sum(self, wanted: Summing, here: Set[MemberId], memory: ExternalRound | None = None) -> None:
-        """Queue a round, whose result goes to ``SumCallbacks.summed``. ``here`` names the members that are
-        connected now, even if they were reported lost before. ``memory``, if given, allocates the sums."""
+        """Queue the all-reduce ``wanted``; its outcome goes to ``SumCallbacks.summed``. ``here`` has the
+        members connected now, even if reported lost before. ``memory``, if given, allocates result
+        buffers."""
         self._lost = self._lost - here
         self._news = wanted.news or self._news
         self._inbox.put((wanted, memory))

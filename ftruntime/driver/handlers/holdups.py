@@ -1,9 +1,9 @@
-"""Gathers along a replica's tree what its ranks are doing, so that one line can name a rank that hangs.
+"""Finds a hung rank by gathering what all ranks of a replica are doing, over a tree rooted at the leader.
 
-Once a second each rank sends an ``Answer`` to its parent and an ``Inquiry`` to each child. While nothing is
-late these are empty, and only show that the sender runs. Otherwise the answers merge on their way up, the
-leader judges them (``observe/holdup.py``), and its verdict goes down again: any rank may be the one that ends
-the life, and must then tell the launcher.
+Once a second each rank sends an ``Answer`` to its parent and an ``Inquiry`` to each child. Normally these are
+empty heartbeats. When a rank is late, the answers describe each rank's activity and are merged on their way
+up. The leader picks the culprits (``observe/holdup.py``) and sends them down to all ranks, because whichever
+rank exits first must name them to the launcher.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ class Holdups:
         self._inquiry_tick = self._ticks
 
     def tick(self, patience_s: float) -> None:
-        """Send this second's reports. A rank is late if it has been busy or silent for ``patience_s``."""
+        """Send the once-a-second activity reports to this rank's parent and children. A rank counts as late
+        if it has been busy or silent for ``patience_s``."""
         self._ticks += 1
         asked = self._inquiry or Inquiry(self._host)
         below = [self._below(child, patience_s) for child in self._answers if child in self._store.children]
@@ -96,9 +97,9 @@ class Holdups:
         return Survey(late=silent_s > patience_s, silent=(_silent(child, answer.host, silent_s),))
 
     def _judge(self, survey: Survey) -> None:
-        """Decide at the leader which ranks hold the replica up. Ranks are examined at different moments, so
-        one that is merely on its way can look missing. A verdict therefore counts only when it has come twice
-        in a row, or if a rank is silent, which has lasted for several ticks already."""
+        """Decide at the leader which ranks stall the replica. Ranks are sampled at different moments, so one
+        that is about to enter a collective can look absent from it. The result is therefore accepted only if
+        it is the same twice in a row, or if a rank has sent no report for several seconds."""
         before = self._candidate
         self._candidate = None
         if survey.late or survey.silent:
@@ -109,7 +110,8 @@ class Holdups:
         self.late = survey.late
 
     def _follow(self, inquiry: Inquiry, connected: bool, patience_s: float) -> None:
-        """Adopt the leader's verdict from ``inquiry``, or blame the parent if it has fallen silent."""
+        """Adopt the leader's list of hung ranks from ``inquiry``, or blame the parent rank if it is
+        silent."""
         silent_s = self._ticks - self._inquiry_tick
         above = parent(self._position, self._config.fan_out)
         assert above is not None

@@ -1,4 +1,4 @@
-"""Carries out the effects of a round on the device: computing gradients, measuring sums, and the update."""
+"""Carries out the device work of a round: the gradients, their norm after the all-reduce, and the update."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from .external_sums import ExternalSums
 
 
 class Rounds:
-    """Queues computation and updates for the training thread, and reports progress to the protocol.
+    """Queues gradient computations and optimizer steps, and reports their progress to the protocol.
 
-    external:  the external all-reduce; None: the protocol's ring sums, through ``chunks``
+    external:  the all-reduce back end, such as NCCL; if None, the built-in ring in ``chunks`` is used
     """
 
     def __init__(self, parts: DriverParts, chunks: Chunks, external: ExternalSums | None) -> None:
@@ -50,7 +50,8 @@ class Rounds:
         }
 
     def launch(self, effect: f.Launch) -> None:
-        """Queue work for the training thread, open the round, and report gradients that are reused."""
+        """Start a round's gradient computation and all-reduce. If the gradients of a failed round are reused,
+        report the buckets that are already complete."""
         plan = effect.plan
         config = self._parts.settings.config
         gradients = self._gradients
@@ -79,8 +80,8 @@ class Rounds:
         self._tell_ready(work.round, buckets)
 
     def _tell_ready(self, round: Round, buckets: range) -> None:
-        """Queue a ``BucketReady`` event for each of ``buckets``. They are not delivered at once, because they
-        must follow the events of reused buckets, which may still be queued (!)."""
+        """Queue a ``BucketReady`` event for each of ``buckets``. Delivering them at once could overtake the
+        queued events of earlier buckets, which a retry has reused from the failed round."""
         for bucket in buckets:
             self._parts.soon(e.BucketReady(round, bucket, self._gradients.is_finite(bucket)))
 
@@ -96,7 +97,7 @@ class Rounds:
         self._snapshots.pause_serving(paused)
 
     def _open(self, plan: Plan, task: Task, zeros: bool) -> None:
-        """Open a round in which this rank is a member of the ring."""
+        """Set up this rank's part in the round's all-reduce. With ``zeros``, it contributes only zeros."""
         shape = self._chunks.shape(task)
         if self._external is None:
             self._sums.open(plan.round, shape, task.index, zeros)

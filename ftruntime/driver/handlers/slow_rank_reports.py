@@ -1,4 +1,4 @@
-"""Samples the training thread in a job of one replica, and names its slow ranks (``observe/slow_ranks``)."""
+"""Finds slow ranks in a one-replica job by sampling the training thread's stack (``observe/slow_ranks``)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ SAMPLE_S: Final = 0.25
 
 
 class SlowRankReports:
-    """Finds a replica's slow ranks, on the control thread. The leader passes each change to ``note``."""
+    """Finds a replica's slow ranks, on the control thread. The leader calls ``note`` when that set
+    changes."""
 
     def __init__(
         self, parts: DriverParts, holdups: Holdups, watchdog: Watchdog, note: Callable[[Note], object]

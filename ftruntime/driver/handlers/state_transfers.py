@@ -16,7 +16,7 @@ from .driver_parts import DriverParts, Handlers
 
 
 class StateTransfers:
-    """Sends and receives the ranges of a state outside the ring, at no more than ``settings.bulk_bps``."""
+    """Sends, fetches, saves and restores a rank's whole state. ``settings.bulk_bps`` limits the send rate."""
 
     def __init__(self, parts: DriverParts, checkpoint_writer: CheckpointWriter) -> None:
         self._parts = parts
@@ -44,7 +44,7 @@ class StateTransfers:
         self._snapshots.release(effect.lineage)
 
     def send_range(self, effect: f.SendRange) -> None:
-        """Send a range, within the rate limit of catch-up."""
+        """Send one piece of a state snapshot to a catcher, within the bandwidth limit for catching up."""
         loop = self._parts.loop
         links = self._parts.links
         rate = self._parts.settings.bulk_bps
@@ -66,8 +66,7 @@ class StateTransfers:
     # -- fetched -------------------------------------------------------------------------------
 
     def landing(self, message: m.RangeData, size: int) -> memoryview | None:
-        """Return the memory into which a range is received, or None if this rank is not fetching that
-        state."""
+        """Return the receive buffer for one piece of a state, or None if this rank is not fetching it."""
         target = self._parts.rank.member.staging
         wanted = target is not None and target.lineage == message.lineage
         inside = 0 <= message.index < self._parts.settings.config.catch_up.ranges
@@ -76,7 +75,7 @@ class StateTransfers:
         return self._snapshots.range_memory.take(message.index, size).data
 
     def arrived(self, source: Address, message: m.RangeData, payload: memoryview | None) -> None:
-        """Verify a range in the background, then pass it to the protocol."""
+        """Verify the checksum of a received piece of state in the background, then tell the protocol."""
         data = memoryview(b"") if payload is None else payload
 
         def checked(intact: bool) -> None:
@@ -96,7 +95,7 @@ class StateTransfers:
         self._snapshots.unstage(effect.lineage)
 
     def install(self, effect: f.InstallStaged) -> None:
-        """Replace the rank's state by the staged one, on the training thread."""
+        """Overwrite the rank's state with the fetched or restored one, on the training thread."""
 
         def changed() -> None:
             self._parts.journal.installed(effect.step, effect.lineage)

@@ -66,7 +66,8 @@ class StoreRequests:
         self.handlers: Handlers = {f.StoreCall: self.store_call}
 
     def open(self, until: Step) -> None:
-        """Announce this rank's endpoint, and start the protocol once the replica is assembled."""
+        """Publish this rank's endpoint, and start the protocol once the replica's other ranks have
+        started."""
         parts = self._parts
         settings = self._parts.settings
         address = (settings.replica, settings.position)
@@ -123,7 +124,7 @@ class StoreRequests:
             self._say_once(s.Expire(self._parts.me))
 
     def _say_once(self, request: s.Request) -> None:
-        """Send ``request`` on a connection and loop of its own, so that no other event is handled."""
+        """Send ``request`` to the store on a temporary connection and event loop, so no other event runs."""
         loop = Loop()
         callbacks = StoreCallbacks(lambda call, answer: loop.stop(), None, lambda endpoints: None)
         client = self._dialled(loop, callbacks, (self._replica, self._parts.settings.position))

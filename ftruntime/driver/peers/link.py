@@ -182,7 +182,7 @@ class Link:
             self._connection.pause(paused)
 
     def renew(self) -> None:
-        """Replace the connection; ``reconnected`` or ``lost`` reports the result."""
+        """Close the connection and redial. The callback ``reconnected`` or ``lost`` reports the outcome."""
         if self.state is LinkState.UP:
             self._close()
             self._broke("a fresh connection is wanted")
@@ -280,7 +280,7 @@ class Link:
             self._dial()
 
     def _refuse(self) -> None:
-        """Report a send to an absent peer, once for each absence."""
+        """Report the peer as lost after a send found it unreachable, but only once for each outage."""
         if self.state is LinkState.AWAY and not self._reported and self._endpoint is not None:
             self._report(self._endpoint, "connection refused")
         elif self.state is LinkState.UNKNOWN:

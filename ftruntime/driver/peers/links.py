@@ -1,7 +1,7 @@
-"""Holds all connections of one rank: an outgoing one for each peer and lane, and the incoming ones.
+"""Holds all connections of one rank: two outgoing ones for each peer, and the incoming ones.
 
-Lanes keep large transfers (``bulk``: ranges of a fetch, finished chunks for catchers) from delaying urgent
-ones (``ring``: everything else). Within a lane, frames stay in order.
+The two are called *lanes*. ``bulk`` carries state and all-reduced chunks for catchers, and ``ring`` carries
+everything else, so that large transfers do not delay urgent messages. Within a lane, frames stay in order.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ class Links:
         self._link(to, "bulk" if bulk else "ring").send(frame)
 
     def connect(self, peers: Iterable[Address]) -> None:
-        """Connect to ``peers`` in both lanes, before there is anything to send."""
+        """Open both connections (ring and bulk) to each of ``peers``, before there is anything to send."""
         for peer in peers:
             for lane in ("ring", "bulk"):
                 self._link(peer, lane)
@@ -143,7 +143,7 @@ class Links:
 
     @property
     def settled(self) -> bool:
-        """Whether no connection is being made."""
+        """Whether all attempts to connect or reconnect to peers have ended."""
         return all(
             link.state not in (LinkState.DIALLING, LinkState.REDIALLING) for link in self._links.values()
         )
@@ -207,8 +207,9 @@ class Links:
             connection.send(Frame(Registration(me.incarnation, self.card, joined=True)))
 
     def _close_earlier_connection(self, who: PeerIdentity) -> None:
-        """Close the sender's earlier connection: its late bytes would overwrite newer chunks that are summed
-        already (!). Within a replica this is reported as a loss, since no message may be lost there."""
+        """Close any earlier connection from ``who``, whose late bytes could overwrite chunks that are already
+        summed. A sender in the same replica is then reported as lost, since messages there must not be
+        lost."""
         for connection, former in self._incoming.values():
             if _sender(former) == _sender(who):
                 connection.lose("a fresh connection has taken its place")
@@ -244,5 +245,5 @@ def _turn(lane: str) -> int:
 
 
 def _ignore_reconnection(peer: Address, reason: str) -> None:
-    """Ignore a reconnection of the bulk lane. Lost bulk data is requested again, or leaves a gap that a newer
-    fetch closes."""
+    """Ignore a reset of the connection for catch-up data. The catcher either requests the lost data again, or
+    fetches a newer state that makes it unnecessary."""

@@ -1,11 +1,11 @@
-"""Relays endpoints along a replica's tree, so that only its first rank stays connected to the store.
+"""Relays endpoints down a tree of a replica's ranks, so that only the leader stays connected to the store.
 
-A rank looks up its parent's endpoint in the store, connects to the parent, and only then announces its own
-endpoint. So when the leader has seen all endpoints, the tree stands. A parent sends each child the endpoints
-that its subtree needs: those of the same positions in all replicas. A rank leaves the store when its own
-endpoint has come down the tree, because from then on the leader would restore it to a store that lost it.
+A rank looks up its parent's endpoint in the store, connects to the parent, and only then publishes its own.
+So the tree is fully connected once the leader has seen all endpoints. A parent sends each child the endpoints
+that its subtree needs: those of the same positions in all replicas. A rank disconnects from the store when
+its parent relays its own endpoint: the leader then knows it, and republishes it if the store loses its data.
 
-The same connections carry the surveys by which a replica finds a rank that hangs (``handlers/holdups.py``).
+The same connections carry the activity reports that find a hung rank (``handlers/holdups.py``).
 """
 
 from __future__ import annotations
@@ -169,7 +169,8 @@ class ParentLink:
 
 
 class ChildLinks:
-    """Serves the children of the rank at ``position``."""
+    """Holds a rank's connections to its children in the replica's tree, to relay endpoints and hang
+    checks."""
 
     def __init__(self, position: Position, fan_out: int) -> None:
         self._position = position
