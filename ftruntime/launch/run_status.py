@@ -47,7 +47,7 @@ class RunStatus:
             found = look(at)
         except Unreachable as error:
             found = self._from_files(error)
-        if found.get("finished") and found["status"] in ("running", DEAD):
+        if found.get("finished") and found["status"] in ("running", "ended", DEAD):
             found["status"] = "ended" if found["stops_after"] is None else "stopped"
         _notice_silence(found)
         if self._folder is not None:

@@ -115,7 +115,8 @@ class RankProcess:
         me = self._me
         script = self._script
         self.trainee = trainee
-        self.body = Body(trainee, self._layout, self._feed, script.form)
+        with final_refusals():  # the body checks that the model fits the mesh
+            self.body = Body(trainee, self._layout, self._feed, script.form)
         samples = self._samples(script.samples_per_step, script.accumulation)
         self.config = self._configured(samples, execution.resumes)
         if self.phase.end is not None:

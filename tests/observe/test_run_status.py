@@ -70,8 +70,9 @@ def test_a_dead_job_shows_what_it_has_left(tmp_path):
         (msgspec.structs.replace(steering.stop(training(30)), until=30), "stopped"),
     ],
 )
-def test_a_job_that_has_ended_well_is_no_error(tmp_path, head, word):
-    leave_behind(tmp_path, head)
+@pytest.mark.parametrize("phase", ["running", "done"])
+def test_a_job_that_has_ended_well_is_no_error(tmp_path, head, word, phase):
+    leave_behind(tmp_path, head, lives=[(0, phase), (1, phase)])
     answer = CliRunner().invoke(command.status, [str(tmp_path), "--json"])
     assert (answer.exit_code, json.loads(answer.output)["status"]) == (0, word)
 

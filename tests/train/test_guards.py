@@ -215,6 +215,20 @@ def test_a_refused_argument_is_marked_as_one_that_no_restart_would_mend(given):
 
 
 @pytest.mark.slow
+def test_a_model_that_does_not_fit_its_mesh_costs_no_restart(tmp_path):
+    (tmp_path / "train.py").write_text(
+        "import fthsdp, torch\n"
+        "model = torch.nn.Linear(1, 1)\n"
+        "data = torch.utils.data.DataLoader(torch.ones(4, 1))\n"
+        "fthsdp.Trainer(model, torch.optim.SGD(model.parameters()), data, mesh=fthsdp.replica_mesh(pp=2))\n"
+    )
+    command = [sys.executable, "-m", "fthsdp", "launch", "--replicas", "1", "--ranks", "2", "--", "train.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    assert "2 stages along 'pp' have a parameter weight" in done.stderr
+    assert done.returncode == 1 and "life 1" not in done.stderr
+
+
+@pytest.mark.slow
 def test_a_refusal_of_the_constructor_costs_no_restart_and_is_not_repeated_for_each_replica(tmp_path):
     code = "import fthsdp, torch; fthsdp.Trainer(torch.nn.Linear(1, 1), None, [1], max_norm=-1)"
     command = [sys.executable, "-m", "fthsdp", "launch", "--replicas", "2", "--", "-c", code]
