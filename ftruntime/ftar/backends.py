@@ -74,8 +74,8 @@ def _factory(name: str) -> AllReduceFactory:
 
 
 def _check_system(device: str) -> None:
-    """Check the GPU and compile the native loop. This runs before the rank registers, so that neither a
-    refusal nor the compile time costs the other replicas a round."""
+    """Check the GPU and compile the C++ polling loop. This runs before the rank registers, so that neither a
+    failed check nor the compile time costs the other replicas a round."""
     from .native.loop import library
 
     choice = os.environ.get(LOOP_VARIABLE, "")
@@ -138,7 +138,7 @@ class Platform:
         return NativeLoop.on_nixl(me, device)
 
     def report(self, me: MemberId, device: str) -> None:
-        """Print how this rank's gradients travel, and warn if a GPU has to do without RDMA."""
+        """Print which network transport this rank's all-reduce uses, and warn if a GPU lacks RDMA."""
         from .transport.nixl_wire import ucx_library
 
         rank = f"rank {me.replica}/{os.environ.get('RANK', '0')} ({device} of {socket.gethostname()})"

@@ -1,8 +1,9 @@
 """Runs one rank's FTAR all-reduces: successive rounds, each with its own members (docs/ftar.md).
 
-Slots stay registered and connections stay up between rounds. Slots are reused only when the local kernel has
-ended and their writer has sent Quiet or lost its grant (``grants.py``). A broken connection is renewed only
-between rounds: within one, late bytes of the old connection could overwrite those of the new one (!).
+Slots stay registered and connections stay up between rounds. Receive slots are reused only after the local
+kernel has ended, and the peer that wrote to them has confirmed that its writes are over (``Quiet``) or has
+lost its write permission (``grants.py``). A broken connection is replaced only between rounds: within one,
+late bytes of the old connection could overwrite those of the new one.
 """
 
 from __future__ import annotations
@@ -129,7 +130,8 @@ class Communicator:
 
     @property
     def sets_of_slots(self) -> int:
-        """The number of allocated sets of receive slots: the one in use, spare ones and reserved ones."""
+        """How many sets of receive slots exist: the one in use, spares, and those set aside for late
+        writes."""
         return 1 + len(self.grants.spare) + len(self.grants.reserved)
 
     def meet(self, peer: MemberId, card: bytes) -> None:
@@ -233,9 +235,9 @@ class Communicator:
     # -- a round -------------------------------------------------------------------------------
 
     def _clear_slots(self, retrying: tuple[MemberId, ...], given_up: Callable[[], bool]) -> None:
-        """Wait until no write of an earlier round can reach the receive slots (!), or else replace them.
-        After a failed round, ``retrying`` has the members of the retry; a writer that is not among them is
-        not waited for."""
+        """Wait until no remote write of an earlier round can reach the receive slots, or else switch to other
+        slots. After a failed round, ``retrying`` has the members of the retry; a previous writer that is not
+        among them is not waited for."""
         until = self._clock() + self._quiet
         idle = 0
         while (writer := self.grants.current) is not None:
@@ -287,8 +289,8 @@ class Communicator:
             exchange.held = {number: write.slot for number, write in self._late_writes.items()}
 
     def _connect(self, exchange: Exchange) -> list[Gone]:
-        """Renew broken connections, and ask earlier writers to release reserved slots. Return the peers that
-        cannot be reached."""
+        """Reconnect to peers whose connections broke, and ask writers of earlier rounds whether their writes
+        have ended, so that their slots can be reused. Return the peers that cannot be reached."""
         for peer in {writer.peer for writer in self.grants.awaited} & self._cards.keys():
             if self._has_ended(peer):
                 self._release_dead(peer)
@@ -401,8 +403,9 @@ class Communicator:
         self.wire.tell(peer, Quiet(round, self.me.incarnation))
 
     def _settle_late_write(self, end: Done | Failed) -> None:
-        """Record that a late write has ended. After the last late write of a round, send Quiet, unless one of
-        them failed because its connection broke."""
+        """Record the end of a write that outlasted its round. After the round's last such write, tell the
+        receiver that it may reuse its slots (``Quiet``), unless a broken connection interrupted one of
+        them."""
         if (write := self._late_writes.pop(end.write, None)) is None:
             return
         if is_cut(end):

@@ -1,7 +1,7 @@
-"""The base class for one rank's part in one round, shared by the Python and the native polling loop
-(docs/ftar.md).
+"""The base class that runs one all-reduce round at one rank, with a Python or a C++ polling loop.
 
-In both, the protocol's ``Ring`` decides on timeouts, probes and blame. A subclass moves the chunks.
+The protocol's ``Ring`` state machine handles timeouts, probes silent neighbours, and decides which replica
+caused a failure. A subclass moves the chunks (docs/ftar.md).
 """
 
 from __future__ import annotations
@@ -98,8 +98,7 @@ class Exchange(abc.ABC):
 
     @abc.abstractmethod
     def start(self, now: float) -> None:
-        """Grant the receive slots to the left neighbour. The caller must have made sure that they are
-        free."""
+        """Start the round by letting the left neighbour write into the receive slots, which must be free."""
 
     @abc.abstractmethod
     def launch(self, bucket: int) -> None:
@@ -116,16 +115,16 @@ class Exchange(abc.ABC):
 
     @abc.abstractmethod
     def rest(self, idle: int) -> None:
-        """Wait briefly, after ``idle`` consecutive turns without progress."""
+        """Sleep briefly, after ``idle`` consecutive polls without progress."""
 
     @abc.abstractmethod
     def stop(self) -> bool:
-        """Stop acknowledging chunks, and return whether this rank has all sums."""
+        """Stop acknowledging chunks, and return whether this rank has the complete all-reduce result."""
 
     @property
     @abc.abstractmethod
     def finished(self) -> bool:
-        """Whether this rank and its right neighbour have all sums, and the last acknowledgement was sent."""
+        """Whether this rank and the next in the ring have the full result, and the last ack was sent."""
 
     @property
     @abc.abstractmethod
@@ -135,7 +134,7 @@ class Exchange(abc.ABC):
 
     @abc.abstractmethod
     def _move(self, effect: f.Effect, now: float) -> None:
-        """Carry out an effect of the ring that concerns chunks or credits."""
+        """Carry out a request of the ring's state machine to sum, send or acknowledge chunks."""
 
     def doze(self, wait: Callable[[], bool]) -> bool:
         """Sleep by calling ``wait`` if no bucket's kernel is launched yet, and return whether it slept. After
@@ -143,11 +142,11 @@ class Exchange(abc.ABC):
         return self.ready == 0 and wait()
 
     def replay(self, now: float) -> None:  # noqa: B027
-        """Bring the protocol's ring up to date with the native loop. Without that loop, do nothing."""
+        """Feed the C++ loop's progress into the ring's state machine. Without that loop, do nothing."""
 
     def probed_from(self, peer: MemberId, round: Round, now: float) -> None:
-        """Register a probe from ``peer``, which waits for this rank in a later ``round``. The peer is told
-        which replica holds this rank up, and again if that changes, or it would blame this rank (!)."""
+        """Record that ``peer`` already waits for this rank in a later ``round``. The peer will be kept
+        informed of which replica this rank waits for, so that it does not blame this rank for the delay."""
         self.replay(now)
         self._ahead[peer] = (round, None)
 

@@ -38,10 +38,10 @@ class Writer(NamedTuple):
 
 
 class Grants:
-    """Tracks write access to the receive slots of ``engine`` and to registered sums.
+    """Tracks which peers may still write remotely into this rank's receive slots and output buffers.
 
-    current:  the peer and round to which the slots in use are granted, or None if they are free
-    revoked:  how often slots had to be replaced
+    current:  the peer and round that may write into the slots in use, or None if they are free
+    revoked:  how often the slots were replaced because an old write could still reach them
     """
 
     def __init__(self, engine: Engine, clock: Callable[[], float]) -> None:
@@ -62,8 +62,8 @@ class Grants:
             self.release(dead)
 
     def revoke(self) -> None:
-        """Reserve the current receive slots for their writer's late writes, and switch to other slots. Raises
-        Failure if too many are reserved already."""
+        """Switch to spare receive slots, and set the current ones aside because a peer's delayed writes may
+        still reach them. Raises Failure if too many are set aside already."""
         assert self.current is not None, "the slots are free"
         if len(self.reserved) >= max(RESERVED_SETS, RESERVED_BYTES // self._engine.received.nbytes):
             peers = ", ".join(map(str, sorted({writer.peer for writer in self.reserved})))
@@ -92,10 +92,10 @@ class Grants:
 
     @property
     def awaited(self) -> set[Writer]:
-        """The writers that have reserved slots and are not known to be dead."""
+        """The (peer, round) pairs whose delayed writes still keep slots out of use, except dead peers."""
         return self.reserved.keys() - self.draining.keys()
 
     def is_exposed(self, buffer: torch.Tensor) -> bool:
-        """Whether a write of an earlier round may still land in this buffer of sums."""
+        """Whether a peer's write from an earlier round may still reach the output buffer ``buffer``."""
         held = self._sums.values()
         return any(sums[0].untyped_storage().data_ptr() == buffer.data_ptr() for sums in held if sums)

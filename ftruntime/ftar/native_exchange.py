@@ -106,7 +106,7 @@ class NativeExchange(Exchange):
             self._step(self.ring.handle, now, event.peer.replica, event.word)
 
     def turn(self, now: float) -> bool:
-        """React to the broken connections and mismatches that the loop has reported, and to timers."""
+        """Handle the errors that the C++ loop has reported, and fire due timers. Always returns False."""
         progress = self._progress
         ring = self.ring
         if progress.left_down and ring.left_up:
@@ -136,8 +136,8 @@ class NativeExchange(Exchange):
         self._progress = self._loop.wait(Pace.idle_s * (0.5 if expects_gradient else 2))
 
     def replay(self, now: float) -> None:
-        """Bring the protocol's ring up to date with the loop's counters. The events get the time of the
-        loop's last progress."""
+        """Feed the C++ loop's progress counters into the ring's state machine, as if it had seen each chunk.
+        These events are dated at the loop's last progress."""
         self._progress = progress = self._loop.progress()
         ring = self.ring
         then = now - progress.idle_ns / 1e9
@@ -166,4 +166,4 @@ class NativeExchange(Exchange):
         return self._spec.window.acked(self._geometry.total)
 
     def _move(self, effect: f.Effect, now: float) -> None:
-        """Ignore the effect: the loop has carried it out already, or will as soon as the kernel allows."""
+        """Ignore a request to move chunks: the C++ loop has done it, or will as soon as the kernel allows."""

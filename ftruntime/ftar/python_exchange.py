@@ -33,8 +33,8 @@ from .waiting import flush_failed, rest
 
 
 class PythonExchange(Exchange):
-    """Carries out the ring's effects on the engine and the wire. ``held`` maps each write of an earlier round
-    that is still in flight to the send slot from which it reads."""
+    """Runs one all-reduce round by driving the kernels and the transport from Python. ``held`` maps each
+    write of an earlier round that is still in flight to the send slot from which it reads."""
 
     def __init__(self, engine: Engine, wire: Wire, spec: RoundSpec, now: float) -> None:
         super().__init__(engine, wire, spec, now)
@@ -87,7 +87,7 @@ class PythonExchange(Exchange):
         return self.cut or (self.failure is not None and self.right.replica in self.failure.accused)
 
     def forget(self, end: Done | Failed) -> None:
-        """Record that a write has ended after the round was over, without telling the ring."""
+        """Free the send slot of a write that ended after the round did, without notifying the protocol."""
         slot, _ = self._slot_of.pop(end.write, (-1, -1))
         self._busy.pop(slot, None)
         self.cut |= slot >= 0 and is_cut(end)
@@ -231,8 +231,8 @@ class PythonExchange(Exchange):
             self._writes.append((made_by, post.give, post.push))
 
     def _is_free(self, slot: int) -> bool:
-        """Return whether the kernel may fill send slot ``slot``. It may not while a write from the slot is in
-        flight, even if that chunk is acknowledged (!)."""
+        """Return whether the kernel may fill send slot ``slot``. It may not while a write from that slot is
+        in flight, even if the receiver has already acknowledged the chunk."""
         return slot not in self._busy and slot not in self.held.values()
 
     def _send(self, send: f.Send) -> None:
@@ -254,9 +254,9 @@ class PythonExchange(Exchange):
         return last is not None
 
     def _acknowledge(self, ack: m.Ack) -> None:
-        """Send an acknowledgement, normally as a one-sided credit. A credit may stay in flight until this
-        rank polls again, so a message is used where no later acknowledgement follows: for the last of the
-        round (!), and for one that the neighbour has missed."""
+        """Acknowledge chunks to the left neighbour, normally with a one-sided write. Such a write may not be
+        delivered until this rank polls again. So the round's last acknowledgement, and any repeated one, is
+        sent as a message instead, because no later one would make up for it."""
         again = ack.count == self._credited
         self._credited = ack.count
         say = self._wire.tell if again or ack.count == self.ring.total else self._wire.credit

@@ -25,8 +25,8 @@ class Pace:
 
     @classmethod
     def sleep_s(cls, idle: int, first_s: tuple[float, ...]) -> float:
-        """Return the seconds to sleep after ``idle`` polls in a row that found nothing. ``first_s`` lists the
-        first sleeps, and is ignored if ``idle_s`` was raised."""
+        """Return the seconds to sleep after ``idle`` empty polls in a row. ``first_s`` is the initial
+        back-off schedule. It is ignored if polling was slowed down, as it is on mock GPUs."""
         if cls.idle_s > IDLE_S:
             return min(cls.idle_s, IDLE_S * (1 << min(idle, 12)))
         return first_s[idle] if idle < len(first_s) else IDLE_S
@@ -47,10 +47,10 @@ def check_given_up(given_up: Callable[[], bool]) -> None:
 
 
 def is_there(wanted: Summing, bucket: int) -> bool:
-    """Return whether the gradient of ``bucket`` is ready and its sum may be written.
+    """Return whether the device has computed the gradient of ``bucket``, and its output buffer is free.
 
-    The device must have passed the bucket's events. Until then this rank must answer probes as still
-    computing, and its own timeouts must not start (!). Raises Failure if the device has failed.
+    Until then, this rank must tell waiting neighbours that it is still computing, and must not start its own
+    timeouts. Raises Failure if the device has failed.
     """
     return bucket < wanted.ready and _has_passed(wanted.begins) and _has_passed(wanted.event(bucket))
 
@@ -74,10 +74,11 @@ def as_they_come(wanted: Summing) -> Iterator[int]:
 
 
 def await_gradient(wanted: Summing, bucket: int, idle: int) -> int:
-    """Wait briefly for the gradient of ``bucket``, and return the ``idle`` count for the next call.
+    """Sleep briefly while the gradient of ``bucket`` is not ready; return ``idle`` for the next call.
 
-    Each poll takes the interpreter lock from the training thread, so this sleeps on ``wanted.news``. Device
-    events do not set that, but a bucket that is noticed late delays nothing while the backward pass goes on.
+    Polling would take the GIL from the training thread, so this waits on the event ``wanted.news``.
+    Completion on the device does not set that event, but noticing it late costs nothing while the backward
+    pass runs.
     """
     if wanted.news is None or wanted.ready == len(wanted.sums):
         return rest(idle)

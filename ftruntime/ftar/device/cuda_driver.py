@@ -101,7 +101,7 @@ class Flush(NamedTuple):
     scope: int
 
     def __call__(self) -> int:
-        """Flush for the calling thread's context, and return the driver's status."""
+        """Flush RDMA writes in the calling thread's CUDA context, and return the CUDA status code."""
         return int(self.function(0, self.scope))
 
     @property

@@ -1,13 +1,12 @@
-"""One rank's data plane: its slots, the queue of operations, and the kernels that execute them
-(docs/ftar.md).
+"""The device side of a rank's FTAR all-reduce: its slots, its kernels and their work queue (docs/ftar.md).
 
-The protocol decides which chunk to take and which to give (``Post``), and treats that as done. The kernel
-does it later, so the dependent transfer and acknowledgement wait here for the kernel. To other members this
-looks like a slower link, which the protocol tolerates.
+A queued *operation* consumes a received chunk, produces one to send, or both. The protocol treats it as done
+once it is queued. The kernel runs it later, so the transfer and acknowledgement that depend on it are delayed
+until then. To other members this looks like a slower link, which the protocol tolerates.
 
-A launch serves one bucket. Operations of a later bucket may be requested while the last chunks of an earlier
-one are still arriving. They are held until all operations of the earlier bucket are published, since a launch
-needs consecutive numbers. An earlier bucket never waits for a later one, so this cannot deadlock.
+Each kernel launch serves one bucket, and needs consecutive queue entries. So operations of a later bucket are
+held back until all those of the earlier bucket, whose last chunks may still be arriving, have been handed to
+the kernel. An earlier bucket never waits for a later one, so this cannot deadlock.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ TILE_BYTES: Final = 32 << 10  # a block's tile, as float32: more would not fit i
 
 
 class Engine:
-    """Owns the slots and launches the kernels of one rank. It is made once and serves every round.
+    """Owns a rank's send and receive slots, and launches the kernels that sum chunks, in every round.
 
     slots, chunk_bytes:  the number C and the size S of slots; S is a multiple of 16 bytes
     first:               the number of each bucket's first operation in this round, and one past the last
@@ -93,8 +92,8 @@ class Engine:
         self._warm_up()
 
     def _warm_up(self) -> None:
-        """Launch each kernel variant without operations. A first launch compiles and loads code, for which
-        CUDA waits until every kernel has ended (!), so none may be waiting for the host then."""
+        """Launch each kernel variant once with no work, to compile and load it. CUDA loads code only when all
+        running kernels have ended, so a first launch during a round could deadlock with a waiting kernel."""
         slots = [self.sent.view(self.dtype)] * 4
         for wire in self._constants:
             self._launch(wire, self.sent, self.sent, (0, 0, 0))
@@ -165,9 +164,9 @@ class Engine:
         return self.dtypes[0 if exact else 1]
 
     def buffers(self, bucket: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the gradient and the sums of ``bucket``, which must be ready. A gradient that is not aligned
-        or not padded is copied to the sums and summed in place, because another variant of the kernel must
-        not be loaded now (!)."""
+        """Return the input and output tensors for the all-reduce of ``bucket``, whose gradient must be ready.
+        An unaligned or unpadded gradient is copied to the output and summed in place, because loading another
+        kernel variant during a round could deadlock."""
         own = self._grads[bucket]
         kept = self._sums[bucket]
         size = self._geometry.buckets[bucket]
@@ -179,8 +178,8 @@ class Engine:
         return kept, kept
 
     def ready(self, bucket: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Launch the kernel of ``bucket`` after the device work that this thread has queued. Returns its
-        ``buffers``."""
+        """Launch the kernel of ``bucket`` after the device work that this thread has queued. Return the
+        bucket's gradient tensor and its output tensor."""
         assert bucket == self._launched, "buckets are launched in order"
         self._launched += 1
         own, kept = self.buffers(bucket)
@@ -191,7 +190,8 @@ class Engine:
         return own, kept
 
     def put(self, take: int, give: int) -> int:
-        """Queue an operation that consumes ``take`` and produces ``give`` (-1: none); return its number."""
+        """Queue a kernel operation that consumes received chunk ``take`` and produces outgoing chunk
+        ``give``, where -1 means none. Return the operation's sequence number."""
         bucket = self._bucket(take, give)
         number = self._asked[bucket]
         self._asked[bucket] = number + 1
@@ -203,7 +203,7 @@ class Engine:
         return number
 
     def publish(self, is_free: Callable[[int], bool]) -> None:
-        """Publish queued operations to the kernel, up to the first whose send slot is not free."""
+        """Hand queued operations to the kernel in order, stopping at the first whose send slot is in use."""
         while self._current < len(self._kept):
             waiting = self._kept[self._current]
             while waiting:
@@ -216,21 +216,20 @@ class Engine:
             self._current += 1
 
     def _in_wire_units(self, words: tuple[int, ...]) -> tuple[int, ...]:
-        """Convert an operation's slot offsets to units of the wire's dtype. A unit is a fixed number of
-        elements, so a slot has more units when elements are narrower."""
+        """Rescale the slot offsets in the kernel queue entry ``words`` to the dtype in which chunks are sent.
+        Offsets count groups of a fixed number of elements, so they grow when the elements are narrower."""
         factor = self.item // self.wire_item(self._current)
         return tuple(w * factor if w > 0 and at in (RECEIVED, SENT) else w for at, w in enumerate(words))
 
     def keep(self, bucket: int) -> None:
-        """Queue a copy of the ready ``bucket``'s gradient to its sums, for a round that has only one
-        member."""
+        """Queue a copy of ``bucket``'s gradient to the output buffer, for an all-reduce with one member."""
         size = self._geometry.buckets[bucket]
         if size:
             own = 0 if self._contributing else ZEROS
             self.flags.publish((ABSENT, own, ABSENT, 0, size // self.item, 0))
 
     def is_done(self, number: int) -> bool:
-        """Whether the stores of operation ``number`` are visible system-wide."""
+        """Whether the kernel has finished operation ``number``, and its writes are visible system-wide."""
         return number < self.flags.published and number < self.flags.done
 
     def checksum(self, number: int) -> int:
@@ -247,8 +246,9 @@ class Engine:
         return self.complete_up_to(len(self.first) - 2)
 
     def allocate_slots(self) -> torch.Tensor:
-        """Allocate a set of slots, and wait for queued device work (!). A neighbour's writes are not ordered
-        with that work, so a late device write could overwrite a received chunk."""
+        """Allocate a set of slots, and wait for queued device work. That work may still write to the same
+        memory, and is not ordered with a neighbour's remote writes, so it could overwrite a received
+        chunk."""
         made = allocate(self.slots * self.chunk_bytes, self.device).view(self.slots, -1)
         synchronize_stream(self.device)
         return made
@@ -310,8 +310,8 @@ class Engine:
 
 
 def operations(geometry: Geometry) -> list[int]:
-    """Return the number of operations that a member executes for each bucket: one for each chunk that it
-    originates, and one for each that it receives. A sole member makes a single copy."""
+    """Return, for each bucket, how many kernel operations a ring member runs: one for each chunk that it is
+    the first to send, and one for each that it receives. A ring of one needs a single copy operation."""
     if geometry.members == 1:
         return [int(size > 0) for size in geometry.buckets]
     counts = [0] * len(geometry.buckets)
@@ -323,7 +323,8 @@ def operations(geometry: Geometry) -> list[int]:
 def operation(
     table: Layout, geometry: Geometry, item: int, take: int, give: int, checked: bool
 ) -> tuple[int, ...]:
-    """Return the queue entry (see ``flags.py``) that consumes chunk ``take`` and produces chunk ``give``."""
+    """Return the kernel's queue entry (see ``flags.py``) that consumes received chunk ``take`` and produces
+    outgoing chunk ``give``. Either is -1 if there is none."""
     slot_units = geometry.chunk_bytes // UNIT
     if take < 0:
         spot = table.sent[give]

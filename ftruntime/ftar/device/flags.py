@@ -126,12 +126,13 @@ class Flags:
         return int(self._sums[number % len(self._queue)].sum()) & 0xFFFFFFFF
 
     def abort(self, epoch: int) -> None:
-        """Abort kernels up to ``epoch``. They check between operations and while they wait."""
+        """Tell the kernels launched with an epoch (a count of rounds) of at most ``epoch`` to exit. They
+        check this flag between operations and while they wait."""
         assert epoch >= self._flags[ABORT], "an abort cannot be taken back"
         self._flags[ABORT] = epoch
 
     def skip(self) -> None:
-        """Discard unfinished operations. No kernel may be running."""
+        """Mark all unfinished operations in the kernel's queue as over. No kernel may be running."""
         self._over = self.published
 
     def _order(self) -> None:

@@ -47,8 +47,8 @@ def _function(kernel: Any) -> Any:
 
 
 def _rewrite_all(names: dict[str, Any]) -> None:
-    """Rewrite all functions that a kernel may call, in advance. Rewriting adds names to modules, while each
-    call of such a function, on any thread, iterates over its module's names."""
+    """Have Triton's interpreter convert all functions that a kernel may call, in advance. Converting one
+    later would add names to its module while a call on another thread iterates over those names."""
     for value in [*names.values(), *vars(standard).values()]:
         if isinstance(value, interpreter.InterpretedFunction):
             value.rewrite()

@@ -1,9 +1,8 @@
-"""Makes all of a round's calls to the device: event queries, kernel launches, and the wait for kernels to
-end.
+"""Makes an all-reduce's CUDA calls on a separate thread: event queries, launches and the wait for kernels.
 
-Any CUDA call can block while another thread synchronises the device, which waits for FTAR's kernel, which
-waits for the polling loop. So these calls have a thread of their own, and nothing that feeds or aborts a
-kernel waits for that thread (!). Where a CPU does the kernel's work no thread is needed.
+If the polling loop made these calls, it could deadlock: any CUDA call can block while another thread
+synchronises the device, which waits for FTAR's kernel, which waits for the polling loop. So no code that
+feeds or aborts a kernel may wait for this thread. On a CPU no thread is needed.
 """
 
 from __future__ import annotations
@@ -63,8 +62,9 @@ class KernelLauncher:
             raise failure(ErrorClass.TRANSIENT, reason)
 
     def doze(self) -> bool:
-        """Wait up to ``DOZE_S`` until another bucket is ready to launch or has been launched. Returns False
-        at once if all buckets are launched, or if the round has no ``Summing.news`` to wait for."""
+        """Wait up to ``DOZE_S`` until another bucket is ready to launch or has been launched. Return False at
+        once if all buckets are launched, or if the all-reduce request has no event that signals new
+        buckets."""
         assert self._round is not None, "no round has begun"
         wanted = self._round[0]
         if wanted.news is None or self.launched == len(wanted.sums):

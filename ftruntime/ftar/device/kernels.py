@@ -1,9 +1,9 @@
-"""The Triton kernel that executes the operations of one gradient bucket (docs/ftar.md).
+"""The Triton kernel that sums the chunks of one gradient bucket in the ring all-reduce (docs/ftar.md).
 
-Each thread block does its own tiles of every operation, and reports progress to the host, so blocks never
-wait for one another. An operation reads what was received, adds the own share, and stores the result in a
-send slot, among the sums, or both. Sums are made in float32 and rounded once to the type of the slots, as the
-reference (``ftruntime/driver/ring_bytes.py``) does. Slots have the type of the gradients, or bfloat16.
+The host queues an operation for each chunk: read the received chunk, add this rank's gradient, and store the
+result in a send slot, in the output buffer, or both. Each thread block handles its own tiles and reports to
+the host, so blocks never wait for one another. Values are added in float32 and rounded once to the slots'
+dtype (the gradients' or bfloat16), as in the reference, ``ftruntime/driver/ring_bytes.py``.
 
 With TRITON_INTERPRET=1 the same kernel runs on CPU tensors (``interpreted.py``).
 """
@@ -91,7 +91,7 @@ def broadcast_from(values, lane, which):
 
 @device
 def read_flags(flags, lane):
-    """Read the host's flags TAIL, ABORT and PULSE."""
+    """Read the host's flags: the number of queued operations, the last aborted epoch, and its heartbeat."""
     line = tl.load(flags + lane, mask=lane <= PULSE, other=0, volatile=True)
     return (
         broadcast_from(line, lane, TAIL),
@@ -217,8 +217,8 @@ def reduce_bucket(
     THREADS: tl.constexpr,  # threads in a block
     WORD: tl.constexpr,  # the unsigned type as wide as an element of a slot
 ):
-    """Execute operations ``first`` to ``end`` - 1, each as soon as it is published. The kernel ends early if
-    ``epoch`` is aborted."""
+    """Sum one bucket's chunks by running entries ``first`` to ``end`` - 1 of ``queue``, each as soon as the
+    host has written it. The kernel ends early if the host aborts this round (``epoch``)."""
     block = tl.program_id(0) + block0
     lane = tl.arange(0, THREADS)
     op = first

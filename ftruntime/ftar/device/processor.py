@@ -1,6 +1,6 @@
-"""The data plane without a GPU: a CPU thread carries out the kernel's operations with torch.
+"""Does the work of FTAR's reduction kernel on a CPU thread with torch, for ranks without a GPU.
 
-It reads the same queue and the same flags as ``kernels.reduce_bucket``, and gives the same bits.
+It reads the same queue and flags as ``kernels.reduce_bucket``, and its results are bitwise equal.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class CpuStream:
     def launch(
         self, kernel: Any, blocks: int, arguments: tuple[Any, ...], constants: Mapping[str, Any]
     ) -> None:
-        """Queue a launch for the thread. It implements the operations itself, and ignores ``kernel``."""
+        """Queue the reduction of a bucket for the CPU thread, which uses torch and ignores ``kernel``."""
         assert blocks == 1, "one thread is one block"
         with self._lock:
             self._running += 1

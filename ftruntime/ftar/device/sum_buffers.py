@@ -35,10 +35,10 @@ def allocate(size: int, device: torch.device) -> torch.Tensor:
 
 
 class SumBuffers:
-    """A thread-safe pool of at most ``MAX_BUFFERS`` sum buffers on ``device``.
+    """A thread-safe pool of at most ``MAX_BUFFERS`` output buffers for all-reduces on ``device``.
 
-    A GPU gets none unless ``on_gpu_too`` is set, and then all of them in the first round. Allocated after a
-    failure, one might not fit, and then every survivor would run out of memory at once.
+    On a GPU the pool stays empty unless ``on_gpu_too`` is set, and then allocates all buffers at first use. A
+    buffer allocated only after a failure might not fit, and all survivors would run out of memory at once.
     """
 
     def __init__(self, device: torch.device, on_gpu_too: bool = False) -> None:
@@ -64,7 +64,8 @@ class SumBuffers:
             return [buffer[start : start + padded(size)] for start, size in zip(starts, sizes, strict=True)]
 
     def buffer_of(self, sums: Sequence[torch.Tensor], sizes: Sequence[int]) -> torch.Tensor | None:
-        """Return the pool's buffer in which ``sums`` lie as ``take(sizes)`` would place them, or None."""
+        """Return the pool's buffer if ``sums`` are views of one, laid out as by ``take(sizes)``; else
+        None."""
         placed = zip(sums, offsets(sizes), sizes, strict=False)
         bases = {tensor.data_ptr() - start for tensor, start, size in placed if size}
         return next((buffer for buffer, _ in self._buffers if bases == {buffer.data_ptr()}), None)

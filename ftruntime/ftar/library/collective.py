@@ -1,12 +1,11 @@
-"""An all-reduce on a collective library, for clusters that prefer NCCL. It has the interface of
-``Communicator`` (docs/ftar.md).
+"""A fault-tolerant all-reduce on NCCL or gloo, with the interface of FTAR's ``Communicator`` (docs/ftar.md).
 
-A collective cannot identify a member that stalls, and a group has a fixed set of members. So members meet
-before each round (``rendezvous``), which identifies absent ones and costs a few round trips. The group is
-aborted and rebuilt whenever a round fails at any member or the members change.
+A collective cannot identify a member that stalls, and a process group has fixed members. So each round begins
+with a rendezvous, which identifies absent members and costs a few round trips. The group is aborted and
+rebuilt whenever a round fails at any member or the members change.
 
-A round succeeds at a member only when every member has all sums (!): a final one-element collective starts
-once the local sums are complete. So one crash after a commit does not lose the step.
+Each round ends with a one-element collective as a barrier, so it succeeds only when every member has the full
+result. One crash after a commit therefore cannot lose the step.
 """
 
 from __future__ import annotations
@@ -56,11 +55,11 @@ class Library(Protocol):
 
 
 class Nccl:
-    """Sums with NCCL, on one GPU for each member. Its groups can be aborted, and never end the process.
+    """Creates abortable NCCL process groups, with one GPU for each member, whose errors kill no process.
 
-    They run without torch's watchdog (!). When that thread sees a timeout or an error, it sleeps for a minute
-    and sets a flag of the whole process, after which the monitor of the replica's own group aborts the
-    process. ``Collective`` keeps the deadline instead.
+    The groups run without torch's watchdog thread, and ``Collective`` enforces the timeout instead. On a
+    timeout or an error, that watchdog would sleep for a minute and then set a process-wide flag, which makes
+    the monitor of the replica's own process group abort the process.
     """
 
     aborts = True
@@ -179,8 +178,8 @@ class Collective:
         self._rendezvous.know(peer, card)
 
     def all_reduce(self, wanted: Summing) -> None:
-        """Sum the gradients of one round (see ``AllReduce``). It returns when all members have the sums, and
-        raises Failure otherwise. The current stream must wait for all events."""
+        """All-reduce one round's gradients (see ``AllReduce``). Return when all members have the result, or
+        raise Failure. The current stream must wait for the device events in ``wanted``."""
         assert wanted.round > self._met[0], f"round {wanted.round} after round {self._met[0]}"
         alone = len(wanted.members) == 1
         whole = False
@@ -307,7 +306,7 @@ def _set_timeout(group: Group, seconds: float) -> None:
 
 @contextlib.contextmanager
 def _temporary_variable(name: str, value: str) -> Iterator[None]:
-    """Set an environment variable for one call of torch. Other groups must not see it (!)."""
+    """Set an environment variable only inside the block, so that other process groups do not read it."""
     before = os.environ.get(name)
     os.environ[name] = value
     try:

@@ -33,8 +33,8 @@ WORDS = re.compile(rf"({GROUPS})?(\d+)/")  # keys of a round, or of its group
 
 
 class Rendezvous:
-    """Serves this member's store, and connects to the stores of the others. ``card`` has the connection
-    details of this member's store."""
+    """Lets the members of a round wait for each other in a TCPStore. It serves this member's store, whose
+    address is in ``card``, and connects to those of the others."""
 
     def __init__(self, me: MemberId, host: str) -> None:
         self._me = me
@@ -107,7 +107,7 @@ class Rendezvous:
             store.set(f"{round}/submitted/{self._me}", "")
 
     def accuse_late(self, round: Round, members: tuple[MemberId, ...]) -> None:
-        """Raise a Failure that accuses the members that have not ``submitted``, if there are any."""
+        """Raise a Failure that blames the members that have not issued all their all-reduces, if any."""
         with self._asking(members[0]) as store:
             late = [member for member in members if not store.check([f"{round}/submitted/{member}"])]
         if late:
@@ -144,9 +144,9 @@ class Rendezvous:
             idle = rest(idle)
 
     def _delete_old_keys(self, round: Round, group: Round) -> None:
-        """Delete keys older than the last round that met here, successful or not (!): a member that is late
-        for that round may still read its keys. A library may read a group's keys for as long as the group
-        exists, so only those older than ``group`` are deleted."""
+        """Delete the rendezvous keys of old rounds from this member's store. The previous round's keys stay,
+        even if it failed, because a late member may still read them. So do those of the process group created
+        in round ``group``, which NCCL or gloo may read for as long as that group exists."""
         for key in self._own.list_keys():
             said = WORDS.match(key)
             if said is not None and int(said[2]) < (group if said[1] and group else self._last):

@@ -80,8 +80,8 @@ class Progress(NamedTuple):
 
 
 class Costs(NamedTuple):
-    """The time that the polling thread has spent so far. The first two fields are elapsed time, and count
-    only turns in which a round advanced."""
+    """The time that the C++ polling thread has spent so far. ``loop_ns`` and ``transport_ns`` are wall time
+    in polls that made progress, and ``thread_ns`` is its total CPU time."""
 
     loop_ns: int  # in the loop's own code, which on a CPU includes the additions
     transport_ns: int
@@ -111,7 +111,7 @@ def _call(name: str, *arguments: Any) -> int:
 
 
 class NativeLoop:
-    """A polling thread with a transport of its own. Make one with ``on_nixl`` or ``in_memory``."""
+    """A C++ thread that moves all-reduce chunks over its own transport. See ``on_nixl`` and ``in_memory``."""
 
     def __init__(self, handle: int, device_index: int = 0) -> None:
         _call("pace", int(Pace.idle_s * 1e9))
@@ -165,8 +165,8 @@ class NativeLoop:
     def begin(
         self, setup: Setup, chunks: bytes, buckets: Sequence[tuple[int, int]], left_card: bytes
     ) -> None:
-        """Begin a round. ``chunks`` is a ``chunk_table``. ``buckets`` has, for each bucket, its offset in the
-        registered sums and the bytes of an element on the wire."""
+        """Start an all-reduce round in the C++ loop. ``chunks`` comes from ``chunk_table``. ``buckets`` has
+        each bucket's offset in the registered output buffer, and its bytes per element as sent."""
         _call("begin", self._handle, _packed(setup), chunks, _packed(buckets), left_card, len(left_card))
 
     def add_bucket(self, round: Round, own: torch.Tensor, kept: torch.Tensor) -> None:
@@ -186,13 +186,13 @@ class NativeLoop:
         return self.wait(0.0)
 
     def costs(self) -> Costs:
-        """Return the time that the polling thread has spent. Turns are timed only from the first call on."""
+        """Return the time that the polling thread has spent. The first call turns the timing of polls on."""
         words = (ctypes.c_int64 * len(Costs._fields))()
         _call("costs", self._handle, words)
         return Costs(*words)
 
     def end(self) -> None:
-        """End the round: the loop publishes, posts and acknowledges nothing more for it."""
+        """End the round: the C++ loop queues no more kernel work, writes or acknowledgements for it."""
         _call("end", self._handle)
 
     def outcome(self, round: Round) -> NativeOutcome:
@@ -219,8 +219,8 @@ def _packed(rows: Sequence[Any]) -> bytes:
 
 @functools.lru_cache(maxsize=64)
 def chunk_table(geometry: Geometry, index: int) -> bytes:
-    """Return the packed table of ring member ``index``, with one ``Chunk`` of native_round.h for each chunk
-    number."""
+    """Return the bucket, ring step and byte range of each chunk that ring member ``index`` sends and
+    receives, packed as an array of the C++ struct ``Chunk`` (native_round.h)."""
     table = layout(geometry, index)
     per_step = [piece.per_step for piece in geometry.pieces for _ in range(piece.per_step * geometry.steps)]
     return _packed(

@@ -64,7 +64,7 @@ def guard() -> ctypes.CDLL:
 
 
 def require_guarded(has_agent: bool) -> None:
-    """Raise ConfigError unless a nixl agent was created, and ``libfabric_guard.cpp`` covers its endpoints."""
+    """Raise ConfigError unless nixl started, with the timeouts of ``libfabric_guard.cpp`` in effect."""
     if not (has_agent and guard().ftar_guarded_endpoints()):
         raise ConfigError(
             "nixl's libfabric plug-in has not started, or another library has loaded libfabric for the whole "

@@ -42,8 +42,8 @@ class Process(msgspec.Struct, frozen=True, array_like=True):
 
 
 class MemberCard(msgspec.Struct, frozen=True):
-    """A member's connection details for its wire and its native loop. ``loop_version`` is 0 if the member has
-    no native loop."""
+    """A member's connection details for the Python transport (``wire``) and for the C++ polling loop
+    (``loop``). ``loop_version`` is 0 if the member has no C++ loop."""
 
     wire: bytes
     process: Process

@@ -33,8 +33,8 @@ class _Link:
 
 
 class Credits:
-    """Writes and reads the credits of ``replica`` through nixl's ``agent``. ``address`` is where other
-    members find its cells."""
+    """Sends and receives chunk acknowledgements (credits) as 8-byte remote writes through nixl's ``agent``.
+    ``address`` is the start of the array into which other members write theirs."""
 
     def __init__(self, agent: Any, replica: int) -> None:
         self._agent = agent
@@ -49,7 +49,8 @@ class Credits:
         self._links: dict[MemberId, _Link] = {}
 
     def give(self, peer: MemberId, agent: str, address: int, ack: Ack) -> None:
-        """Deliver ``ack``, or a later one, to ``peer``, whose cells are at ``address`` of ``agent``."""
+        """Write ``ack`` into ``peer``'s credit array at ``address``. A later ack may replace an unsent
+        one."""
         link = self._links.get(peer)
         if link is None:
             link = self._links[peer] = _Link(self._write(peer, agent, address))
@@ -86,7 +87,7 @@ class Credits:
         return Ack(word >> BITS, peer.incarnation, word & (1 << BITS) - 1)
 
     def forget(self, peer: MemberId) -> None:
-        """Release the write to ``peer``, whose connection has ended or changed."""
+        """Free the nixl transfer handle for credits to ``peer``, whose connection has ended or changed."""
         link = self._links.pop(peer, None)
         if link is not None:
             link.write.release()

@@ -1,5 +1,5 @@
-"""A wire on NVIDIA's nixl. It makes one-sided writes over RDMA if the host has an RDMA NIC, and otherwise
-over shared memory or TCP.
+"""FTAR's transport on NVIDIA's nixl. It makes one-sided writes over RDMA if the host has an RDMA NIC, and
+otherwise over shared memory or TCP.
 
 Observed behaviour of nixl 1.5.1 with its UCX back end, and how it is handled (see also ``libfabric.py``):
 
@@ -120,8 +120,8 @@ class _Stream:
 
 
 class NixlWire:
-    """The nixl wire of member ``me``. ``sent`` and ``received`` are its slots, as byte tensors of shape
-    [slots, chunk bytes] in host or device memory.
+    """Moves the chunks and messages of ring member ``me`` with nixl. ``sent`` and ``received`` are its send
+    and receive slots, as byte tensors of shape [slots, chunk bytes] in host or device memory.
 
     Raises WireError when nixl is missing, or cannot register the slots.
     """
@@ -281,8 +281,8 @@ class NixlWire:
             self._events.append(Heard(self._written, ack))
 
     def feel(self, peer: MemberId) -> None:
-        """Send a ping, which fails if ``peer`` was killed. Pings are not numbered (!): many go to a peer that
-        may not poll for long, and they must not displace messages there."""
+        """Send a ping, which fails if ``peer`` was killed. Pings have no sequence number, because they can
+        pile up at a peer that is not polling, and must not push real messages out of its reorder buffer."""
         known = self._peers.get(peer)
         if known is not None:
             self._notify(peer, known, PING)
@@ -391,8 +391,8 @@ class NixlWire:
         self._update_card(received)
 
     def _register(self, slots: torch.Tensor) -> None:
-        """Register ``slots`` once, and keep them registered until ``close`` (!). Revoked slots are reused
-        later, and a neighbour that knows them refuses a card with a different key for the same memory."""
+        """Register ``slots`` with nixl once, until ``close``. Replaced slots are reused later, and
+        registering them again would change their remote key, which a neighbour that knows them rejects."""
         at = slots.data_ptr()
         if at not in self._registered:
             self._registered[at] = slots, self._agent.register_memory(slots)

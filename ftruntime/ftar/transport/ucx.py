@@ -56,7 +56,8 @@ def configure() -> None:
 
 
 def transports(library: Path) -> list[Transport]:
-    """Ask the UCX in ``library`` what it can use under the current settings. Raises ConfigError."""
+    """Return the transports that the UCX ``library`` can use with the current settings. Raises
+    ConfigError."""
     try:
         ucp = ctypes.CDLL(str(library))
     except OSError as error:

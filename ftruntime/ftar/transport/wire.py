@@ -22,8 +22,8 @@ from ftruntime.protocol.messages import Ack, Chunk, Join, Probe, Waiting
 
 
 class Quiet(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
-    """Tells the right neighbour of ``round`` that no write of that round will touch its granted slots any
-    more."""
+    """Tells the next rank in the ring that all of the sender's writes of ``round`` have ended, so that it may
+    reuse its receive slots."""
 
     round: Round
     incarnation: Incarnation
@@ -90,8 +90,8 @@ class Wire(Protocol):
         """Send a small message, in order with others to ``peer``. It is dropped if the peer is gone."""
 
     def credit(self, peer: MemberId, ack: Ack) -> None:
-        """Send an acknowledgement. Unlike with ``tell``, only the last of consecutive credits must be
-        delivered, and none twice. Delivery may wait until this rank polls again."""
+        """Acknowledge consumed chunks to ``peer``. Of consecutive acknowledgements only the last must arrive,
+        and none may arrive twice. Delivery may wait until this rank polls again."""
 
     def feel(self, peer: MemberId) -> None:
         """Ping ``peer``, so that its death is detected soon even without writes to it."""

@@ -1,6 +1,6 @@
-"""Maps a transport's status to one of the four error classes (design 3.4).
+"""Classifies a transport error as transient, a lost peer, fatal to the rank or fatal to the job.
 
-An unknown status counts as a lost peer: the round fails and the rank votes no, so no doubtful result is used.
+An unknown status counts as a lost peer: the round fails, so no doubtful result is used (design 3.4).
 """
 
 from __future__ import annotations
@@ -61,8 +61,8 @@ def error_class(status: str) -> ErrorClass:
 
 def is_dead(status: str, replaced: bool = False) -> bool:
     """Return whether the transport's error ``status`` proves that the peer's process has ended, so that it
-    can no longer write into this rank's memory (!). A lost connection proves that only if the peer was
-    ``replaced``, because a replica's next life starts after the previous one has ended."""
+    can no longer write into this rank's memory. A lost connection proves that only if the peer's replica has
+    since restarted (``replaced``), because a new life starts only after the previous one has ended."""
     return _name(status) in DEAD or (replaced and error_class(status) is ErrorClass.PEER_LOST)
 
 
