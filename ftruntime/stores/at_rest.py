@@ -31,7 +31,7 @@ SKEW_S: Final = 60.0  # the most by which the clocks of this host and of the fil
 
 
 class Pulse(msgspec.Struct, frozen=True):
-    """The content of the file ``pulse``: the server's host, and the newest report of each source."""
+    """The store server's heartbeat file: its host name, and the latest status report of each sender."""
 
     host: str = ""
     reports: tuple[Report, ...] = ()
@@ -94,7 +94,7 @@ def change_head(folder: Path, change: Callable[[Head | None], Head]) -> Head:
 
 
 def _pulse(folder: Path) -> Pulse:
-    """Return the content of ``pulse``, or an empty one if this release cannot read it."""
+    """Read the server's heartbeat file. Return an empty ``Pulse`` if it is unreadable or too new a format."""
     try:
         pulse = msgspec.msgpack.decode((folder / PULSE).read_bytes(), type=Pulse)
     except (OSError, msgspec.MsgspecError):

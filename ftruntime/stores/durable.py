@@ -1,4 +1,4 @@
-"""Keeps a job's head, records and leases on disk. A change is in the write-ahead log before it is seen."""
+"""Keeps a job's head, records and leases on disk. Each change is logged before any client sees it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CHANGING = (store.Cas, store.Put, store.Renew, store.Expire)
 
 
 class LoggedRequest(msgspec.Struct, frozen=True, array_like=True, tag="Carried"):
-    """A request that changed something, and when (seconds of the store's clock)."""
+    """A write-ahead log entry: a request that changed the store, and the store's time then, in seconds."""
 
     time: float
     request: store.Cas | store.Put | store.Renew | store.Expire
@@ -44,7 +44,7 @@ _decode = msgspec.msgpack.Decoder(Snapshot | LoggedRequest | LoggedEndpoint | Lo
 
 
 class DurableRegister:
-    """A register and the ranks' endpoints, stored in ``folder``, which is locked until ``close``.
+    """Keeps a job's head, records, leases and endpoints in ``folder``, which is locked until ``close``.
 
     Changes are buffered until ``commit`` makes them durable: send no reply before that.
     history: never compact the log, so that ``history_of`` can read all changes. The folder keeps this setting
@@ -128,8 +128,8 @@ def history_of(folder: Path) -> Iterator[LoggedRequest]:
 
 
 def register_in(folder: Path) -> Register:
-    """Return the register that the log in ``folder`` describes, without locking or changing the folder.
-    Raises DamagedLog and OSError."""
+    """Replay the write-ahead log in ``folder``, without locking or changing it, and return the resulting
+    head, records and leases. Raises DamagedLog and OSError."""
     path = folder / LOG
     register = Register()
     for record in _decoded(each_record(path), path):
@@ -142,7 +142,7 @@ def register_in(folder: Path) -> Register:
 
 
 def _decoded(bodies: Iterable[bytes], path: Path) -> Iterator[Snapshot | LoggedRequest | LoggedEndpoint]:
-    """Decode records into single changes. Raises DamagedLog."""
+    """Decode write-ahead log records and yield each change, unpacking batches. Raises DamagedLog."""
     for body in bodies:
         try:
             record = _decode(body)

@@ -57,7 +57,7 @@ def _broadcast(reply: Reply, guests: Iterable[_Guest], out: Outbox) -> None:
 
 
 class EmbeddedStore:
-    """Serves the register in ``folder`` at ``host``:``port`` (0: any free port; see ``endpoint``).
+    """Serves the consensus store kept in ``folder`` at ``host``:``port`` (0: any port; see ``endpoint``).
 
     Raises DamagedLog, and OSError when the folder or the address is unavailable.
     """
@@ -147,7 +147,7 @@ class EmbeddedStore:
         self._arm()
 
     def _carry_out(self, guest: _Guest, message: Request, now: float, out: Outbox) -> None:
-        """Execute ``message``. Its answer goes into ``out`` before the changes that it has made."""
+        """Execute a client's ``message``. Add the reply to ``out``, followed by any events for watchers."""
         if isinstance(message, StoreRequest):
             answer = self._durable.execute(message.request, now)
             out[guest].append(Frame(StoreReply(message.call, answer)))

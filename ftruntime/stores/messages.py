@@ -11,7 +11,7 @@ from ftruntime.wire import Endpoint
 
 
 class StoreRequest(msgspec.Struct, frozen=True, array_like=True, tag="Ask"):
-    """Carry out ``request``. ``StoreReply`` has the same ``call``, and is sent once the change is durable."""
+    """A client's request. The reply has the same ``call`` id, and is sent once any change is durable."""
 
     call: int
     request: store.Read | store.Cas | store.Put | store.Renew | store.Expire
@@ -70,7 +70,7 @@ class Publish(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class StatusRequest(msgspec.Struct, frozen=True, array_like=True, tag="Look"):
-    """Request the register's content and the published reports; answered by ``StatusReply``."""
+    """Asks the store for the head, records, leases and status reports. It answers with ``StatusReply``."""
 
 
 class StatusReply(msgspec.Struct, frozen=True, array_like=True, tag="Looked"):

@@ -25,7 +25,7 @@ class Unsealed(StoreUnavailable):
 
 
 class Seal:
-    """Seals values with the job's ``token``."""
+    """Signs and verifies stored values with a MAC that is keyed by the job's ``token``."""
 
     def __init__(self, token: bytes) -> None:
         self._token = token
@@ -34,7 +34,7 @@ class Seal:
         return self._mark(key, body) + body
 
     def open(self, key: str, value: bytes) -> bytes:
-        """Verify a sealed value and return its body. Raises Unsealed."""
+        """Verify the MAC at the start of ``value``, and return the rest. Raises Unsealed if it is wrong."""
         mark, body = value[:SIZE], value[SIZE:]
         if not hmac.compare_digest(mark, self._mark(key, body)):
             raise Unsealed(

@@ -17,7 +17,7 @@ class StoreUnavailable(Exception):
 
     @property
     def reason(self) -> str:
-        """The error's message, in the form that a client shows as ``Client.reason``."""
+        """The error's message, which a store client reports as the reason why the store is unavailable."""
         return str(self)
 
 
@@ -49,8 +49,8 @@ class Client(Protocol):
         """Submit ``request``. If the store is unavailable, it stays unanswered."""
 
     def announce(self, seat: RankEndpoint) -> None:
-        """Publish where a rank listens, and again whenever the store has restarted. A replica's leader also
-        announces all its other ranks, so an endpoint that the store is known to have need not be sent."""
+        """Publish a rank's endpoint, now and after each restart of the store. An endpoint that the store is
+        known to have need not be sent, which matters because a leader announces those of all its ranks."""
 
     def publish(self, report: Report) -> None:
         """Keep ``report`` for ``fthsdp status``; it may be lost."""

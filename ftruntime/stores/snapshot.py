@@ -23,7 +23,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, tag=True):
     seats: tuple[RankEndpoint, ...] = ()
 
     def restored(self) -> tuple[Register, Seats]:
-        """Return a register and the ranks' endpoints with this content. Its leases start at time 0."""
+        """Rebuild the store's state and the ranks' endpoints from this snapshot. Leases start at time 0."""
         register = Register()
         register.head = self.head
         register.records = {r.member: r for r in self.records}

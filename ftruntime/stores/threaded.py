@@ -27,7 +27,8 @@ LAST_REST_S: Final = 1.0
 
 
 class Backend(Protocol):
-    """A blocking store. Methods raise StoreUnavailable; ``watch`` runs on its own thread."""
+    """The interface of a store with blocking calls, which raise StoreUnavailable if they fail. ``watch`` is
+    called on a separate thread."""
 
     def watch(self) -> Iterator[Changed | RankEndpoints | CurrentState]:
         """Yield changes until the watch breaks; it is then called again. The first message signals that the
@@ -43,14 +44,14 @@ class Backend(Protocol):
         """Keep ``report`` for ``fthsdp status``."""
 
     def look(self) -> tuple[store.View, tuple[Report, ...]]:
-        """Return the register's content and the published reports."""
+        """Return the job's head, records and leases, and the published status reports."""
 
     def close(self) -> None:
         """Make blocked calls return soon. Called from any thread."""
 
 
 class ThreadedClient:
-    """Implements ``seam.Client`` on top of ``backend``."""
+    """A non-blocking store client that runs the blocking calls of ``backend`` on background threads."""
 
     def __init__(self, loop: Loop, callbacks: StoreCallbacks, backend: Backend) -> None:
         self._loop, self._callbacks, self._backend = loop, callbacks, backend
@@ -92,7 +93,7 @@ class ThreadedClient:
         self._backend.close()
 
     def look(self) -> tuple[store.View, tuple[Report, ...]]:
-        """Return the store's content and reports. Unlike the rest, it blocks and raises StoreUnavailable."""
+        """Return the store's content and status reports. This call blocks, and raises StoreUnavailable."""
         return self._backend.look()
 
     def _later(self, kind: type, act: Callable[[], object]) -> None:
@@ -136,8 +137,8 @@ class ThreadedClient:
                     self._loop.call(partial(self._done, kind))
 
     def _request_failed(self, kind: type, reason: str) -> None:
-        """Note why a request failed, and soon announce the endpoints again, as they may have been dropped. If
-        the store is down, the reconnection does that."""
+        """Record why a request failed, and schedule a resend of the ranks' endpoints, since requests queued
+        behind it were dropped. If the store is down, do nothing: reconnecting resends them."""
         if self.up:
             self._refused, self.reason = kind, reason
             if self._retry is not None:
@@ -149,7 +150,8 @@ class ThreadedClient:
             self._done(RankEndpoint)
 
     def _done(self, kind: type) -> None:
-        """Clear ``reason`` once the failed ``kind`` of request succeeds. A full store still answers reads."""
+        """Record that a request of type ``kind`` succeeded, and clear the error if that type had caused it.
+        Other types do not clear it, because a store that is out of space still answers reads."""
         if self.up and kind is self._refused:
             self._refused, self.reason = None, ""
 

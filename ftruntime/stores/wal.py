@@ -24,7 +24,7 @@ HEAD: Final = struct.Struct("<II")
 
 
 class DamagedLog(ValueError):
-    """Damage that a crash cannot explain. The message names the file, the problem and the remedy."""
+    """Raised if the log is corrupt in a way that no crash explains. It names the file, problem and remedy."""
 
 
 class WriteAheadLog:
@@ -104,7 +104,7 @@ def read_records(content: bytes, path: Path) -> tuple[list[bytes], int]:
 
 
 def each_record(path: Path) -> Iterator[bytes]:
-    """Yield what ``read_records`` returns for a file, one record at a time. Raises DamagedLog and OSError."""
+    """Yield the valid records of the log at ``path``, one at a time. Raises DamagedLog and OSError."""
     with path.open("rb") as file:
         if not is_known(file.read(len(MAGIC)), path):
             return

@@ -12,10 +12,10 @@ from .seam import StoreCallbacks
 
 
 class WatchDelivery:
-    """Forwards changes, and converts a ``CurrentState`` into changes, including leases that have ended.
+    """Passes the store's watch events to callbacks, and turns a snapshot into events, also for ended leases.
 
-    It also keeps the endpoints that the member has announced, and calls ``send`` for those that the store
-    lacks. A leader announces all its replica's ranks, so resending all would take a request for each.
+    It also remembers the endpoints that this client has published, and calls ``send`` only for those that the
+    store lacks. A leader publishes those of all its ranks, and resending them all would take a request each.
     """
 
     def __init__(
@@ -33,7 +33,7 @@ class WatchDelivery:
             self._send(seat)
 
     def announce_again(self) -> bool:
-        """Send the endpoints that may not have arrived, and return whether there were any."""
+        """Resend the published endpoints that the store has not confirmed. Return whether there were any."""
         missing = [seat for address, seat in self._announced.items() if self._stored.get(address) != seat]
         for seat in missing:
             self._send(seat)

@@ -130,7 +130,8 @@ def backend(at: Where, token: bytes, who: PeerIdentity, watches: bool, of: Addre
 def read_status(
     at: Where, token: bytes, who: PeerIdentity, seconds: float
 ) -> tuple[store.View, tuple[Report, ...]]:
-    """Return a store's content, and its reports if it has a ``Backend``. Raises StoreUnavailable."""
+    """Return a store's content and, if that kind of store has them, status reports. Raises
+    StoreUnavailable."""
     if at.kind in NEEDS:
         return backend(at, token, who, watches=False).look()
     loop = Loop()

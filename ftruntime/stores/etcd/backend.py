@@ -73,7 +73,7 @@ class EtcdBackend:
         self._writer.sit(seat)
 
     def publish(self, report: Report) -> None:
-        """Store a status report. If it is too large for etcd, its failures and lost times are left out."""
+        """Store a status report. If etcd finds it too large, omit its failure list and lost-time figures."""
         key = self._book.keys.key("look", *report.key)
         try:
             self._asking.transact([], [self._book.put(key, report)])
@@ -87,9 +87,9 @@ class EtcdBackend:
         return self._view(), (*(self._book.report(kv) for kv in found.kvs), *self._write_refusal())
 
     def _write_refusal(self) -> tuple[Report, ...]:
-        """Return a report if etcd refuses writes, since leaders then cannot publish one. etcd checks quota
-        and permissions for both branches of a transaction, so the test puts a write into the branch that is
-        never taken."""
+        """Test whether etcd rejects writes and, if so, return a status report that says so, since leaders
+        then cannot publish their own. The test changes nothing: its write is in a transaction branch that is
+        never taken, for which etcd still checks quota and permissions."""
         try:
             self._asking.transact([], [], [self._book.put(self._book.keys.key("probe"))])
         except StoreUnavailable as refused:
@@ -99,7 +99,7 @@ class EtcdBackend:
     # -- watch ---------------------------------------------------------------------------------
 
     def watch(self) -> Iterator[Changed | RankEndpoints | CurrentState]:
-        """Resume after the last delivered revision if possible; otherwise begin with the current state."""
+        """Yield the job's changes after the last delivered revision or, failing that, a snapshot first."""
         if self._goes_on():
             yield RankEndpoints(())
         else:
@@ -124,8 +124,8 @@ class EtcdBackend:
             yield from (message for message in news if message is not None)
 
     def _read(self, event: Any) -> Changed | RankEndpoints | None:
-        """Decode a watch event. One written without the job's token raises Unsealed, and makes the watch
-        restart from the current state, because that event stays in etcd's history."""
+        """Decode a watch event. If it was not signed with the job's token, raise Unsealed and make the next
+        watch start from a snapshot, because resuming would meet the same event again."""
         try:
             return self._book.news(event)
         except Unsealed:
@@ -139,8 +139,8 @@ class EtcdBackend:
                 self._head = (kv.mod_revision, kv.value)
 
     def _goes_on(self) -> bool:
-        """Whether the cluster still has the history that was delivered. After a restore from a backup or a
-        compaction it may not; the watch then restarts from the current state."""
+        """Return whether the watch can resume from the last delivered revision. After a compaction or a
+        restore from a backup, etcd may lack that revision, and the watch then starts from a snapshot."""
         if self._head is None:
             return False
         was = self._watching.was(self._book.keys.head.encode(), self._revision)

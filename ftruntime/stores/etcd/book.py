@@ -44,7 +44,7 @@ class Book:
     # -- writing -------------------------------------------------------------------------------
 
     def put(self, key: str, body: object = None, lease: int = 0) -> Any:
-        """Return the etcd operation that writes ``body`` to ``key``, sealed with the job's token."""
+        """Return the etcd operation that writes ``body`` to ``key``, signed with the job's token."""
         value = self._seal.close(key, _encode(body))
         return rpc.RequestOp(request_put=rpc.PutRequest(key=key.encode(), value=value, lease=lease))
 
@@ -54,7 +54,7 @@ class Book:
     # -- reading -------------------------------------------------------------------------------
 
     def opened(self, kv: Any) -> bytes:
-        """Verify the seal of the entry ``kv``, and return its body. Even an unused value needs a seal (!)."""
+        """Verify the MAC of the etcd entry ``kv`` and return its body. Call it even if the body is unused."""
         return self._seal.open(kv.key.decode(errors="replace"), kv.value)
 
     def written(self, kv: Any) -> Written:

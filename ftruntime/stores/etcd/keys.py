@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 
 class Keys:
-    """The keys of ``job``. The end of a key range is exclusive, as in etcd."""
+    """Builds and parses the etcd keys of ``job``. The end of a key range is exclusive, as in etcd."""
 
     def __init__(self, job: str) -> None:
         self._root = f"/fthsdp/{quote(job, safe='')}/"
@@ -39,6 +39,6 @@ class Keys:
         return self.key(folder, *names[:-1], int(names[-1]) + 1).encode(), self.folder(folder, *names[:-1])[1]
 
     def named(self, key: bytes) -> tuple[str, tuple[int, ...]]:
-        """Return the kind of ``key`` ("head", "lease", "life", "record" or "seat"), and its numbers."""
+        """Parse ``key`` into its kind, such as "head" or "lease", and the numbers in its path."""
         names = key.decode().removeprefix(self._root).removeprefix("register/").split("/")
         return names[0], tuple(map(int, names[1:]))

@@ -1,7 +1,7 @@
-"""Register requests as etcd transactions, with the conditions of ``ftruntime.protocol.register.Register``.
+"""Executes write requests as etcd transactions, by the rules of ``ftruntime.protocol.register.Register``.
 
-Superseded members are fenced by the condition that no key of a later incarnation exists. A compare-and-set
-needs the expected head beforehand: for its revision, and to find the incarnations that the new head adds.
+A member's write succeeds only if no key of a later incarnation exists, which fences replaced members. A
+compare-and-set must first know the old head, for its etcd revision and to find the incarnations being added.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Writer:
     # -- the head ------------------------------------------------------------------------------
 
     def cas(self, request: s.Cas) -> s.CasDone:
-        """Compare and set the head. That takes one transaction if this client has seen the expected one."""
+        """Compare and set the head. This takes one transaction if the expected head is cached already."""
         if not self._fits(request):
             self.known = self._learn(self._line.range(self._keys.head.encode()))
         while self._fits(request):
@@ -66,7 +66,8 @@ class Writer:
         return s.CasDone(False, self.known.head)
 
     def _fits(self, request: s.Cas) -> bool:
-        """Whether ``request`` would succeed if the known head is still current."""
+        """Whether the compare-and-set ``request`` would succeed against the head that this client saw
+        last."""
         known = self.known.head
         expected = (request.epoch, request.version) == self.known.order
         return expected and (known is None or follows(request.head, known))
@@ -77,7 +78,7 @@ class Writer:
         return Known(found.kvs[0].mod_revision, self._book.written(found.kvs[0]).head)
 
     def _stands(self) -> Any:
-        """Return the transaction's condition that the head is still the known one."""
+        """Return an etcd transaction condition: the head is unchanged since this client last saw it."""
         return rpc.Compare(
             key=self._keys.head.encode(), target=rpc.Compare.MOD, mod_revision=self.known.revision
         )

@@ -1,8 +1,8 @@
-"""Keeps the register (head, records, leases) in a TCPStore, which has no watches, leases or persistence.
+"""Implements the consensus store on torch's TCPStore, which has no watches, leases or persistence.
 
-Changes are polled, every few milliseconds at first and less often while idle. Each watcher times the leases
-and expires them for all. If the host dies, the protocol rebuilds the register in its replacement. Each change
-sends the whole register over the network, so this suits jobs of a few dozen ranks.
+Clients poll for changes, every few milliseconds at first and less often while idle. Any watching client
+removes leases that it sees expire. If the server dies, the replicas rebuild the data in its replacement. Each
+change sends the head and all records and leases over the network, so this suits jobs of a few dozen ranks.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class TcpBackend:
         self._line.set(f"look/{report.source}/{report.replica}", _encode(report))
 
     def look(self) -> tuple[s.View, tuple[Report, ...]]:
-        """Return the store's content and its reports, which are read by name: a TCPStore lists no keys."""
+        """Return the store's content and status reports. Reports are read by name, as no keys are listed."""
         content = self._table.state()[1].content
         replicas = 0 if content.head is None else len(content.head.incarnations)
         names = [f"look/{source}/{r}" for source in ("launcher", "leader") for r in range(replicas)]
@@ -84,7 +84,7 @@ class TcpBackend:
     # -- watch ---------------------------------------------------------------------------------
 
     def watch(self) -> Iterator[Changed | RankEndpoints | CurrentState]:
-        """Yield the current state, then each change; after a gap, the current state again."""
+        """Yield a snapshot of the store, then each change. If changes were missed, yield a new snapshot."""
         table, patience, looked = Table(self._watching), Patience(), time.monotonic()
         state, rest, behind = table.state()[1], SHORTEST_S, False
         yield self._current_state(state)

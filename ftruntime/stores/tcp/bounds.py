@@ -1,7 +1,7 @@
-"""Timeouts for torch's TCPStore client, which waits for a reply as long as the connection is open (!).
+"""Adds socket timeouts to torch's TCPStore client, which otherwise waits for ever for a hung server.
 
-The server may hang or be cut off. ``set_timeout`` does not help: it limits the wait for a key, and the client
-still awaits the server's reply. So the timeouts are set on the sockets.
+The same happens if the server is cut off. ``set_timeout`` does not help: it limits the wait for a key, but
+the client still waits for the server's reply as long as the connection is open.
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ class GuardedStore:
         self._gate.start()
 
     def serve(self, seconds: float = 300.0) -> Any:
-        """Import torch and start its server. Returns a client with that timeout. Raises OSError."""
+        """Import torch, start the TCPStore, and return a client with timeout ``seconds``. Raises OSError."""
         self._store = serve_on(self._socket, seconds, self.endpoint.host)
         self._gate.connect_directly()
         return self._store

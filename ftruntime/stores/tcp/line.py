@@ -65,7 +65,8 @@ class Line:
         return f"fthsdp/{self._job}/{name}"
 
     def get(self, name: str) -> tuple[bytes, bytes] | None:
-        """Return the stored value and its verified body, or None if there is none. Raises Unsealed."""
+        """Return the value of ``name`` with and without its verified MAC, or None if unset. Raises
+        Unsealed."""
         key = self.key(name)
         with self._reaching() as store:
             value = bytes(store.get(key)) if store.check([key]) else None

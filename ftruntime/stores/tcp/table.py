@@ -70,6 +70,7 @@ class Table:
             self._line.delete(f"news/{number - KEPT}")
 
     def news(self, number: int) -> News | None:
-        """Return the messages of change ``number``, or None if it is not published yet or was deleted."""
+        """Return the watch events of update ``number``, or None if they are not written yet or were
+        deleted."""
         found = self._line.get(f"news/{number}")
         return None if found is None else _news(found[1])
