@@ -41,7 +41,7 @@ Landing = Callable[[Any, int], memoryview | None]
 
 
 def tune(sock: socket.socket) -> None:
-    """Set the options of all runtime sockets: no send delay, and buffers for a chunk in flight."""
+    """Configure a socket: non-blocking, TCP_NODELAY, keepalive, and buffers large enough for a chunk."""
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -58,8 +58,8 @@ def tune(sock: socket.socket) -> None:
 
 @functools.cache
 def allowed(limit: str, folder: Path = Path("/proc/sys/net/core")) -> int:
-    """Return the kernel's ``limit`` on socket buffers, such as "wmem_max", in bytes. If it is small (208 KiB
-    by default), asking for a size pins the buffer there, while the kernel would tune it to megabytes (!)."""
+    """Return the kernel's maximum socket buffer size ``limit``, such as "wmem_max", or 0 if it is unknown. If
+    it is small (208 KiB by default), set no size: that would stop the kernel's auto-tuning to megabytes."""
     try:
         return int((folder / limit).read_text())
     except (OSError, ValueError):
@@ -139,13 +139,14 @@ class Connection:
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1000 * seconds))
 
     def _flush(self) -> None:
-        """Send what the socket takes. A frame's ``done`` may call ``send``, which then only queues."""
+        """Send queued frames without blocking. Frames that completion callbacks send meanwhile are queued."""
         self._flushing = True
         self._wait_to_write(not self._paused and not self._flushed())
         self._flushing = False
 
     def _flushed(self) -> bool:
-        """Send until the queue is empty (True), or the socket is full or ``turn`` bytes are sent (False)."""
+        """Send until the socket is full or this iteration's budget is spent. Return True if nothing is
+        left."""
         left = self.turn
         while self._queue and left > 0:
             try:

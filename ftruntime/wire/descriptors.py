@@ -70,8 +70,8 @@ def _is_descendant(pid: int) -> bool:
 
 
 def _address(query: Callable[..., int], descriptor: int) -> SocketAddress | None:
-    """Ask libc for a socket's address. A Python socket around the descriptor could change its blocking
-    mode."""
+    """Return a socket's address from libc's ``query`` (getsockname or getpeername), or None. It avoids
+    wrapping the descriptor in a Python socket, which could change its blocking mode."""
     buffer, size = ctypes.create_string_buffer(128), ctypes.c_uint32(128)
     failed = query(descriptor, buffer, ctypes.byref(size))
     raw = buffer.raw

@@ -89,8 +89,8 @@ class Listener:
             self._loop.watch(self._sock, READ, self._accept)
 
     def _admit(self, connection: Connection) -> None:
-        """Begin a handshake. If too many are pending, evict the oldest: members of the job finish within a
-        round trip, while other clients linger (!)."""
+        """Start authenticating a new connection. If too many handshakes are pending, drop the oldest, which
+        is probably a stranger's: the job's own processes finish within a round trip."""
         if len(self._unproved) >= UNPROVED:
             next(iter(self._unproved.values())).give_up()
         handshake = Handshake(

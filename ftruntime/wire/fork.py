@@ -38,24 +38,23 @@ def closed_in_children(held: Held) -> Held:
 
 
 def disconnect_libraries_in_children() -> None:
-    """Have the children that this rank forks drop its libraries' connections, and its connection to torch's
-    store."""
+    """Make processes forked by this rank drop the inherited sockets of gloo, UCX and torch's TCPStore."""
     _rank_pids.add(os.getpid())
     if (port := os.environ.get("MASTER_PORT", "")).isdecimal():
         disconnect_port_in_children(int(port))
 
 
 def disconnect_port_in_children(port: int, served_here: bool = False) -> None:
-    """Have forked children also drop connections to ``port``, and with ``served_here`` the server's sockets.
-    gRPC and TCPStore set close-on-exec, so the module's rule misses them."""
+    """Make forked children drop connections to ``port`` and, with ``served_here``, the server's sockets too.
+    gRPC and TCPStore need this, because by default children drop only sockets that lack close-on-exec."""
     _remote_ports.add(port)
     if served_here:
         _served_ports.add(port)
 
 
 def _disconnect_libraries() -> None:
-    """Replace libraries' sockets in a forked child by an unconnected one. The descriptors stay taken, so that
-    a library that closes its socket later hits no file of the child."""
+    """In a forked child, replace native libraries' sockets with an unconnected one. Closing them would free
+    their descriptor numbers, and a library's later ``close`` could then hit one of the child's own files."""
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as unconnected:
         for found in internet_sockets():
             known = found.local[1] in _served_ports or (found.remote and found.remote[1] in _remote_ports)

@@ -31,7 +31,7 @@ class FrameError(ValueError):
 
 
 class Frame:
-    """One frame on its way out.
+    """An outgoing message with an optional raw payload, encoded for sending on a connection.
 
     views:  what is left to send
     tag:    identifies it for ``Connection.withdraw``

@@ -1,12 +1,11 @@
-"""Access control for a server whose clients cannot prove a token, such as torch's TCPStore.
+"""A proxy that restricts a server without authentication, such as torch's TCPStore, to one job's processes.
 
-Clients connect unchanged and send first. The gate lets a connection through if its socket belongs to
+Clients need no changes, but must send first. The proxy (*gate*) admits a connection that was opened by its
+own process, or by a *sponsor*: a process on any host that has authenticated with the job's token. Descendants
+of either can be admitted too.
 
-- the gate's own process, or optionally a descendant of it; or
-- a process on any host that has proved the token (a ``Sponsor``), or optionally a descendant of that.
-
-Sponsors connect to the same port, and are asked about each connection from their address. So address
-translation or a proxy between the hosts makes clients look foreign: ``FTHSDP_OPEN_TCPSTORE=1`` admits all.
+Sponsors connect to the same port, and are asked whether they own each connection from their address. So
+clients behind NAT or another proxy are rejected; ``FTHSDP_OPEN_TCPSTORE=1`` admits all clients.
 """
 
 from __future__ import annotations
@@ -89,8 +88,8 @@ class Gate(Listener):
         self._thread.start()
 
     def connect_directly(self) -> None:
-        """Reconnect this process's own clients, which must be idle, directly to the server. Otherwise a call
-        that keeps the GIL, as torch's ``list_keys`` does, would wait for the gate's thread for ever."""
+        """Make this process's own clients, which must be idle, bypass the proxy and talk to the server. A
+        call that holds the GIL, such as torch's ``list_keys``, would otherwise deadlock with the proxy."""
         done = threading.Event()
         self._loop.call(self._hand_over)
         self._loop.call(done.set)
@@ -121,7 +120,8 @@ class Gate(Listener):
         self._loop.stop()
 
     def _accepted(self, sock: socket.socket, source: SocketAddress) -> None:
-        """Take a new connection. If too many are pending, drop a silent one; torch's client tries again."""
+        """Wait for a new connection's first byte. If too many connections await admission, drop one,
+        preferably one that has sent nothing; torch's client then retries."""
         if len(self._candidates) >= UNPROVED:
             self._drop(min(self._candidates, key=lambda number: bool(self._candidates[number].asked)))
         number = next(self._numbers)
@@ -197,7 +197,8 @@ class Gate(Listener):
 
 
 class Sponsor:
-    """Tells the gate ``at`` which connections are this process's, on a thread of its own.
+    """Authenticates to the access-control proxy ``at`` with the job's token, and confirms to it which
+    connections this process has opened, so that they are admitted. It runs on its own thread.
 
     redial:  try again after a failure, until ``close``
     """

@@ -69,7 +69,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Refuses a dialer. ``job`` names the acceptor's job if the dialer knows the token, and else is ""."""
+    """Rejects a client's handshake. ``job`` is the server's job name, or "" if the token was wrong."""
 
     job: str = ""
 
@@ -101,13 +101,13 @@ def is_refusal(reason: str) -> bool:
 
 
 def reworded(text: str, *reasons: str) -> str:
-    """Return the message ``text``, as a ``Refused`` if any of the ``reasons`` that it quotes is one."""
+    """Return ``text``, marked as a permanent failure (``Refused``) if any of ``reasons`` is so marked."""
     return Refused(text) if any(map(is_refusal, reasons)) else text
 
 
 def prove(token: bytes, role: str, asked: bytes, given: bytes, who: PeerIdentity) -> bytes:
-    """Return the HMAC of ``who`` in ``role`` over the acceptor's nonce ``asked`` and the dialer's
-    ``given``."""
+    """Return an HMAC that proves knowledge of ``token``. It covers the sender's ``role`` and identity
+    ``who``, the server's nonce ``asked`` and the client's nonce ``given``."""
     content = msgspec.msgpack.encode((role, VERSION, asked, given, who))
     return hmac.digest(token, content, "sha256")
 
@@ -208,4 +208,4 @@ class Handshake:
 
 
 def _early(*_: object) -> None:
-    """Do nothing. This is a connection's callback until ``met`` sets its own, or after a refusal."""
+    """Do nothing. This is a connection's placeholder callback once its handshake has succeeded or failed."""

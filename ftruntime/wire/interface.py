@@ -1,4 +1,4 @@
-"""Chooses the local address. Using a slow interface would limit training to its speed."""
+"""Chooses the network interface and address that a rank uses, since a slow one would slow training."""
 
 from __future__ import annotations
 
@@ -58,11 +58,11 @@ def interface_name(address: str) -> str:
 
 
 def confine_libraries(address: str, devices: Path = Path("/sys/class")) -> None:
-    """Have gloo and UCX listen on the interface of ``address`` alone, unless the user has chosen for them.
+    """Restrict gloo and UCX to the network interface of ``address``, unless the user has configured them.
 
-    UCX also gets the RDMA ports, the traffic class and the GID that the site has chosen for NCCL. Its devices
-    are left alone for an interface that it cannot use, such as an alias or a bridge, unless NCCL's are
-    restricted. Raises ConfigError if NCCL's settings allow no port.
+    UCX also inherits NCCL's settings for RDMA ports, traffic class and GID. If UCX cannot use the interface,
+    as with an alias or a bridge, its devices are restricted only if NCCL's are. Raises ConfigError if NCCL's
+    settings allow no port.
     """
     name = interface_name(address)
     ports = [f"{port.parents[1].name}:{port.name}" for port in sorted(devices.glob("infiniband/*/ports/*"))]

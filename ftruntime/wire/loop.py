@@ -147,10 +147,11 @@ class Loop:
         return max(0.0, self._timers[0][0] - self.now()) if self._timers else None
 
     def _notice_pause(self, slept: float) -> None:
-        """Detect a pause: time since timers last fired that was neither CPU time nor intended sleep.
+        """Detect that the process was suspended, and postpone all timers by the time that it did not run.
 
-        Timers are postponed by the pause and by the sleep, during which the pause may have begun. That never
-        happens twice in a row, or timers would never fire on a machine that is always late.
+        A suspension is elapsed time that was neither CPU time nor the intended sleep ``slept``. The delay
+        includes that sleep, in which the suspension may have begun. Timers are never postponed twice in a
+        row, or they would never fire on an overloaded machine.
         """
         mark = (self.now(), time.thread_time())
         passed, worked = mark[0] - self._mark[0], mark[1] - self._mark[1]

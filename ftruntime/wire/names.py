@@ -1,4 +1,4 @@
-"""Host names, looked up anew for each connection: a name may be known later, and move to another address."""
+"""Resolves host names anew for each connection, because a name may appear late or change its address."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Sends memory without copying it: the socket is given references to its pages, through a pipe.
+"""Sends memory over a socket without copying it, by splicing its pages through a pipe.
 
-The kernel reads those pages later, when the network card or a receiver on the same host asks for them. So the
-memory must stay unchanged, or be unmapped, until the *receiver* has read it (!). That the socket has taken it
-is not enough.
+The kernel reads those pages later, when the NIC or a receiver on the same host asks for them. So the memory
+may be unmapped but must not change until the *receiver* has read it, even if the send call has returned.
 """
 
 from __future__ import annotations
@@ -27,8 +26,8 @@ _of_thread: Final = threading.local()
 
 
 class _Pipe:
-    """A pipe that is empty between calls, so that all connections of a thread can share it. Raises OSError if
-    the system has no such pipes."""
+    """A pipe for zero-copy sends with ``splice``. It is empty between calls, so all connections of a thread
+    can share it. Raises OSError if the system does not support it."""
 
     def __init__(self) -> None:
         if not hasattr(os, "splice"):
