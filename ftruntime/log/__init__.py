@@ -1,4 +1,4 @@
-"""The event log that every driver of the protocol writes for the checker (design 4)."""
+"""The event log that real and emulated runs write, so that their guarantees can be checked (design 4)."""
 
 from __future__ import annotations
 

@@ -1,13 +1,12 @@
-"""The event log: everything that the checker needs, streamed to disk (schema version 1).
+"""Streams a run's events to disk for the invariant checker, and hashes them (schema version 1).
 
-On disk: blocks of a 4-byte little-endian length and that many bytes of zlib (level 1) over the
-msgpack array of up to 65,536 entries. Memory is bounded: the block being filled, and a few that a thread
-compresses and writes while the run goes on (zlib releases the GIL).
+The file is a series of blocks. Each is a 4-byte little-endian length and a zlib-compressed (level 1) msgpack
+array of up to 65,536 entries. Memory holds only the block being filled, and a few that a background thread
+compresses and writes (zlib releases the GIL).
 
-``trace_hash`` must be the same however the ranks are split over workers, even when workers own
-slices of one replica. So it does not depend on the order of entries: every entry, which carries
-its own time, is hashed alone, and the hashes are summed for each replica (and for the rest, the
-job). Workers add their sums, and two runs that differ can be told apart by replica.
+``trace_hash`` must not depend on how the emulator splits ranks, even those of one replica, over worker
+processes. So each timestamped entry is hashed alone, and the hashes are added up, which ignores their order.
+There is one total for each replica, which shows where two runs differ, and one for all other entries.
 """
 
 from __future__ import annotations
@@ -159,7 +158,7 @@ class EventLog:
 
 
 def added(parts: Sequence[Sums]) -> Sums:
-    """Add up the ``EventLog.sums`` of a run whose entries were logged in several ``parts``."""
+    """Merge the per-replica entry counts and hash totals of several logs (``parts``) of one run."""
     total: Sums = {}
     for part in parts:
         for replica, (count, value) in part.items():
@@ -169,7 +168,7 @@ def added(parts: Sequence[Sums]) -> Sums:
 
 
 def combine(parts: Sequence[Sums]) -> str:
-    """Return the trace hash of a run whose entries were logged in several ``parts``."""
+    """Return one hash of all events of a run, from the per-replica hash totals of its logs (``parts``)."""
     content = _encode([(replica, *pair) for replica, pair in added(parts).items()])
     return _blake2b(content, digest_size=16).hexdigest()
 

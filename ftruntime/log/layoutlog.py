@@ -1,4 +1,4 @@
-"""The event log entry for an incarnation that lacks GPUs."""
+"""Builds the event log entry for a replica that starts with fewer GPUs than configured."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ def has_config(journals: Path) -> bool:
 
 
 def noted_config(journals: Path) -> JobConfig | None:
-    """Return the configuration that was noted last, or None if there is none that can be read."""
+    """Return the job configuration in ``journals``/job.json, or None if that is missing or unreadable."""
     try:
         return msgspec.json.decode((journals / CONFIG).read_bytes(), type=JobConfig)
     except (OSError, msgspec.MsgspecError):

@@ -22,7 +22,7 @@ def rank_name(replica: Replica, position: Position) -> str:
 
 
 def top_folder(file: Path) -> Path:
-    """Return the top folder of all ranks, given a rank's ``file``, which may lie in a subfolder."""
+    """Return the root folder of all ranks' files, given one rank's ``file``, which may be in a subfolder."""
     is_nested = file.parent.name.startswith(f"{PREFIX}{file.name.partition('-')[0]}-")
     return file.parent.parent if is_nested else file.parent
 
