@@ -73,7 +73,7 @@ def brief(report: pytest.TestReport, error: BaseException | None) -> str:
 
 
 def _asked(item: pytest.Item) -> list[str]:
-    """The calls made to the back end, from the first fixture that has a ``history``."""
+    """Return the calls that the test made to the back end, from the first fixture with a ``history``."""
     fixtures: dict[str, Any] = getattr(item, "funcargs", {})
     kept = next((value for value in fixtures.values() if callable(getattr(value, "history", None))), None)
     return [] if kept is None else kept.history()

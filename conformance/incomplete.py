@@ -12,7 +12,7 @@ _LACKING: Final = pytest.StashKey[dict[type[Conformance], str]]()
 
 
 def known(config: pytest.Config, suite: type[Conformance]) -> str:
-    """Return the line with which an earlier test found ``suite`` to be unusable, or "" if none did."""
+    """Return the reason why an earlier test found the test class ``suite`` unusable, or "" if none did."""
     return config.stash.setdefault(_LACKING, {}).get(suite, "")
 
 

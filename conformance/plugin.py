@@ -95,7 +95,7 @@ def pytest_pycollect_makeitem(collector: pytest.Collector, name: str, obj: objec
 def pytest_make_collect_report(
     collector: pytest.Collector,
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    """Count the tests of each back end before any is deselected: a certificate needs them all."""
+    """Count each back end's tests before any is deselected, because --certified requires all of them."""
     report = yield
     if (suite := _suite(collector)) is not None:
         collector.config.stash[_COLLECTED][suite] = len(report.result)

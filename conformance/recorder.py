@@ -45,7 +45,7 @@ class Recorder:
             self._checks[report.nodeid] = _check(report, backend)
 
     def _unmet(self, name: str) -> str:
-        """What keeps a back end from being certified; "" if nothing does."""
+        """Summarise the tests of back end ``name`` that prevent its certification, or return "" if none."""
         checks = [check for check in self._checks.values() if check.backend == name]
         counted = _counted([check for check in checks if check.outcome not in ("passed", "does not apply")])
         absent = self._tests[name] - len(checks)
@@ -106,7 +106,7 @@ def _outcome(report: pytest.TestReport) -> Outcome:
 
 
 def excuse(report: pytest.TestReport) -> Outcome | None:
-    """The outcome of a test that was skipped as "not run" or "does not apply"; otherwise None."""
+    """Classify a skipped test by its reason as "not run" or "does not apply". Otherwise return None."""
     reason = reason_of(report)
     return next((outcome for begin, outcome in EXCUSES.items() if reason.startswith(begin)), None)
 

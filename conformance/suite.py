@@ -9,13 +9,13 @@ test, and declare its capabilities::
         @pytest.fixture
         def served(self, tmp_path): ...
 
-To write a suite: a module or folder beside ``conformance.stores``, with a subclass of ``Conformance`` whose
-name does not begin with "Test" (or pytest would run it by itself). Then
+To write a suite, add a module or folder beside ``conformance.stores``, with a subclass of ``Conformance``
+whose name does not begin with "Test" (or pytest would run it by itself). Then
 
 - ``CAPABILITIES`` names what a back end may leave out, each with what is missing without it: that is the
   reason with which the tests marked ``needs(...)`` are skipped. What is not optional has no capability.
 - A test is called ``test_g<number>_<what holds>``: the number is that of the guarantee in docs/guarantees.md
-  which breaks if the test fails. Names stay, since people keep lists of them.
+  which breaks if the test fails. Tests are never renamed, since users keep lists of their names.
 - A test that draws examples is marked ``randomised``, draws them from ``self.seed``, and can be called again
   with the same fixtures. ``conformance.examples.for_all`` does the drawing.
 - A new suite is added to ``NAMES`` of ``conformance.plugin``, so that its assertions are explained.

@@ -1,4 +1,4 @@
-"""A member whose back end runs in another process, which a test can kill."""
+"""A proxy for an all-reduce back end that runs in another process, so that a test can kill it."""
 
 from __future__ import annotations
 

@@ -27,7 +27,8 @@ PROGRESS: Final = 8  # the guarantee
 
 
 class RoundFailed(Broken):
-    """A member that took part failed a round or was accused. A timeout that is too short can cause this."""
+    """Raised when a ring member that took part in a round failed it, or was blamed for its failure. A timeout
+    that is too short can cause this."""
 
 
 class _Caller:
@@ -100,7 +101,7 @@ class Ring:
         self.ids = tuple(new if me == old else me for me in self.ids)
 
     def requests(self, grads: dict[MemberId, Sums], **more: Any) -> dict[MemberId, Summing]:
-        """Build the next round's ``Summing`` for each member in ``grads``. ``more`` sets other fields."""
+        """Build the next all-reduce request for each member in ``grads``. ``more`` sets further fields."""
         self.round += 1
         lengths = [len(grad) for grad in next(iter(grads.values()))]
         self.note(f"round {self.round}: {', '.join(map(str, grads))} sum buckets of {lengths} elements")
@@ -136,7 +137,8 @@ class Ring:
         return self.finish(self.start(requests))
 
     def _meet(self, me: MemberId, members: tuple[MemberId, ...]) -> None:
-        """Connect ``me`` to the ``members`` that are new to it. As in a job, all are new after a failure."""
+        """Connect the ring member ``me`` to those ``members`` that it is not yet connected to. As in a job, a
+        failure resets all connections."""
         for peer in sorted(set(members) - {me} - self._met[me]):
             self.all[me].meet(peer, self._cards[peer])
         self._met[me] = set(members)
@@ -171,7 +173,7 @@ class Ring:
         }
 
     def expect(self, found: Outcomes, expected: Sums) -> None:
-        """Raise Broken unless every member has ``expected``, to the bit."""
+        """Raise Broken unless every member's all-reduce result is bitwise equal to ``expected``."""
         for me, sums in found.items():
             if isinstance(sums, ErrorReport):
                 came = f"{me} failed: {cut(sums.reason)}"
@@ -190,7 +192,7 @@ class Ring:
         self.expect(self.reduce(grads), total(grads))
 
     def note(self, line: str) -> None:
-        """Add a line to the history."""
+        """Add a line to the history of events that is shown if the test fails."""
         self._history.append(line)
 
     def history(self) -> list[str]:

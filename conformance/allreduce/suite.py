@@ -191,8 +191,8 @@ class AllReduceConformance(Conformance):
 
     @pytest.mark.randomised
     def test_g6_members_come_and_go(self, ring: Ring, join: Join) -> None:
-        """Check the sums of rounds with random subsets of the members. Examples share the costly back ends
-        until one example fails. After that each gets new ones, so that its reported history is complete."""
+        """Check all-reduces among random subsets of the members. Hypothesis examples share the costly back
+        ends until one fails. Later examples get new ones, so that their reported history is complete."""
         numbers = st.lists(st.integers(0, self.members - 1), min_size=1, unique=True)
         sound = [ring]
 
@@ -210,7 +210,8 @@ class AllReduceConformance(Conformance):
         for_all(rounds, check, self.examples, self.seed)
 
     def test_g11_a_round_ends_only_when_a_second_member_has_the_sums(self, ring: Ring) -> None:
-        """Two members must have the sums before either returns, or one crash could lose a committed step."""
+        """No member may return from an all-reduce until two members have the result. Otherwise one crash
+        could lose a committed step."""
         for _ in range(20):
             grads = ring.whole([0, 1], (300,))
             requests, expected = ring.requests(grads), total(grads)
@@ -353,7 +354,8 @@ def _as_a_job(sums: str, members: int, device: str, me: MemberId, dtype: str, ti
 
 
 def _all_failed(found: Outcomes) -> list[ErrorReport]:
-    """Check that all members failed a round that lacked a gradient, none fatally. Return their reports."""
+    """Check that every member of an all-reduce that lacked one member's gradient has reported a non-fatal
+    error. Return the error reports."""
     reports = []
     for me, report in found.items():
         if not isinstance(report, ErrorReport):

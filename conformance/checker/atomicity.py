@@ -1,7 +1,7 @@
 """Invariant 2, atomicity: between steps, all ranks of a live replica have one (step, lineage).
 
-A decision travels down the replica's tree of ranks, so one rank may briefly be a decision ahead of another.
-The invariant allows that. Its exact rules are:
+A round's outcome is passed down a tree of ranks, so one rank may briefly be a round ahead of another. The
+invariant allows that. Its exact rules are:
 
 - All ranks of a life pass through the same states in the same order. It is a violation if a rank's k-th state
   differs from the k-th state of the others, however briefly.

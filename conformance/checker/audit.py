@@ -11,8 +11,8 @@ NAMED = 3  # differing parts that a finding lists
 
 
 class Audit:
-    """Names parameters in findings, from the ``audit`` and ``parts`` log entries. In a log without those, all
-    names are generic or empty."""
+    """Looks up parameter names for messages about violations, in the ``audit`` and ``parts`` log entries. If
+    the log has no such entries, the names are generic or empty."""
 
     def __init__(self) -> None:
         self._gradients: dict[int, list[Any]] = {}  # by position: (name, bucket, start, count)

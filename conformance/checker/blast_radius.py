@@ -1,13 +1,13 @@
 """Invariant 10, blast radius: a fault in one replica restarts no rank of another, and costs the others at
-most the stated stall.
+most the stall time that the run's settings allow.
 
 - A life ends only for a reason of its own: one of its ranks crashed, a fault touched its replica (or the
-  whole job) while it lived, a successor replaced it, or it restarts to grow. Lives are exempt if the job is
-  over or stops as a whole. Any other exit counts as caused by another replica's fault.
+  whole job) while it lived, a successor replaced it, or it restarts with more GPUs. Lives are exempt if the
+  job is over or stops as a whole. Any other exit counts as caused by another replica's fault.
 - An injected fault must explain every crash; any other crash is a bug of the runtime. A crash ends its
   replica's life: a replica does not run on with a rank missing.
-- A replica with a rank that hangs is ended within the stated time (``hangs.py``).
-- An undisturbed step takes at most twice the usual time plus the stated bound. So a returning replica costs
+- A replica with a rank that hangs is ended within ``hang_bound_s`` (``hangs.py``).
+- An undisturbed step takes at most twice the usual time plus ``calm_bound_s``. So a returning replica costs
   the others at most one attempt, when a plan wrongly presumes that it holds the state.
 - A healthy contributor soon starts computing or votes no. The others must not have to wait for a timeout.
 - While enough replicas are healthy and hold the newest state, a disturbance costs a step only a few attempts,

@@ -12,8 +12,8 @@ KNOWN_WINDOW = 65_536  # lineages that are remembered as having been committed o
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """Describes one commit. The member ``by`` made it, and ``next`` is that member's right neighbour in the
-    ring, or None if unknown. ``next`` had acknowledged all chunks when ``by`` voted (design 3.3)."""
+    """Describes one committed step. The replica ``by`` committed it. ``next`` follows ``by`` in the
+    all-reduce ring (None if unknown), and had acknowledged all chunks when ``by`` voted (design 3.3)."""
 
     step: int
     lineage: str

@@ -3,9 +3,9 @@
 A flipped bit (``corrupt_parameter``, ``corrupt_optimizer``) makes a rank's state differ from its peers' until
 the rank installs another state. Unless replicas compare their states (guarantee 4), the damage spreads to any
 rank that fetches this state or restores a checkpoint of it. The checker never uses a corrupt rank as a
-reference, and counts each one that it sees differ. A difference that no fault explains is a violation. Where
-a state is corrupt, a rank that installs a state which no other rank was yet seen to hold is *in doubt*: it is
-not used as a reference either, until its next comparison.
+reference, and counts each one that it sees differ. A difference that no fault explains is a violation. After
+a corruption, a rank may load a state for which no peer has logged a digest yet. That rank is *in doubt*, and
+is not used as a reference until its state has been compared.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ KINDS = ("corrupt_parameter", "corrupt_optimizer")
 
 
 class Corrupt:
-    """Tracks the ranks with a corrupt state, by life and position. ``seen`` counts those seen to differ."""
+    """Tracks the ranks whose state an injected fault has corrupted. ``seen`` counts the corruptions that
+    showed as a difference from the rank's peers."""
 
     def __init__(self) -> None:
         self._ranks: dict[tuple[Member, int], bool] = {}  # -> whether it was seen
@@ -38,7 +39,7 @@ class Corrupt:
         return bool(self._ranks) and (life, position) in self._ranks
 
     def doubt(self, life: Member, position: int) -> None:
-        """Mark a rank as possibly corrupt: it has installed a state that cannot be compared with any yet."""
+        """Mark a rank as possibly corrupt, because it loaded a state with no digest yet to compare with."""
         self._ranks[life, position] = False
         self._in_doubt.add((life, position))
 
@@ -61,7 +62,7 @@ class Corrupt:
         self._deferred[life, position] = lineage, digest
 
     def compare_deferred(self, position: int, lineage: str, healthy_digest: int) -> None:
-        """Compare the kept digests with that of the first healthy rank to reach ``lineage``."""
+        """Compare the state digests saved from corrupt ranks with the first healthy one for ``lineage``."""
         for rank, (reached, digest) in list(self._deferred.items()):
             if (rank[1], reached) == (position, lineage):
                 del self._deferred[rank]

@@ -1,15 +1,16 @@
-"""Invariant 11, durability: a committed step is lost only when all of its holders are.
+"""Invariant 11, durability: a committed step may be lost only if every replica that holds it is lost.
 
-It is checked at each rollback, from what ranks did and not from what their records say. A running life holds
-a lost commit if all its ranks are at a lost state. The committer and its right neighbour in the ring hold the
-commit even before they apply it: a committer votes only when it has every bucket and that neighbour has
-acknowledged every chunk (design 3.3). A life counts only if no fault has touched it or the store since some
-time before the recovery began, because a life that cannot reach the store is rightly presumed lost.
+At each rollback, the check looks for a running replica that still holds a discarded step. It judges by the
+ranks' log entries, not by the replicas' records. A replica holds a step if all its ranks have that step's
+state. The committing replica and the next one in the ring hold the step even before they apply it, because
+both have all summed gradients when the former votes (design 3.3). A replica is ignored if a fault has
+affected it or the store since some time before the recovery: if it cannot reach the store, it is rightly
+presumed lost.
 
-A rollback must also follow a recovering head, use a true record of every reachable live member, go to the
-newest state that those records offer, and state which steps it loses. If a crash causes no rollback, the next
-commit must extend the whole chain. A rollback that an operator ordered may give up any step, but no replica
-may have written it, and it must state which steps it loses.
+A rollback must also follow a head with the status "recovering", use a true record of every reachable live
+replica, go to the newest state in those records, and list the steps that it discards. If a crash causes no
+rollback, the next commit must extend the whole chain. A rollback that an operator requested may discard any
+step, but must list those steps too, and must not be written by a replica.
 """
 
 from __future__ import annotations

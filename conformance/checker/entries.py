@@ -75,10 +75,10 @@ class Closed(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """The plan of the round that a head opens; ``ranges[i]`` belongs to ``contributors[i]``.
+    """Holds a round's plan as logged. ``contributors[i]`` trains the sample ranges ``ranges[i]``.
 
-    ``catchers``: (replica, incarnation, fetch_step or -1, donor replicas).
-    ``skips``: the samples ahead of ``base_ledger`` that an operator has told the job to skip.
+    ``catchers`` has (replica, incarnation, step to fetch or -1, donor replicas) for each catcher. ``skips``
+    has the samples beyond ``base_ledger`` that an operator has told the job to skip.
     """
 
     kind: str
@@ -127,9 +127,9 @@ class Start(_Entry, frozen=True, array_like=True, tag="start", forbid_unknown_fi
 class Shrunk(_Entry, frozen=True, array_like=True, tag="shrunk", forbid_unknown_fields=True):
     """Logs that a newly registered life of a replica has no GPU for the positions ``missing``.
 
-    speed:       samples a second, relative to a whole replica
+    speed:       samples a second, relative to a replica that has all its GPUs
     microbatch:  the replica's share of a step is a multiple of this many samples
-    eased:       whether shares of a constant batch also depend on measured slowdowns
+    eased:       whether measured slowdowns also affect how a constant global batch is split among replicas
     """
 
     replica: int
@@ -274,7 +274,7 @@ class Initial(_Entry, frozen=True, array_like=True, tag="initial", forbid_unknow
 
 
 class Audited(_Entry, frozen=True, array_like=True, tag="audit", forbid_unknown_fields=True):
-    """Logs a description of a rank's data and state, once in each life of an audited real job.
+    """Logs the layout of a rank's data and state, once in each life of a job that has ``audit=True``.
 
     samples:    digests of some samples, each under a name that must mean the same sample in every process
     gradients:  for each parameter its name, and the bucket, start and length of its gradient
@@ -290,7 +290,8 @@ class Audited(_Entry, frozen=True, array_like=True, tag="audit", forbid_unknown_
 
 
 class Parts(_Entry, frozen=True, array_like=True, tag="parts", forbid_unknown_fields=True):
-    """Logs a digest of each part of the state that this rank's next entry reports."""
+    """Logs a separate digest for each named part of a rank's state, so that a mismatch can be located. The
+    rank's next log entry reports that state as a whole."""
 
     replica: int
     incarnation: int
@@ -300,7 +301,7 @@ class Parts(_Entry, frozen=True, array_like=True, tag="parts", forbid_unknown_fi
 
 
 class Samples(_Entry, frozen=True, array_like=True, tag="samples", forbid_unknown_fields=True):
-    """Logs what a rank of an audited real job read from iterable data for its next ``computed`` entry.
+    """Logs which batches of iterable data a rank read for its next gradients, if ``audit=True``.
 
     batches:  for each batch its shard, its number in that shard, its epoch, and a digest of each sample
     """
@@ -338,7 +339,8 @@ class Listed(_Entry, frozen=True, array_like=True, tag="listed", forbid_unknown_
 
 
 class Resources(_Entry, frozen=True, array_like=True, tag="resources", forbid_unknown_fields=True):
-    """Logs a rank's resource counters at ``step``, multiplied by ``weight``, the ranks that it stands for."""
+    """Logs a rank's resource counters at ``step``. They are multiplied by ``weight``, the number of identical
+    ranks that this emulated rank represents."""
 
     replica: int
     incarnation: int

@@ -2,9 +2,9 @@
 
 Every state digest in the log is compared with the first one seen for the same (lineage, position), over all
 replicas and lives. That covers initial states, states computed on, states before and after an update,
-installed states and checkpoint shards. In fidelity ``fingerprint`` the states of step 0 are also compared
-with their formula. Digests are kept for the newest lineages, for step 0 and for recorded checkpoints. A state
-that differs because of an injected fault is counted, and is no violation (``corrupt.py``).
+installed states and checkpoint shards. If states are 64-bit hashes (fidelity ``fingerprint``), those of step
+0 are also recomputed. Digests are kept for the newest lineages, for step 0 and for recorded checkpoints. A
+state that differs because of an injected fault is only counted (``corrupt.py``).
 """
 
 from __future__ import annotations

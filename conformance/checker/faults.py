@@ -31,8 +31,8 @@ NEVER = float("-inf")
 
 
 class Active(NamedTuple):
-    """Holds a fault in effect and the replicas ``who`` that it affects. If ``bound``, the fault ends when the
-    processes of such a replica exit."""
+    """Describes an injected fault that is in effect. ``who`` holds the affected replicas. If ``bound`` is
+    true, the fault ends when the processes of one of these replicas exit."""
 
     fault: dict[str, Any]
     who: frozenset[int]

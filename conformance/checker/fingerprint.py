@@ -79,15 +79,16 @@ def _lanes(n: int) -> tuple[int, int]:
 
 
 def scalar(last_buckets: Iterable[int]) -> float:
-    """Return the number that a round's votes carry in place of a gradient norm: the sum of the top 24 bits of
-    each position's last bucket. These are small integers, so the sum is exact in any order."""
+    """Return the emulator's stand-in for the gradient norm: the sum over positions of the top 24 bits of the
+    last gradient bucket. These are small integers, so the sum is exact in any order."""
     return float(sum(bucket >> 40 for bucket in last_buckets))
 
 
 def after(
     state: int, reduced: Sequence[int], divisor: int, lr_factor: float, scalars: Sequence[float]
 ) -> int:
-    """Digest of the shard once the optimizer has applied ``reduced`` (modulo 2**64, one a bucket)."""
+    """Return the 64-bit hash that stands for a shard's state after an emulated optimizer step. ``reduced``
+    holds the summed gradients, one integer modulo 2**64 for each bucket."""
     total = divisor * GOLDEN + _bits(lr_factor) + (_bits(scalars[0]) if scalars else 0)
     for bucket, value in enumerate(reduced):
         total += value * (2 * bucket + 1)

@@ -1,15 +1,17 @@
-"""Invariant 6, gradient: each committed update is the sum over exactly the plan's contributors, divided by
-exactly the plan's divisor.
+"""Invariant 6, gradient: each committed update is the sum of the gradients of exactly the plan's
+contributors, divided by exactly the plan's divisor.
 
-The checker adds up the reported gradients of each position. At a round's first ``applied`` entry for a
-position, it recomputes and compares the sum, the scalar and the new state. The other replicas' entries must
-equal that first one, so each update is recomputed once and compared R times. The plan's numbers are checked
-against the configuration. In fidelity ``fingerprint`` each gradient is recomputed too, from the state and the
-samples that the device reports. A wrong gradient after a ``corrupt_gradient`` or ``inf_gradient`` fault on
-its rank is only counted: the protocol cannot detect it, and the sum is still exactly that of the
-contributors. A rank with a corrupt state (``corrupt.py``) is no reference for others; its update must follow
-from its own state. In fidelity ``tensor`` sums are compared within 1e-6 of the summed magnitudes, and states
-are opaque.
+The checker adds up the logged gradients of each position. When the first replica applies a round, the checker
+recomputes and compares the gradient sum, the stand-in for its norm, and the new state. The other replicas
+must log the same values. The plan's numbers are checked against the configuration.
+
+If tensors are emulated as 64-bit hashes (fidelity ``fingerprint``), each gradient is also recomputed from the
+logged state and samples. With real tensors (fidelity ``tensor``), sums must agree within 1e-6 of the summed
+magnitudes, and states are not recomputed.
+
+A gradient damaged by a ``corrupt_gradient`` or ``inf_gradient`` fault is counted but is no violation: the
+protocol cannot detect it, and still sums it correctly. A rank with a corrupt state (``corrupt.py``) is not
+used as a reference, and its update must follow from its own state.
 """
 
 from __future__ import annotations
@@ -166,7 +168,8 @@ class Gradient(Invariant):
             self._bad(message, e, life)
 
     def _on_its_own(self, e: Entry, life: Life, sums: Any) -> None:
-        """Check a corrupt rank's update: it must use its peers' sums, and follow from its own state."""
+        """Check the update of a rank whose state is corrupt. It must apply the same summed gradients as its
+        peers, and its new state must follow from its own old state."""
         if sums is not None and not same(sums, e[9]):
             self._bad(f"{life} rank {e[4]} applies another sum than its peers in round {e[5]}", e, life)
         if self._exact and e[15] != fingerprint.after(e[8], e[9], e[11], e[12], e[10]):
@@ -201,7 +204,8 @@ class Gradient(Invariant):
         return [grads for _, grads in sorted(book.sums[e[4]].items())]
 
     def _difference(self, e: Entry, summands: list[Any], fits: Callable[[float, list[float]], bool]) -> str:
-        """Return a clause that names the first element of the applied sum that does not fit ``summands``."""
+        """Return text for an error message that names the first element in which the applied gradient differs
+        from the sum of ``summands``."""
         for bucket, (got, *terms) in enumerate(() if self._exact else zip(e[9], *summands, strict=False)):
             for index, (value, *column) in enumerate(zip(got, *terms, strict=False)):
                 if not fits(value, column):
@@ -218,9 +222,10 @@ class Gradient(Invariant):
         )
 
     def _scalars(self, e: Entry, book: Book) -> list[float]:
-        """Return the scalars that the round's update must use, or those of entry ``e`` if they are unknown.
+        """Return the expected stand-in for the round's gradient norm, as a list. If it cannot be recomputed,
+        return the values that entry ``e`` has logged.
 
-        A position's sums are not yet taken modulo 2**64 before its first update, hence the mask.
+        The mask is needed because a position's gradient sums are taken modulo 2**64 only at its first update.
         """
         assert book.sums is not None
         if not self._exact or not e[10] or any(row is None for row in book.sums):

@@ -19,7 +19,7 @@ class Hangs:
         self._since: dict[Member, float] = {}
 
     def disturbed(self, t: float) -> None:
-        """Restart the clock of every hang at ``t``, because a fault has begun or ended."""
+        """Restart the timeout of every hanging replica at ``t``, because a fault has begun or ended."""
         self._since = dict.fromkeys(self._since, t)
 
     def begin(self, life: Member, t: float) -> None:

@@ -31,9 +31,10 @@ class Violation:
 class Invariant:
     """Base of all invariants. A method ``on_<kind>`` is called for every entry of that kind.
 
-    Signatures: ``on_head(entry, head)`` before the world adopts the head; ``on_computed``,
-    ``on_reused``, ``on_applied``, ``on_dropped``: ``(entry, life, book)`` with book None if the round is
-    not known; ``on_installed``, ``on_initial``: ``(entry, life)``; all others ``(entry)``.
+    Signatures: ``on_head(entry, head)`` before the checker's model of the job takes in the head;
+    ``on_computed``, ``on_reused``, ``on_applied``, ``on_dropped``: ``(entry, life, book)`` where ``book``
+    holds what is known of the round, or is None; ``on_installed``, ``on_initial``: ``(entry, life)``; all
+    others ``(entry)``.
     """
 
     name: ClassVar[str]

@@ -23,9 +23,9 @@ class Life:
     """Tracks one start of a replica, and which state each of its ranks holds.
 
     positions: the positions of the ranks that are run; ``width`` is their number
-    at_top:    how many ranks have reached the newest state of the walk
+    at_top:    how many ranks have reached the newest state that any of them holds
     decided:   for each recent round, whether this life has "applied" or "dropped" it
-    retained_*: for each rank the ``Book`` and the gradients of the last round that it computed
+    retained_*: for each rank the round's data (``Book``) and the gradients of the last round that it computed
     """
 
     __slots__ = (
@@ -94,7 +94,7 @@ class Life:
         return {self.state_of(position) for position in self.positions}
 
     def reseat(self, positions: Sequence[int]) -> None:
-        """Switch to the ``positions`` that the emulator now runs. All of them start at the newest state."""
+        """Track the rank ``positions`` that the emulator runs from now on, all at the newest state."""
         top = self.offset + len(self.walk) - 1
         self.index = [-1] * len(self.index)
         for position in positions:

@@ -54,12 +54,12 @@ class Overlap:
 
     @property
     def is_proven(self) -> bool:
-        """Whether duplicates in the data cannot explain the samples that shards share."""
+        """Return whether the data shards share more samples than duplicates in the dataset can explain."""
         return self.between > max(len(self._newest) - 1, 0) * (3 * self._within + 2)
 
     def caveats(self) -> list[str]:
-        """Return lines for the report that say if shards share samples without proving an overlap, and if
-        only some of the samples were compared."""
+        """Return warnings for the report: that data shards share samples, though too few to prove an overlap,
+        or that only some of the samples were compared."""
         found = []
         if self.between and not self.is_proven:
             found.append(

@@ -46,7 +46,7 @@ class Progress(Invariant):
     on_register = on_crash = on_exit = on_end = on_start
 
     def _tick(self, e: Entry, again: bool) -> None:
-        """Report a commit that is overdue, then update the clock. ``again`` restarts the clock."""
+        """Report a violation if a commit is overdue, then update the timer. ``again`` restarts the timer."""
         t, bound = e[1], self.world.config.progress_bound_s
         self._ran += (t - self._last) * self._running
         self._last = t

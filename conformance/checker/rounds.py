@@ -28,7 +28,8 @@ class Book:
     )  # fmt: skip
 
     def __init__(self, round: int, t: float, plan: dict[str, Any], ranks: int, run: int) -> None:
-        """Start from ``plan``. A replica has ``ranks`` positions, of which the emulator runs ``run``."""
+        """Start tracking a round with this ``plan``. A replica has ``ranks`` ranks, and ``run`` says how many
+        of them the emulator actually runs."""
         self.round = round
         self.opened = t
         self.kind: str = plan["kind"]
@@ -74,7 +75,7 @@ class Book:
         self.done = None
 
     def free_sums(self) -> None:
-        """Free the sums of a round that is closed, or too old for its updates to be checked again."""
+        """Free the gradient sums of a round that was not committed, or is too old to be checked again."""
         self.sums = self.after = None
         self.counts = []
 
@@ -98,10 +99,8 @@ class Book:
 
 
 class Books:
-    """Keeps a ``Book`` for each of the last ``light`` rounds, and the sums of the last ``heavy`` commits.
-
-    Both are windows, so that memory does not grow with the number of rounds.
-    """
+    """Keeps the checker's data on the last ``light`` rounds, and the gradient sums of the last ``heavy``
+    commits. Older data is dropped, so that memory does not grow with the number of rounds."""
 
     def __init__(self, width: int) -> None:
         self.heavy = max(8, min(1024, 131_072 // width))
@@ -117,7 +116,7 @@ class Books:
             self.oldest = next(iter(self._books))
 
     def decided(self, book: Book) -> None:
-        """Free the tables of a decided round. The sums of a committed round are kept for a while."""
+        """Free the per-rank data of a round that has ended. A committed round's gradient sums stay longer."""
         book.free_done()
         if book.outcome != "committed":
             book.free_sums()

@@ -281,8 +281,8 @@ def check(entries: Iterable[Entry]) -> Result:
 def check_file(path: str | Path) -> Result:
     """Check the log at ``path``, block by block. Raises BadEntry, CorruptLog, OSError.
 
-    The cyclic garbage collector rests meanwhile: entries are lists of lists without cycles, and going
-    through them again and again would cost more than checking them.
+    The cyclic garbage collector is disabled meanwhile: entries are lists of lists without cycles, and
+    scanning them repeatedly would cost more than checking them.
     """
     resting = gc.isenabled()
     gc.disable()

@@ -1,7 +1,8 @@
 """Invariant 16, same_program: no round has contributors that run different programs.
 
-If a fault gives a life another program, the life logs a fault entry with its incarnation when it registers.
-Such lives may train with each other, as when a whole job starts again with an edited script.
+An injected fault can start a replica with a different training script. The replica then logs a fault entry
+with its incarnation when it registers. Such replicas may train with each other, as when a whole job starts
+again with an edited script.
 """
 
 from __future__ import annotations

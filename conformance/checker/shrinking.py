@@ -1,7 +1,7 @@
-"""Invariant 14, shrinking: a replica that lacks GPUs gets the samples that fit its speed, and grows
-without failing a round.
+"""Invariant 14, shrinking: a replica that runs on fewer GPUs (is *shrunk*) gets as many samples as suit its
+speed, and restarts with more GPUs (*grows*) without failing a round.
 
-Only for logs with a shrunk life. Its layout is taken from what its driver logged, not from its record.
+It applies only to logs with a shrunk replica, whose layout is read from the log and not from its record.
 
 - Elastic batch: a shrunk contributor has the whole microbatches that fit into a usual step, and at least one.
   The others have ``samples_per_step``. ``gradient`` checks that divisor and rate follow the samples.

@@ -1,4 +1,4 @@
-"""Invariant 3, single lineage: one commit a step, and no state but the chain's is worked on.
+"""Invariant 3, single lineage: each step has one commit, and ranks work only on committed states.
 
 - Heads go forward in (epoch, version), and rounds in number. A round is decided at most once: only the
   round that is open can be committed, only while running, and only a training round.

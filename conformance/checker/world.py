@@ -1,7 +1,8 @@
-"""Keeps the state of the job as the log has shown it so far. All invariants read it; it checks nothing.
+"""Holds the checker's model of the job, built from the log so far. It checks nothing, but all invariants read
+it.
 
-It takes in a head after the invariants have seen that head, so that they can compare it with the earlier
-state. It takes in every other entry before they do.
+A ``head`` entry updates the model after the invariants have seen the entry, so that they can compare it with
+the earlier state. Every other entry updates the model first.
 """
 
 from __future__ import annotations
@@ -136,7 +137,7 @@ class World:
         self.corrupt.forget((entry[2], entry[3]))
 
     def explains_exit(self, life: Life) -> bool:
-        """Whether ``life`` crashed, was touched by a fault, or has a successor."""
+        """Return whether ``life`` had a reason to exit: it crashed, was hit by a fault, or was replaced."""
         replica, incarnation = life.key
         own = life.crashed is not None or self.faults.touched_since(replica, life.since - UNNAMED_S)
         return own or life.fenced is not None or self.registered[replica] > incarnation

@@ -35,14 +35,14 @@ class Bench(Protocol):
         """Return the bytes of memory that ``device`` uses, on the device and on its host together."""
 
     def full(self, device: Device) -> AbstractContextManager[type[Exception]]:
-        """A context in which no memory is left. Yields the device's out-of-memory error class."""
+        """Return a context manager that leaves the device no memory, and yields its out-of-memory class."""
 
     def damaged(self, data: Any) -> Any:
-        """Return ``data``, which came from ``range_data``, with one bit flipped."""
+        """Return ``data``, a piece of a device's serialised state, with one bit flipped."""
 
 
 class Update(NamedTuple):
-    """Holds the inputs of a test step: a number that selects the samples, the divisor and the rate factor."""
+    """Holds a test step's inputs: the samples' seed, the gradient divisor and the learning-rate factor."""
 
     samples: int = 0
     divisor: int = 1
@@ -77,7 +77,7 @@ class Rank:
         return launched
 
     def apply(self, round: Round, update: Update = PLAIN) -> None:
-        """Apply the sums of ``round``. The new lineage is a hash of the old one and ``update``."""
+        """Apply the summed gradients of ``round``. The new lineage hashes the old one and ``update``."""
         device = self.device
         named = hashlib.blake2b(f"{device.lineage}{update}".encode(), digest_size=16).hexdigest()
         scalars, (_, divisor, lr_factor) = device.measure(round), update
@@ -97,7 +97,7 @@ class Rank:
         return self.device.lineage
 
     def fetch(self, donor: Rank, lineage: Lineage, order: Sequence[int]) -> None:
-        """Copy ranges of the donor's frozen state to this device's staging area, in the given ``order``."""
+        """Copy pieces of the donor's state snapshot to this device's staging area, in the given ``order``."""
         for index in order:
             data = donor.device.range_data(lineage, index)
             assert self.device.intact(index, data), "a range that nothing has damaged"

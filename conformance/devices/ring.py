@@ -32,6 +32,6 @@ def run_ring(exchanges: Sequence[Exchange], geometry: Geometry) -> dict[tuple[in
 
 
 def run_tap(exchange: Exchange, held: HeldRound, geometry: Geometry) -> None:
-    """Copy every summed chunk from a ring member's ``exchange`` to the ``held`` round of a learner."""
+    """Copy all summed gradient chunks from a ring member's ``exchange`` to a catcher's buffer, ``held``."""
     for index in range(geometry.finished_total):
         held.store(index, exchange.finished(index))

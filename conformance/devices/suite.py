@@ -48,7 +48,7 @@ FREES: Final[dict[str, Act]] = {
 class DeviceConformance(Conformance):
     """Tests a device. Inherit from it, and provide the fixture ``bench``: a ``Bench`` that makes devices.
 
-    examples:  how many histories of a state are drawn
+    examples:  how many random training histories are tested
     """
 
     SEAMS: ClassVar = (Bench, Device)

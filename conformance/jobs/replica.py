@@ -39,7 +39,7 @@ class Replica:
         self._samples = self._job.config.samples_per_step
 
     def _plan(self, step: int, batches: int = 1) -> Plan:
-        """Return a plan that trains the samples of ``batches`` steps, beginning with those of ``step``."""
+        """Return a plan for one round at ``step`` that has ``batches`` times the usual number of samples."""
         start = step * self._samples
         ranges = (SampleRange(0, start, batches * self._samples),)
         return Plan(
@@ -55,7 +55,7 @@ class Replica:
         )
 
     def attempt(self, step: int, batches: int = 1) -> list[Any]:
-        """Run the body for ``step``, and return the buckets that it has filled."""
+        """Run the training loop's body for ``step``, and return the gradient buckets that it has filled."""
         plan = self._plan(step, batches)
         buckets = [self._trainee.place.take(size) for size in self._job.config.ftar.buckets]
         work = Work(plan.base.lineage, step, plan.ranges[0], plan.round, buckets, lambda *ready: None)

@@ -1,4 +1,5 @@
-"""Finds the entries of the store's log between which each entry of a rank must lie in a correct run.
+"""Bounds the time of each log entry of a rank by the events in the store's log that must precede it (its
+*causes*) and follow it in a correct run. This orders logs that were written on different clocks.
 
 | entry of a rank                              | after                 | before                      |
 |----------------------------------------------|-----------------------|-----------------------------|

@@ -1,4 +1,4 @@
-"""Finds what is missing from the journals of a job, which the checker alone would not notice.
+"""Finds what is missing from the per-process event logs (journals), which the checker would not notice.
 
 A killed process may leave a truncated journal, or none. A process that exited normally leaves a complete one.
 """
@@ -19,7 +19,7 @@ Rank = tuple[int, int, int]  # replica, incarnation and position
 
 
 class Gaps(NamedTuple):
-    """Lists what the journals surely lack in ``missing``, and what they may lack in ``caveats``."""
+    """Lists gaps in the processes' event logs: definite ones in ``missing``, possible ones in ``caveats``."""
 
     missing: list[str]
     caveats: list[str]
@@ -74,8 +74,8 @@ def _states(entries: Iterable[Entry]) -> tuple[dict[Rank, str], dict[Rank, str]]
 
 
 def _line(found: Iterable[tuple[int, ...]], text: str) -> Iterator[str]:
-    """Yield a message that says ``text`` of the first life or rank in ``found`` and counts the others. Yield
-    nothing if ``found`` is empty."""
+    """Yield one message: the name of the first life or rank in ``found``, then ``text``, then the number of
+    the others. Yield nothing if ``found`` is empty."""
     if every := sorted(found):
         replica, incarnation, *position = every[0]
         name = f"{replica}.{incarnation}" + (f" rank {position[0]}" if position else "")

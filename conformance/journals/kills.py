@@ -1,5 +1,5 @@
-"""Adds a fault to a real job's event log for each process that hung, or was killed from outside, without a
-note in faults.jsonl."""
+"""Adds a fault entry to a real job's event log for each process that hung or was killed from outside, unless
+the user has recorded that fault in faults.jsonl."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ _time = itemgetter(1)
 class Logs:
     """The logs of one job, each in the order in which it was written.
 
-    ``noted`` holds the faults that somebody recorded, on the launcher's clock or else on the store's.
+    ``noted`` holds the faults from faults.jsonl, timed by the launcher's clock or else on the store's.
     ``store_clocks`` is empty for etcd, where each head has the wall-clock time of its writer.
     """
 
@@ -80,7 +80,7 @@ class Merged(NamedTuple):
 def merge(logs: Logs) -> Merged:
     """Merge ``logs`` into one order, changing the times of their entries in place.
 
-    Raises ConfigError for noted faults that cannot be placed.
+    Raises ConfigError if the faults in faults.jsonl share their clock with no other log.
     """
     rebooted = bool(logs.store_clocks) and join_boots(logs.heads, logs.ranks, logs.launcher, logs.noted)
     scratch = logs.scratch
@@ -161,7 +161,8 @@ def _by_causes(logs: Logs, processes: Processes, reason: str) -> Merged:
 
 
 def _nearest_heads(noted: list[Entry], heads: Iterator[tuple[float, Entry]]) -> list[tuple[float, Entry]]:
-    """Return the first head after each ``noted`` fault, and the last head, as (original time, head) pairs."""
+    """Return the log entries by which to align the times of the user-recorded faults ``noted``: the first
+    head after each fault, and the last head. Each is an (original time, entry) pair."""
     times = sorted(map(_time, noted))
     following: dict[int, tuple[float, Entry]] = {}  # by the number of noted faults before it
     last = (-inf, list[object]())
@@ -173,7 +174,7 @@ def _nearest_heads(noted: list[Entry], heads: Iterator[tuple[float, Entry]]) -> 
 
 
 def _place_exits(logs: Logs, processes: Processes, causes: Causes) -> None:
-    """Place each of the launcher's entries directly after the last entry of its life.
+    """Set the time of each exit or crash that the launcher logged to just after that life's last entry.
 
     If a replica exits to restart with more GPUs, its entries are placed later, because it first waits for a
     plan that leaves it out and does not log that wait.
@@ -190,10 +191,11 @@ def _place_exits(logs: Logs, processes: Processes, causes: Causes) -> None:
 
 
 def _place_noted(noted: list[Entry], references: list[tuple[float, Entry]], causes: Causes) -> None:
-    """Move the ``noted`` faults to the merged log's time axis, in place. ``references`` are (original time,
-    entry) pairs of entries that were written on the faults' clock and have been moved already.
+    """Move the user-recorded faults ``noted`` to the merged log's time axis, in place. ``references`` are
+    (original time, entry) pairs of entries that were written on the faults' clock and have been moved
+    already.
 
-    A fault keeps its distance to the end of the life that it hit, or else to the next reference.
+    A fault keeps its time offset from the end of the life that it hit, or else to the next reference.
     """
     if noted and not references:
         raise ConfigError("no other log has the clock of faults.jsonl: move that file away to judge the rest")

@@ -1,8 +1,9 @@
-"""Translates the times of one process to the store's clock.
+"""Translates the times in one process's event log to the store's clock.
 
-Each entry gets the earliest time that its causes allow, given the durations that its process measured and
-clock rates within ``DRIFT`` of each other. In a correct run this is never later than the true time, so the
-entry also precedes its effects. If it follows an effect, no clock offset makes the run correct.
+Each entry must follow certain events in the store's log, and precede others. It gets the earliest time after
+the former that agrees with the durations that its process measured, allowing for a clock drift of ``DRIFT``.
+In a correct run this is never later than the true time. So if the entry then follows an event that it must
+precede, the run is wrong for any clock offset.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ NAMING_FIELDS: Final = 6  # of an entry: its kind, time, rank and round
 
 
 class Conflict(NamedTuple):
-    """Names two entries of a process that cannot both fit the store's clock. Whatever the offset between the
-    clocks, ``early`` precedes its cause or ``late`` follows its effect, by ``seconds`` in total."""
+    """Names two log entries of a process that no clock offset can both order correctly against the store's
+    log: either ``early`` comes too early or ``late`` too late, by ``seconds`` in total."""
 
     seconds: float
     early: Entry
@@ -32,9 +33,10 @@ class Conflict(NamedTuple):
 
 
 def place(scratch: Scratch, life: Life, journal: Log, causes: Causes, default_s: float) -> Conflict | None:
-    """Give each entry its earliest possible time on the store's clock, and return the largest conflict.
+    """Set each entry of one process's log to its earliest possible time on the store's clock, and return the
+    largest violation of causal order.
 
-    A life that has no cause in the store's log gets ``default_s``.
+    ``default_s`` is the time used if no event in the store's log must precede the entries.
     """
     worst: Conflict | None = None
 
@@ -54,8 +56,9 @@ def place(scratch: Scratch, life: Life, journal: Log, causes: Causes, default_s:
 
 
 def _forward(life: Life, journal: Log, causes: Causes) -> Iterator[Entry]:
-    """Yield [decisive, earliest, entry, latest] for each entry. ``earliest`` is the first time that its
-    causes and those of earlier entries allow, and ``decisive`` is the entry whose cause sets that time."""
+    """Yield [decisive, earliest, entry, latest] for each entry of one process's log. ``earliest`` and
+    ``latest`` bound the entry's time on the store's clock. Lower bounds carry forward to later entries, and
+    ``decisive`` is the entry whose bound determines ``earliest``."""
     earlier: Entry = [None, -inf, [None, 0.0]]
     for whole, lower, upper in causes.bounds(life, journal):
         entry = whole[:NAMING_FIELDS]
@@ -66,8 +69,8 @@ def _forward(life: Life, journal: Log, causes: Causes) -> Iterator[Entry]:
 
 
 def causal_times(life: Life, journal: Log, causes: Causes, default_s: float) -> Iterator[float]:
-    """Yield times that put each entry directly after its last cause, and after the causes of earlier entries.
-    This is used when the store's log has no steady clock."""
+    """Yield a time for each log entry: just after the last event in the store that must precede this entry or
+    an earlier one. This is used when the store's log has no monotonic clock."""
     time = causes.registered.get(life, -inf)
     for _, lower, _ in causes.bounds(life, journal):
         time = max(time, lower)

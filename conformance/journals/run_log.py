@@ -54,7 +54,8 @@ class Folding(msgspec.Struct, frozen=True):
 
 
 def write_folding(folder: Path, folding: Folding) -> None:
-    """Store ``folding`` in the run folder. All replicas write the same content, perhaps at the same time."""
+    """Record in the run folder which ranks run, and how many identical ranks each represents. All replicas
+    write the same content, perhaps at the same time."""
     durable(folder / "journals" / FOLDING, msgspec.json.encode(folding))
 
 
@@ -88,9 +89,9 @@ def whole_log(folder: Path) -> list[Entry]:
 
 
 def streamed_log(folder: Path) -> Iterator[Entry]:
-    """Yield the entries of ``whole_log`` in constant memory. Raises the same errors, and sqlite3.Error.
+    """Yield a job's merged event log in constant memory. Raises as ``whole_log`` does, and sqlite3.Error.
 
-    The opening entry has lines about the journals under ``missing`` and ``caveats``.
+    The first entry lists gaps in the processes' logs under ``missing``, and warnings under ``caveats``.
     """
     if (folder / "journals" / INCOMPLETE).exists():
         raise ConfigError(
@@ -149,8 +150,8 @@ def _framed(merged: Merged, meta: dict[str, Any], folding: Folding | None) -> It
 
 
 def _apply_folding(entry: Entry, folding: Folding) -> None:
-    """Convert an entry of a folded job to the whole job, in place: a rank reports only its own resources, and
-    the launcher numbers its processes from 0."""
+    """Rewrite a log entry, in place, of a job in which a few ranks represent many. Resource counters are
+    scaled to all represented ranks, and the launcher's process number becomes the rank's position."""
     if entry[0] == "resources":
         count = folding.counts[folding.positions.index(entry[4])]
         entry[6:] = count, {name: count * value for name, value in entry[7].items()}
@@ -253,7 +254,7 @@ def state_of(entries: list[Entry], replica: int, life: int) -> tuple[int, str]:
 def meta_of(config: JobConfig, hangs: bool = False) -> dict[str, Any]:
     """Return the content of the log's first entry. The time bounds in it follow from the job's timeouts.
 
-    ``hangs`` says that a rank hung, which the others notice only when the round's time is over.
+    ``hangs`` says that a rank hung, which the others notice only when the round times out.
     """
     c = config
     t = config.timeouts

@@ -24,7 +24,7 @@ CREATE TABLE facts (topic TEXT, name, content BLOB, PRIMARY KEY (topic, name)) W
 
 
 class Scratch:
-    """One temporary database. Its methods and its spools raise sqlite3.Error if the disk is full."""
+    """Holds a temporary SQLite database for logs. Using it raises sqlite3.Error if the disk is full."""
 
     def __init__(self) -> None:
         self._database = sqlite3.connect("", check_same_thread=False)  # any thread may collect it
@@ -33,7 +33,7 @@ class Scratch:
         weakref.finalize(self, self._database.close)
 
     def spool(self, entries: Iterable[Entry], by_time: bool = False) -> Spool:
-        """Store ``entries`` as a ``Spool`` that keeps their order or, with ``by_time``, sorts them stably."""
+        """Store ``entries`` in the database and return them as an iterable, stably sorted if ``by_time``."""
         number = next(self._numbers)
         rows = ((number, entry[1] if by_time else 0, entry[1], msgpack.encode(entry)) for entry in entries)
         return Spool(self, number, self.run_many("INSERT INTO rows VALUES (?, ?, ?, ?)", rows))

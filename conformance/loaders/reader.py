@@ -82,7 +82,7 @@ class Reader(ShardReader):
         return self._restore(mark)
 
     def expect(self, numbers: range, digests: Sequence[str]) -> None:
-        """Raise Broken unless the batches ``numbers`` have their ``digests``."""
+        """Read the batches with these ``numbers``, and raise Broken if one has an unexpected digest."""
         for number in numbers:
             content = self.get(number)[0]
             if (came := fingerprint(content)) != digests[number]:

@@ -25,8 +25,8 @@ class Commit(NamedTuple):
 
 
 class Wish(NamedTuple):
-    """A test's settings for a job: report parameters every ``counts`` steps; kill replica ``fails[0]`` in the
-    attempt at step ``fails[1]``, after its gradients are summed and before it votes."""
+    """Holds a test's settings for its job. Replicas report their parameters every ``counts`` steps. ``fails``
+    is (replica, step): that replica is killed in that step, between the all-reduce and its vote."""
 
     counts: int = 10
     fails: tuple[int, int] | None = None

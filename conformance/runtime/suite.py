@@ -133,7 +133,7 @@ def _same(counts: list[Sequence[int]]) -> None:
 
 
 def _once(job: JobUnderTest, counts: list[Sequence[int]]) -> None:
-    """Assert that a gapless prefix of each stream was applied exactly once."""
+    """Assert that in each data stream, every sample up to the last trained one was trained exactly once."""
     for replica, one in enumerate(counts):
         own = len(one) // job.streams
         for stream in range(job.streams):

@@ -1,4 +1,5 @@
-"""Generates the orders in which a job reads samples, and finds the shortest in which a sample changes."""
+"""Generates sequences of sample reads like a job's, and finds the shortest sequence in which two reads of one
+sample return different data."""
 
 from __future__ import annotations
 
@@ -17,7 +18,8 @@ SHOWN: Final = 12  # reads in a history
 
 
 class Read(NamedTuple):
-    """Describes one read: instance ``source``, opened at its first use, reads ``indexes`` of ``stream``."""
+    """Describes one read of the samples ``indexes`` of ``stream``. ``source`` says which instance of the
+    sample source reads them. Each instance is opened at its first use."""
 
     source: int
     stream: int
@@ -41,7 +43,7 @@ def sample(source: SampleSource, stream: int, index: int) -> bytes:
 
 
 def changed(at: SampleId, before: bytes, now: bytes, history: Sequence[str] = ()) -> Broken:
-    """Return the Broken that says that sample ``at`` was read once as ``before``, and once as ``now``."""
+    """Return the error for sample ``at``, which was read as ``before`` first and as ``now`` later."""
     first = next((n for n, (a, b) in enumerate(zip(before, now, strict=False)) if a != b), 0)
     one, other = (f"{len(x)} bytes with {x[first : first + 8].hex(' ')} at {first}" for x in (before, now))
     return Broken(f"sample {at[1]} of stream {at[0]} is always the same: {one}", other, history)

@@ -1,7 +1,8 @@
-"""A model-based test: for any sequence of requests, the store must behave like the pure register.
+"""A model-based test: for any sequence of requests, the store must behave like an in-memory reference.
 
-All examples share one store, so each starts from the content that earlier ones left. Draws are relative to
-that content (the current, previous or next incarnation), so every rule can run in every state.
+All Hypothesis examples share one store, so each starts from the content that earlier ones left. Requests are
+generated relative to that content (the current, previous or next incarnation), so every rule can run in every
+state.
 """
 
 from __future__ import annotations

@@ -70,7 +70,8 @@ def _as_a_job(at: Where, token: str, loop: Loop, endpoint: Endpoint, callbacks: 
 
 
 class Member:
-    """A client that records what it receives: ``changes`` and ``seats`` (ranks' endpoints), in order.
+    """Wraps a store client for tests. It records the watch events that it receives in ``changes``, and the
+    ranks' endpoints in ``seats``, in order of arrival.
 
     Both lists begin with the store's content at the time of connection. ``asked`` lists the requests of all
     clients of the test, as (member, call number, request).
@@ -172,8 +173,8 @@ class Member:
         self.until(lambda: done() or time.monotonic() >= end)
 
     def heard(self, changes: Iterable[s.Change], later: s.Change | None = None) -> None:
-        """Wait until all of ``changes`` have arrived, in any order. ``later`` is a change that was made after
-        all of them: once it arrives, the missing ones are lost, and the wait fails soon."""
+        """Wait until the watch has delivered all ``changes``, in any order. ``later`` is a change made after
+        all of them. Once it arrives, any missing change counts as lost, and the wait soon fails."""
         wanted, seen = list(changes), 0
 
         def lacking() -> list[s.Change]:
@@ -235,7 +236,7 @@ class Place:
         return [*([f"{before} requests before these"] if before else []), *lines]
 
     def close(self) -> None:
-        """Close all members. New ones may be made afterwards."""
+        """Close all store clients of this test. New clients may be connected afterwards."""
         while self._members:
             self._members.pop().client.close()
         self._asked.clear()

@@ -21,8 +21,8 @@ _watchers: list[Member] = []  # of this process, from ``begin_watch`` to ``end_w
 
 
 class Count(NamedTuple):
-    """Holds one process's results from ``swap``: the head's version at its start, the versions for which its
-    CAS succeeded, and the round of the last record that it wrote."""
+    """Holds what one process did in the compare-and-set race: the head's version at its start, the versions
+    that it wrote successfully, and the round of the last record that it wrote."""
 
     begun: int
     taken: list[int]
@@ -81,7 +81,7 @@ def begin_watch(connect: Connect, endpoint: Endpoint, patience_s: float) -> s.Vi
 
 
 def end_watch(changes: list[s.Change], later: s.Change) -> None:
-    """Raise Broken unless the member of ``begin_watch`` receives all ``changes``."""
+    """Raise Broken unless the store client that ``begin_watch`` connected receives all ``changes``."""
     watcher = _watchers.pop()
     watcher.heard(changes, later)
     watcher.client.close()

@@ -93,8 +93,8 @@ class ConsensusStoreConformance(Conformance):
             pytest.skip(f"Served.connect cannot be sent to another process: {error}")
 
     def _is_alone(self) -> None:
-        """Fail or skip a test in which other processes do not see this one's writes. Fail if the class names
-        the capability "relayed". Otherwise skip, since the store may live in one process's memory."""
+        """Fail or skip a test in which other processes do not see this one's writes. Fail if the test class
+        declares or waives "relayed" (access over TCP). Otherwise skip: the store may be in-process only."""
         if {"relayed"} & {*self.capabilities, *self.does_not_apply}:
             raise Broken("another process reads what this one has written", "it reads nothing")
         pytest.skip("it lives in the memory of one process, and other processes have a store of their own")
@@ -130,7 +130,7 @@ class ConsensusStoreConformance(Conformance):
             equal(member.read().head, second)
 
     def test_g3_many_that_swap_at_once_win_once_each(self, place: Place) -> None:
-        """Make thousands of competing swaps, because a race may be rare."""
+        """Race thousands of compare-and-set requests, since a bug that lets two of them win may be rare."""
         members, before, end = place.members(8), None, time.monotonic() + SWAPS_S
         for number in range(SWAPS // len(members)):
             head = following(before, number)

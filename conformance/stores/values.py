@@ -20,7 +20,7 @@ def record(replica: int, incarnation: int, round: int = 0) -> Record:
 
 
 def following(before: Head | None, number: int) -> Head:
-    """Return ``before`` with one more process registered, or a job's first head if ``before`` is None."""
+    """Return the head ``before`` with one more incarnation registered, or a job's first head for None."""
     return genesis(CONFIG) if before is None else register(CONFIG, before, number % 3, f"{number}", 0)[0]
 
 

@@ -1,4 +1,4 @@
-"""The conformance suite for wires with one-sided writes: inherit from ``WireConformance``."""
+"""The conformance suite for transports with one-sided writes: inherit from ``WireConformance``."""
 
 from __future__ import annotations
 

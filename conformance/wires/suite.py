@@ -5,8 +5,8 @@
         def make(self):
             return lambda me, sent, received: MyWire(me, sent, received)
 
-Control messages (``words``) arrive in order, and data before its message. There is one completion for
-each write, and no write to revoked slots reaches their replacements.
+Control messages (``words``) must arrive in order, and written data before the message that announces it. Each
+write must complete exactly once. A late write to a revoked buffer must not reach the buffer that replaced it.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ PATIENCE_S = 60.0
 
 
 class End:
-    """Holds one end of a connection under test: its wire, its buffers, and all events polled from it."""
+    """Holds one end of a connection under test: its transport, its buffers, and all events polled so far."""
 
     def __init__(self, make: Make, replica: int, slots: int = SLOTS) -> None:
         self.me = MemberId(replica, 1)
@@ -56,7 +56,7 @@ class End:
 
 
 def until(ends: tuple[End, ...], done: Callable[[], bool], what: str) -> None:
-    """Poll all wires until ``done()``."""
+    """Poll the transports of all ``ends`` until ``done()`` is true. On timeout, fail and name ``what``."""
     end = time.monotonic() + PATIENCE_S
     while not done():
         assert time.monotonic() < end, f"{what}: not within {PATIENCE_S:g} s"
@@ -68,10 +68,11 @@ def until(ends: tuple[End, ...], done: Callable[[], bool], what: str) -> None:
 
 
 class WireConformance(Conformance):
-    """Tests a wire. Inherit from it, and provide the fixture ``make``: a function that creates one rank's
-    wire from its send and receive buffers, each a byte tensor of shape [slots, bytes of a slot].
+    """Tests a network transport (``Wire``). Inherit from it, and provide the fixture ``make``: a function
+    that creates one rank's transport from its send and receive buffers, each a byte tensor of shape [slots,
+    bytes of a slot].
 
-    examples:  how many sequences of writes and messages are drawn
+    examples:  how many sequences of writes and messages are generated
     """
 
     SEAMS: ClassVar = (Wire,)
