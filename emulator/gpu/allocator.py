@@ -32,7 +32,7 @@ Pool: TypeAlias = tuple[Stream, int, bool]  # stream, pool of a CUDA graph or 0,
 
 @dataclass(slots=True, eq=False)
 class Use:
-    """Holds one allocation's size and purpose. It outlives the allocation, to explain the peak of memory."""
+    """Holds an allocation's size and purpose. It is kept after the free, for the report on peak memory."""
 
     size: int
     purpose: str
@@ -43,9 +43,9 @@ class Block:
     """Describes one part of a segment of GPU memory, which is either free or holds one allocation.
 
     requested:   bytes that were asked for; 0 while it is free
-    has_values:  False: only accounted, never read or written; None: the first kernel decides
+    has_values:  whether it holds data, or only counts as used memory; None until its first kernel
     constant:    what all elements of a block without values are taken to be, in comparisons
-    invented:    its content stems from a skipped operation, so it proves no mistake of the program
+    invented:    it holds placeholders from a skipped operation, so bad values are not the program's fault
     """
 
     address: int
@@ -147,7 +147,7 @@ class Allocator:
         insort(free, (block.size, block.address, block))
 
     def peak_by_purpose(self) -> dict[str, int]:
-        """Return the bytes that each purpose held at the peak, largest first."""
+        """Return the peak memory in bytes, broken down by purpose (such as parameters), largest first."""
         sizes = Counter[str]()
         for use in self._at_peak or self.uses.values():
             sizes[use.purpose] += use.size

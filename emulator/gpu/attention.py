@@ -1,4 +1,4 @@
-"""Fused attention: the choice of a kernel, and CPU versions of the two that only CUDA has.
+"""Chooses the fused attention kernel on mock GPUs, and implements the two CUDA-only kernels on the CPU.
 
 Unfused attention would keep a matrix of scores for the backward pass, and overstate memory many times.
 """
@@ -42,7 +42,8 @@ def _suits_flash(q: Tensor, v: Tensor, mask: Tensor | None) -> bool:
 
 
 def can_use_flash(call: Any, debug: bool = False) -> bool:
-    """Tell torch whether FlashAttention takes a call on jagged tensors, whose kernel it chooses in Python."""
+    """Return whether FlashAttention supports this call on nested (jagged) CUDA tensors. torch chooses their
+    kernel in Python, and asks this function."""
     return bool(call.query.is_nested and call.query.is_cuda) and _suits_flash(
         call.query, call.value, call.attn_mask
     )
@@ -76,7 +77,7 @@ def for_each_head(grouped: Tensor, q: Tensor) -> Tensor:
 
 
 class _Attention:
-    """Computes one attention call on the CPU. With one ``seed``, both passes drop the same weights."""
+    """Computes one attention call on the CPU. ``seed`` gives forward and backward the same dropout mask."""
 
     def __init__(
         self, qkv: tuple[Tensor, ...], bias: Tensor | None, dropout: float, causal: bool, scale: float | None,

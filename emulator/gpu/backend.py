@@ -17,7 +17,8 @@ _CALLBACK = ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_int, *[ctypes.c_int64] * 3
 
 
 class Handlers(NamedTuple):
-    """Holds the callbacks of the C++ back end, in the order of its ``Request``, with the same arguments."""
+    """Holds the Python callbacks that the C++ mock CUDA back end calls for memory, streams and events. Their
+    order and arguments match ``Request`` in the C++ code."""
 
     allocate: Callable[[int, int], int]
     move: Callable[[int, int, int], None]
@@ -65,7 +66,7 @@ class Backend:
             return OUT_OF_MEMORY if isinstance(error, MemoryError) else FAILED
 
     def released(self) -> Iterator[int]:
-        """Yield the addresses freed since the last call, and the negated numbers of destroyed events."""
+        """Yield what torch released since the last call: memory addresses, and negated CUDA event ids."""
         return iter(self._library.mock_next_released, 0)
 
     def use_cpu_kernel(self, name: str) -> None:

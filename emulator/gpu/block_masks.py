@@ -13,7 +13,8 @@ from .machine import INTEGER_FACTOR, Machine, PlainTorch, host_view
 
 
 def visited_share(machine: Machine, indices: Tensor, *counts: Tensor | None) -> float | None:
-    """Return the share of blocks that a mask visits, or None if the mask came from a skipped operation.
+    """Return the fraction of attention blocks that a FlexAttention mask leaves to be computed, or None if the
+    mask holds only placeholder values.
 
     ``counts`` are the numbers of partial and of full blocks in each row of ``indices``.
     """
@@ -29,7 +30,7 @@ def visited_share(machine: Machine, indices: Tensor, *counts: Tensor | None) -> 
 class BlockMasks:
     """Replaces ``create_block_mask``. It evaluates a very large mask only at the corners of its blocks.
 
-    That finds the blocks of causal masks, windows and documents. Attention of such a size is skipped.
+    The corners suffice for causal, sliding-window and document masks. Attention this large is not computed.
     """
 
     def __init__(self, machine: Machine, create: Callable[..., Any]) -> None:

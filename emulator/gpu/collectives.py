@@ -1,4 +1,4 @@
-"""Computes the results of mock collectives. Tensors that hold no values take part, but send no data."""
+"""Computes the results of mock collectives. Tensors too large to hold real data take part, but send none."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ def encode(tensor: Tensor | None) -> bytes | None:
 
 
 def store(target: Tensor | None, content: bytes | None) -> None:
-    """Write ``content``, or placeholders if there is none. Raises DistBackendError if it does not fit."""
+    """Copy the received bytes ``content`` into the tensor ``target``, or placeholder values if ``content`` is
+    None. Raises DistBackendError if the sizes differ."""
     if target is None:
         return
     if content is None:
@@ -42,8 +43,8 @@ def store(target: Tensor | None, content: bytes | None) -> None:
 
 
 class Collective(NamedTuple):
-    """Carries out a collective at the group's member number ``own``. Its tensors are CPU views, or None for
-    those that have no values."""
+    """Carries out one collective at the rank whose index in the group is ``own``. Its tensors are CPU views
+    of mock GPU memory, or None for tensors whose data the mock does not store."""
 
     exchange: Exchange
     own: int

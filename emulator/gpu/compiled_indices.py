@@ -59,7 +59,8 @@ def count_tokens(machine: Machine, found: Sequence[Lookup]) -> None:
 
 
 def check_lookups(machine: Machine, found: Sequence[Lookup], inputs: dict[Node, Any]) -> None:
-    """Queue the check of each lookup whose indices are known. ``inputs`` are the graph's arguments."""
+    """Queue a bounds check for each embedding or loss in ``found`` whose indices are known before the graph
+    runs. ``inputs`` are the graph's arguments."""
     with machine.lock, PlainTorch():
         for name, node, size, ignored in found:
             indices = _known_indices(machine, node, inputs)

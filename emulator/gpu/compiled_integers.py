@@ -44,7 +44,7 @@ class Prelude:
         return all(node in self._known for node in nodes)
 
     def function(self) -> Callable[..., Any]:
-        """Return the function that computes ``results`` from the graph's arguments, and changes none."""
+        """Return a function that precomputes the graph's integer tensors, leaving its arguments unchanged."""
         part = Graph()
         copies: dict[Node, Node] = {}
         for node in self._graph.graph.nodes:
@@ -62,7 +62,7 @@ class Prelude:
         return run
 
     def remainder(self) -> tuple[GraphModule, list[Tensor]]:
-        """Return the graph with ``results`` as additional last inputs, and an example tensor for each."""
+        """Return a graph that takes the precomputed tensors as extra last inputs, and an example of each."""
         rest = Graph()
         copies: dict[Node, Node] = {}
         for node in self._graph.graph.find_nodes(op="placeholder"):

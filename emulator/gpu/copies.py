@@ -1,4 +1,4 @@
-"""``copy_`` to, from and between mock GPUs, with the waits that CUDA has for each."""
+"""Implements ``copy_`` to, from and between mock GPUs, synchronizing wherever CUDA would."""
 
 from __future__ import annotations
 

@@ -100,7 +100,7 @@ def _keep_work_of_join() -> None:
 
 
 def _refuse_cuda_in_plain_gloo() -> None:
-    """Keep CUDA tensors from a ``ProcessGroupGloo`` that the program makes itself, which would crash.
+    """Make a directly constructed ``ProcessGroupGloo`` raise Unsupported for CUDA tensors, not crash.
 
     Also let the program register a mock group as a back end.
     """

@@ -42,7 +42,7 @@ class Absent(dist.DistBackendError):
 
 
 def real_ranks(ranks: Sequence[int]) -> list[int]:
-    """Return those of the global ``ranks`` that have a process, and so are not folded."""
+    """Return those global ``ranks`` that run as processes, and are not just represented by another rank."""
     named = {int(rank) for rank in os.environ.get(REAL_RANKS, "").split(",") if rank}
     return [rank for rank in ranks if not named or rank in named]
 
@@ -78,8 +78,8 @@ class Exchange:
         combine: Callable[[list[Parts]], list[Parts]] = list,
         timeout: timedelta | None = None,
     ) -> list[Parts]:
-        """Gather the data of all processes, starting with ``own``, and return what ``combine`` makes of it.
-        Raises DistBackendError."""
+        """Gather a message from every process of the group, and return the result of ``combine`` on their
+        data. ``own`` is this process's message. Raises DistBackendError."""
         if self._own:
             self.send(0, own, COLLECTIVE)
             answer = self.receive(0, own, COLLECTIVE, timeout)
@@ -109,7 +109,7 @@ class Exchange:
         self._gloo = None
 
     def mismatch(self, own: Message, process: int, other: Message) -> str:
-        """Return why two processes cannot take part in one call, or an empty string if they can."""
+        """Return an error message if two processes make different calls or share a GPU, and otherwise ""."""
         if own.gpu and own.gpu == other.gpu and process != self._own:
             return _duplicate_gpu(self._real[self._own], self._real[process], own)
         if own.call == other.call:
@@ -120,7 +120,7 @@ class Exchange:
         )
 
     def peer(self, member: int, on_folded: Callable[[list[int]], object]) -> int:
-        """Return the index of the process that runs ``member``. Raises Unsupported if it is folded."""
+        """Return the index of the process that runs rank ``member``. Raises Unsupported if it has none."""
         if (rank := self.ranks[member]) not in self._real:
             on_folded(list(self.ranks) if len(self.ranks) <= MAX_STAGES else [rank])
             raise Unsupported(f"send or recv with the folded rank {rank}", f"add --unfold {rank}")

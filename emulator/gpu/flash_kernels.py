@@ -94,7 +94,8 @@ class _Kernels:
         return made
 
     def _skip(self, kind: str, tensors: tuple[Sequence[Tensor], Sequence[Tensor]], *packing: Any) -> None:
-        """Queue a skipped attention kernel. ``packing`` holds the last four arguments of ``unpacked``."""
+        """Queue an attention kernel that is timed but not computed. ``packing`` is (number of sequences,
+        longest sequence, causal, window size)."""
         q, k = tensors[0][:2]
         shape, keys, causal = unpacked(q, k, *packing)
         self._machine.substitute("flash-attn", f"skipped; {HOW_PACKED}")

@@ -47,7 +47,7 @@ class _ForeignOperators:
         return self._kernel(op)(*args, **kwargs)
 
     def look(self) -> None:
-        """Replace the kernels that have been registered since the last call."""
+        """Mock the CUDA kernels that third-party libraries have registered since the last call."""
         loaded = len(sys.modules) + len(torch.ops.loaded_libraries)
         if loaded == self._loaded:
             return
@@ -74,7 +74,8 @@ def _with_cuda_kernel() -> list[str]:
 
 
 def adopt_foreign_operators(machine: Machine) -> None:
-    """Look for new kernels before each allocation, and at the first use of a foreign operator's name."""
+    """Install hooks that mock the CUDA kernels of third-party libraries. They look for new kernels before
+    each allocation, after a library is loaded, and when a non-ATen operator is first looked up."""
     foreign = _ForeignOperators(machine)
     find: Callable[..., Any] = torch._ops._OpNamespace.__getattr__
     load: Callable[..., Any] = torch._ops._Ops.load_library

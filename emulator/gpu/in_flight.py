@@ -15,7 +15,8 @@ MAX_IN_FLIGHT = 1024  # NCCL also blocks the host when its queue is full
 
 
 class InFlight:
-    """Runs actions in their order on a thread. Errors are raised where the program waits for the group."""
+    """Runs a process group's asynchronous collectives in order on a background thread. Their errors are
+    raised when the program waits for the group."""
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "mock-collectives")
@@ -23,7 +24,7 @@ class InFlight:
         self._open: deque[Future[list[object]]] = deque()
 
     def start(self, action: Action, held: list[object]) -> Future[list[object]]:
-        """Queue an action. The tensors in ``held`` stay allocated until the program has waited for it."""
+        """Queue a collective. The tensors in ``held`` stay allocated until the program has waited for it."""
 
         def run() -> list[object]:
             action()
@@ -36,7 +37,7 @@ class InFlight:
         return future
 
     def join(self, future: Future[list[object]], name: str, timeout: timedelta | None) -> None:
-        """Wait for one action, and so for those before it. Raises DistBackendError."""
+        """Wait for one queued collective, and so for all earlier ones. Raises DistBackendError."""
         if not wait([future], timeout.total_seconds() if timeout else None).done:
             late = f"the other ranks did not join within {timeout and timeout.total_seconds():g} s"
             raise dist.DistBackendError(f"{name} caught collective operation timeout: {late}")
@@ -47,7 +48,7 @@ class InFlight:
             each.result().clear()
 
     def finish(self) -> None:
-        """Wait for all actions. Raises DistBackendError."""
+        """Wait for all queued collectives. Raises DistBackendError."""
         for future in self._last():
             self.join(future, "", None)
 

@@ -81,8 +81,8 @@ def _clone_storage(storage: Any) -> Any:
 
 
 def _initialize(parameter: torch.Tensor, machine: Machine, name: str, *args: Any, **kwargs: Any) -> Any:
-    """Fill a parameter with random numbers, but a large one on the host with zeros. It would lose its values
-    when it moves to a mock GPU, and zeros take neither memory nor time."""
+    """Initialize a parameter with the random method ``name``, but fill a large CPU parameter with zeros. A
+    mock GPU would discard its values anyway, and zeros take neither memory nor time."""
     if not parameter.is_cpu or 2 * parameter.numel() <= machine.compute_bytes:
         return getattr(torch.Tensor, name)(parameter, *args, **kwargs)
     machine.skipped += 1

@@ -1,8 +1,8 @@
-"""The kernel of any operator on a mock GPU.
+"""Implements the generic kernel that runs any torch operator on a mock GPU.
 
-The operator's meta kernel checks the arguments and gives the shapes of the results, and ``refusals`` adds the
-checks of CUDA's kernel. If all tensors have values, the CPU computes the results. Otherwise the operation is
-skipped, and small results get placeholders.
+The operator's meta kernel checks the arguments and gives the output shapes, and ``refusals.py`` adds CUDA's
+own checks. If all tensors are small enough to hold real data, the CPU computes the outputs. Otherwise the
+computation is skipped, and small outputs are filled with placeholder values.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ MOST_EXPERTS = 1024  # A wider choice is one among words or classes.
 
 
 class Shapes(NamedTuple):
-    """Holds what a call's shapes determine: its result and written arguments as meta tensors, the work from
-    which its time is predicted, and the FLOPs that MFU counts for it."""
+    """Holds what can be inferred from an operator call's shapes alone: its outputs and mutated arguments as
+    meta tensors, its ``work`` for the timing model, and its FLOPs for MFU."""
 
     result: Any
     written: list[Tensor]
@@ -151,8 +151,8 @@ class Kernel:
     def _accesses(self, read: list[Tensor], written: list[Tensor]) -> list[Access]:
         """Return one ``Access`` for each tensor that the operator reads or writes.
 
-        A result is exact only if all inputs are, and it has at most twice their elements: a broadcast, as of
-        a mask, would be too large to compute.
+        An output counts as holding real values only if all inputs do, and it has at most twice as many
+        elements as they have. A larger broadcast, such as a mask, would be too large to compute.
         """
         inputs = [self._machine.access(tensor) for tensor in read]
         exact = all(access.exact for access in inputs)
@@ -285,7 +285,7 @@ class Kernel:
         return result
 
     def _work_of_inputs(self, named: dict[str, Any], tensors: list[Tensor]) -> Work | None:
-        """Describe a call's work before its results are known. Return None if it only moves memory."""
+        """Estimate a call's ``Work`` for the timing model from its inputs. Return None if memory-bound."""
         if self._foreign:
             return workloads.foreign_work(self._op.name(), tensors, [], 0)[0]
         return workloads.computing_work(self._name, named, tensors, [])
@@ -295,8 +295,8 @@ class Kernel:
         return host_view(tensor) if access.has_values else placeholders.uniform(access)
 
     def _stand_in(self, tensor: Tensor) -> Tensor:
-        """Return a CPU tensor for an input. In linear algebra, a matrix without values becomes the identity,
-        because the operator may need a matrix of full rank."""
+        """Return a CPU tensor to use for a mock GPU input. A linear algebra operator may need full rank, so
+        it gets the identity in place of a matrix whose data the mock does not store."""
         if "linalg" in self._name and tensor.ndim > 1 and not self._machine.access(tensor).has_values:
             return torch.eye(*tensor.shape[-2:], dtype=tensor.dtype, device="cpu").expand(tensor.shape)
         return self._readable(tensor)
@@ -314,7 +314,7 @@ class Kernel:
         return few and scores.tensor.is_floating_point() and chosen.has_values
 
     def _route(self, named: dict[str, Any], accesses: list[Access]) -> Action:
-        """Return an action that writes made-up experts for each token, and placeholders for their scores."""
+        """Return a function that fakes an MoE router's output: expert indices and placeholder scores."""
         skew = self._machine.expert_skew
         self._machine.substitute(
             "top-k choices, such as the routing to experts",
@@ -333,7 +333,8 @@ class Kernel:
         return write
 
     def _skip(self, call: Call, named: dict[str, Any], accesses: list[Access]) -> Action | None:
-        """Return an action that writes placeholders. A tensor that is updated in place keeps its values."""
+        """Return a function that fills the call's outputs with placeholder values instead of computing them.
+        A tensor that is updated in place keeps its values."""
         fills: list[Action] = []
         limit_bytes = self._machine.compute_bytes
         for tensor, block, writes in accesses:
@@ -357,7 +358,7 @@ class Kernel:
         return (lambda: [fill() for fill in fills]) if fills else None
 
     def _expected_value(self, named: dict[str, Any]) -> float:
-        """Return the placeholder of a floating-point result: the mean for a random operator, and else 1.
+        """Return the placeholder for a skipped float output: a random operator's mean, and otherwise 1.
 
         Rejection sampling, as in ``trunc_normal_``, would never accept a 1.
         """

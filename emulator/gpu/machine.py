@@ -42,14 +42,14 @@ for _name in _KEYS:
 
 
 class Unsupported(RuntimeError):
-    """The program uses something that mock GPUs do not have."""
+    """Raised when the program uses a feature that mock GPUs do not support."""
 
     def __init__(self, what: str, remedy: str = "turn it off for the rehearsal") -> None:
         super().__init__(f"{what} cannot run on mock GPUs: {remedy}")
 
 
 class PlainTorch:
-    """A context in which the program's modes, autocast and autograd do not see operations."""
+    """A context manager that hides operations from the program's torch modes, autocast and autograd."""
 
     def __enter__(self) -> None:
         self._guards: Any = torch._C.DisableTorchFunction(), torch._C._ExcludeDispatchKeyGuard(_EXCLUDED)
@@ -74,7 +74,7 @@ class Access(NamedTuple):
 
     @property
     def exact(self) -> bool:
-        """Whether the tensor has values, and none of them stems from a skipped operation."""
+        """Whether the tensor holds really computed data, with no placeholders from a skipped operation."""
         return self.block is None or bool(self.block.has_values and not self.block.invented)
 
 
@@ -96,7 +96,7 @@ class Machine:
     races:       one data race for each pair of source lines, and for each line that frees memory too early
     ignores:     given the description of a race, returns whether to leave it out
     on_finding:  called with a line about each race
-    on_folded_peer: called with the ranks that a send or recv needs unfolded, before it is refused
+    on_folded_peer: called with the peers of a send or recv that have no process, before the call fails
     flops:       the FLOPs of matrix products and convolutions, whether computed or skipped
     recorder:    lists the operations of the first steps, to predict their time
     communicators: the groups of NCCL that have been used
@@ -169,7 +169,7 @@ class Machine:
         return self.allocators[visible.index(gpu)].reserved.current if gpu in visible else 0
 
     def substitute(self, part: str, instead: str) -> None:
-        """Note that ``part`` does not run as it would on a GPU."""
+        """Report, once, that the mock replaces the feature ``part`` with what ``instead`` describes."""
         if (part, instead) not in self._substitutes:
             self._substitutes.add((part, instead))
             self.on_substitute(part, instead)
@@ -246,7 +246,8 @@ class Machine:
     def access(self, tensor: Tensor, writes: bool = False, exact: bool = False) -> Access:
         """Describe a read or write of ``tensor``. Raises RuntimeError if its memory has been freed.
 
-        ``exact`` means that real values are written. An index tensor then keeps them up to a larger size.
+        ``exact`` means that real values are written. That raises the size limit up to which the mock stores
+        the data of an index tensor.
         """
         if not tensor.numel():
             return Access(tensor, None, writes)
@@ -266,9 +267,9 @@ class Machine:
     def enqueue(
         self, name: str, stream: Stream, accesses: Sequence[Access], work: Work | None = None
     ) -> None:
-        """Give an operation its number on ``stream``, record it, and check it for races. Hold the lock.
+        """Register an operation on ``stream`` for timing and race detection. The caller holds the lock.
 
-        Without ``work``, its predicted time is that of moving its tensors once.
+        Without ``work``, its predicted time is that of reading or writing each of its tensors once.
         """
         if self.fault is not None:
             self.fault()
@@ -312,7 +313,8 @@ class Machine:
         self.on_finding(str(race))
 
     def submit(self, stream: Stream, action: Action) -> None:
-        """Carry out the operation that was enqueued last, now or later. Call it with the lock."""
+        """Schedule ``action``, which computes the operation last enqueued on ``stream``, or add it to the
+        CUDA graph that is being captured. The caller holds the lock."""
         if capture := self.capturing(stream):
             capture.actions.append(action)
         else:

@@ -1,4 +1,4 @@
-"""Names what an allocation is for, so that the summary can tell what fills the peak."""
+"""Labels each GPU allocation with its purpose, so that the summary can break down peak memory."""
 
 from __future__ import annotations
 

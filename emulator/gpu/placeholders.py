@@ -15,7 +15,8 @@ PERIOD = 262_147  # a prime, so that the rows of a matrix differ
 
 @cache
 def _pattern() -> Tensor:
-    """Return placeholders around 1, the first exactly 1. They vary so that MoE routers spread tokens."""
+    """Return the fixed random values near 1 that fill the outputs of skipped operations. The first is exactly
+    1. They vary so that MoE routers spread their tokens."""
     values = 0.5 + torch.rand(PERIOD, dtype=torch.float32, generator=torch.Generator().manual_seed(0))
     values[0] = 1.0
     return values
@@ -57,7 +58,7 @@ def routing(tokens: int, chosen: int, experts: int, skew: float) -> Tensor:
 
 
 def uniform(access: Access) -> Tensor:
-    """Return a constant CPU tensor that stands for a tensor without values, and takes no memory."""
+    """Return a constant CPU tensor, expanded from a scalar, for a mock tensor whose data is not stored."""
     tensor, block, _ = access
     value = int(is_inexact(tensor)) if block is None or block.constant is None else block.constant
     return torch.full((), value, dtype=tensor.dtype).expand(tensor.shape)

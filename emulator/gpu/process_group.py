@@ -1,7 +1,8 @@
 """The process group that a program gets for ``nccl`` or ``gloo`` on mock GPUs.
 
-As with NCCL, an asynchronous collective has a stream of its own, which ``wait`` joins. Unlike with NCCL, the
-host stays in ``wait``, ``get_future`` and a synchronous collective until all ranks have called it.
+As with NCCL, an asynchronous collective has its own stream, for which ``wait`` makes the current stream wait.
+Unlike with NCCL, the host blocks in ``wait``, ``get_future`` and a synchronous collective until all ranks
+have called it.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ TIMED_AS = {"reduce": "broadcast", "gather": "all_gather", "scatter": "reduce_sc
 
 
 class Work(_Work):  # type: ignore[misc]
-    """The handle of a mock collective. ``wait`` calls ``finish``. ``stream`` is None for host tensors."""
+    """Represents a mock collective in progress. ``wait`` calls the callback ``finish`` to complete the
+    collective, then makes the current stream wait for ``stream``, which is None for CPU tensors."""
 
     def __init__(self, stream: torch.Stream | None, outputs: Tensors) -> None:
         super().__init__()
@@ -234,7 +236,8 @@ class MockGroup(_Group):  # type: ignore[misc]
         return self._run(call, tensors, outputs, opts, Collective.all_reduce, _op(opts))
 
     def broadcast(self, tensors: Tensors, opts: Any) -> Work:
-        """Copy the root's tensors to all ranks. For a folded root, the real rank before it sends its own."""
+        """Copy the root's tensors to all ranks. If the root has no process (it is folded), the nearest lower
+        rank that has one sends its own tensors instead."""
         root, process_of = opts.rootRank, self.exchange.process_of
         if not real_ranks([self.exchange.ranks[root]]):
             instead = "the data of a real rank stood for it; --unfold the sender if the program needs its own"

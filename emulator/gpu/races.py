@@ -109,7 +109,7 @@ class History:
         self._live = {}
 
     def inherit(self, other: History) -> None:
-        """Take over each stream's latest access from a block that this one is split from or merged with."""
+        """Copy each stream's latest access from the history ``other``, when memory blocks split or merge."""
         for stream, access in other._freed.items():
             if stream not in self._freed or self._freed[stream][2].tick < access[2].tick:
                 self._freed[stream] = access

@@ -96,10 +96,10 @@ def check_capability(name: str, model: Model) -> None:
 
 
 def check_types_on_cpu(op: Any, kernel: Callable[..., Any], call: Call) -> None:
-    """Check unusual dtypes by running the call on tiny CPU tensors, and raise any size-independent error.
+    """Detect unsupported dtypes by running the operator on tiny CPU tensors, and raise its error.
 
-    The CPU's kernels take the same integers as CUDA's. Unless an operator is pointwise, its tiny call may be
-    invalid, so its error counts only if the same call works in float32.
+    CPU kernels accept the same integer dtypes as CUDA's. Tiny shapes may be invalid for an operator that is
+    not pointwise, so its error is raised only if the same call works in float32.
     """
     tensors = [leaf for leaf in leaves([*call.args, *call.kwargs.values()]) if isinstance(leaf, Tensor)]
     pointwise = torch.Tag.pointwise in op.tags
@@ -262,7 +262,7 @@ def check_masks(source: Tensor, indices: list[Tensor | None]) -> None:
 
 
 def check_numbers(name: str, named: dict[str, Any]) -> None:
-    """Raise RuntimeError if a call has a number that its kernel refuses, such as -1e9 for float16."""
+    """Raise RuntimeError if a scalar argument is invalid for the CUDA kernel, such as -1e9 for float16."""
     if name in WRITE_A_NUMBER and isinstance(value := named.get("value"), int | float | complex):
         if _overflows(value, dtype := named["self"].dtype):
             raise RuntimeError(f"value cannot be converted to type {_short(dtype)} without overflow: {value}")

@@ -55,7 +55,8 @@ def watch_optimizers(machine: Machine) -> None:
 
 
 def _name_weights(machine: Machine, frozen_only: bool) -> None:
-    """Label the memory of weights that no optimizer has labelled. The garbage collector finds them."""
+    """Label the GPU memory of parameters that no optimizer has labelled, for the memory report. They are
+    found with ``gc.get_objects``."""
     with PlainTorch():
         # ``isinstance`` would wake up lazy proxies of other libraries.
         for weight in [each for each in gc.get_objects() if issubclass(type(each), Tensor)]:

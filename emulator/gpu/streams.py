@@ -46,12 +46,12 @@ class Streams:
         join(self.clocks[stream], clock)
 
     def synchronize(self, clock: Clock) -> None:
-        """Make the host wait for all work up to ``clock``."""
+        """Make the host wait for all GPU work that the vector clock ``clock`` covers."""
         self.execute(clock)
         join(self._finished, clock)
 
     def submit(self, stream: Stream, action: Action) -> None:
-        """Run the operation that ``tick`` has just numbered, or queue it if a seed decides the order."""
+        """Run the stream's newest operation now, or queue it if streams are interleaved at random."""
         if self._random is None:
             action()
             return
@@ -61,7 +61,8 @@ class Streams:
             self.execute(queue[0][0])
 
     def execute(self, clock: Clock) -> None:
-        """Run at least the work queued up to ``clock``. For race detection, this is no synchronization."""
+        """Run at least the queued work that the vector clock ``clock`` covers. The race detector does not
+        treat this as a synchronization."""
         while self._random is not None and self._unfinished(clock):
             stream = self._random.choice([stream for stream in self._queues if self._can_run(stream)])
             for _ in range(self._random.choice((1, MAX_QUEUED))):

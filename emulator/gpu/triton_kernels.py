@@ -34,7 +34,7 @@ def patch_triton(machine: Machine) -> None:
     interpret = interpreted.run
 
     def run(kernel: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Send CUDA launches to the mock under TRITON_INTERPRET=1 too, as tensors may have no values."""
+        """Route CUDA launches to the mock even with TRITON_INTERPRET=1: mock tensors may hold no data."""
         if any(tensor.is_cuda for tensor in _tensors(args, kwargs)):
             return _launch(machine, kernel, *args, **kwargs)
         return interpret(kernel, *args, **kwargs)

@@ -1,7 +1,7 @@
-"""Counts the operations of the matrix products in one launch of a Triton kernel.
+"""Counts the matmul FLOPs of one launch of a Triton kernel.
 
-Triton's interpreter runs the program in the middle of the grid, with loads that give zeros and stores that do
-nothing, and each ``tl.dot`` is counted. The middle program does the mean work even under a causal mask.
+Triton's interpreter runs only the program instance in the middle of the grid, and each ``tl.dot`` is counted.
+Loads return zeros and stores do nothing. That instance does the average work even under a causal mask.
 """
 
 from __future__ import annotations

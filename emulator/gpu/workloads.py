@@ -1,4 +1,4 @@
-"""Describes the calls of torch's operators as the work whose duration ``emulator.timing`` predicts."""
+"""Converts torch operator calls to ``Work`` (FLOPs and bytes), from which their duration is predicted."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ def describe(
 ) -> tuple[Work, int]:
     """Return the ``Work`` from which an operator call's time is predicted, and its FLOPs for MFU.
 
-    ``named`` are the arguments by name, and ``written`` includes the results. ``as_configured`` chooses
-    among the kernels of one operator.
+    ``named`` are the arguments by name, and ``written`` includes the results. Settings such as TF32 are
+    applied later, by ``as_configured``.
     """
     if "scaled_dot_product" in name:
         query = named["query"]
@@ -80,7 +80,7 @@ def describe(
 def computing_work(
     name: str, named: dict[str, Any], read: Sequence[Tensor], written: Sequence[Tensor]
 ) -> Work | None:
-    """Describe a kernel that takes longer than moving its tensors, such as a sort, or return None."""
+    """Return the FLOPs and bytes of a kernel that is not memory-bound, such as a sort; otherwise None."""
     flops = _arithmetic(name, named, read, written)
     if flops or SORTS.match(name) or IRREGULAR.match(name):
         return Work(name, "arithmetic", flops, moved_bytes(name, read, written))
@@ -96,7 +96,7 @@ def _product(name: str, left: Tensor, right: Tensor) -> tuple[Work, int]:
 
 
 def _convolution(name: str, named: dict[str, Any], written: Sequence[Tensor], moved: int) -> tuple[Work, int]:
-    """Describe a convolution, or the one or two that compute the gradients of its input and its weight."""
+    """Estimate the cost of a convolution, or of its backward pass for the input, the weight or both."""
     given, weight = named["input"], named["weight"]
     output = named["grad_output"] if "grad_output" in named else written[0]
     passes = sum(named.get("output_mask", [True])[:2])
@@ -149,7 +149,7 @@ def guessed_product_flops(tensors: Sequence[Tensor]) -> int:
 def foreign_work(
     name: str, read: Sequence[Tensor], written: Sequence[Tensor], flops: int
 ) -> tuple[Work, int]:
-    """Describe an operator of another library. ``flops`` is the count that it has registered, or 0."""
+    """Return the ``Work`` and FLOPs of a third-party operator. ``flops`` is its registered count, or 0."""
     if not flops and NAMED_LIKE_A_PRODUCT.search(name.partition("::")[2]):
         flops = guessed_product_flops([*read, *written])
     return Work(name, "triton", flops, moved_bytes(name, read, written)), flops
@@ -161,7 +161,7 @@ def attention_kind(kernel: str, query: Tensor, backward: bool) -> str:
 
 
 def _packed_attention(name: str, named: dict[str, Any], backward: bool) -> tuple[Work, int]:
-    """Describe the kernels behind ``varlen_attn``."""
+    """Return the ``Work`` and FLOPs of a variable-length attention kernel, as ``varlen_attn`` uses."""
     q = named["query"]
     starts = named.get("cum_seq_q", named.get("cu_seqlens_q"))
     sequences = max(1, len(starts) - 1 if starts is not None and starts.numel() else len(q))

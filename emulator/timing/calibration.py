@@ -1,7 +1,7 @@
-"""Corrects the costs with a trace that ``torch.profiler`` has recorded on a real GPU.
+"""Calibrates the kernel cost model with a trace that ``torch.profiler`` has recorded on a real GPU.
 
-The shapes in the trace give the work of each product, attention, elementwise kernel and collective. Each
-*family* of work, such as all products, gets one factor: its measured time divided by its predicted time.
+The shapes in the trace give the work of each matmul, attention, elementwise kernel and collective. Each
+*family* of work, such as all matmuls, gets one factor: its measured time divided by its predicted time.
 """
 
 from __future__ import annotations
@@ -71,7 +71,8 @@ class _Trace(msgspec.Struct, rename="camel"):
 
 
 def calibrated(costs: Costs, file: Path, model: Gpu, gpus_per_host: int) -> Costs:
-    """Return ``costs`` with a factor for each family that the trace has. Raises ConfigError and OSError."""
+    """Return the cost model ``costs``, scaled to match the profiler trace ``file`` for each family of kernels
+    (such as matmuls) in the trace. Raises ConfigError and OSError."""
     trace = _read(file)
     for device in trace.device_properties[:1]:
         if device.get("computeMajor", model.capability[0]) != model.capability[0]:

@@ -24,7 +24,7 @@ WIDE_SHARE = 0.8  # The rates of products in float32 and float64 are this share 
 
 
 class Rate(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The coefficients of one kind of work. For a collective, ``latency_s`` is that of one hop."""
+    """Holds the latency and throughput of one kind of kernel. For a collective, ``latency_s`` is per hop."""
 
     latency_s: float
     bytes_per_s: float
@@ -33,15 +33,15 @@ class Rate(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Costs(msgspec.Struct, frozen=True):
-    """The coefficients of one GPU, its host and its network.
+    """Predicts the durations of kernels and collectives for one GPU model, its host and its network.
 
     sustained:     the share of their benchmarked rate that tensor cores keep up during training
     launch_s:      the host's time for one kernel
     collective_s:  the host's time for one collective
     interference:  the share of a collective's duration that other kernels of the GPU lose
     network_gbps:  the line rate between hosts, for each GPU
-    factors:       multiply the durations of families of work
-    peak:          the data sheet's rates of memory and of 16-bit products, which no kernel exceeds
+    factors:       a multiplier for the durations of each family of kernels, such as matmuls
+    peak:          the data sheet's memory bandwidth and 16-bit matmul rate, which no kernel exceeds
     checked:       whether any published run has been compared with these coefficients
     """
 
@@ -56,7 +56,7 @@ class Costs(msgspec.Struct, frozen=True):
     checked: bool = True
 
     def scaled(self, factors: Mapping[str, float]) -> Costs:
-        """Return the costs with the durations of some families multiplied."""
+        """Return a copy in which the durations of kernel families are multiplied by their ``factors``."""
         combined = {family: factor * self.factors.get(family, 1) for family, factor in factors.items()}
         return msgspec.structs.replace(self, factors=self.factors | combined)
 
@@ -64,7 +64,7 @@ class Costs(msgspec.Struct, frozen=True):
         return (self.collective_s if work.group else self.launch_s) * self.factors.get(HOST, 1)
 
     def seconds(self, work: Work) -> float:
-        """Return how long the device takes for ``work``. No work beats the GPU's peak."""
+        """Return the predicted seconds of a kernel or collective, never less than at the GPU's peak rates."""
         family = FAMILY_OF[work.kind]
         rate = self.rates[work.kind]
         if family == "collectives":
@@ -76,14 +76,14 @@ class Costs(msgspec.Struct, frozen=True):
         return max(seconds, self._least_seconds(work))
 
     def _least_seconds(self, work: Work) -> float:
-        """Return the duration of ``work`` at the GPU's peak rates. No prediction's interval begins lower."""
+        """Return the duration of ``work`` at the GPU's peak rates, the lower bound of any prediction."""
         flops_per_s = self.peak.flops_per_s * PEAK_FACTORS.get(work.kind, 1)
         if work.kind in ("product_32", "product_64"):
             flops_per_s = self.rates[work.kind].flops_per_s / WIDE_SHARE
         return max(work.flops / flops_per_s, work.bytes / self.peak.bytes_per_s)
 
     def _collective_seconds(self, work: Work, rate: Rate) -> float:
-        """Return the latency of the hops, and the transfer on the slower of NVLink and the network."""
+        """Return a collective's time: hop latencies plus transfer on the slower of NVLink and the network."""
         ranks = work.ranks
         hosts = ranks / work.per_host
         others = (ranks - 1) / ranks
@@ -119,5 +119,5 @@ class CostFile(msgspec.Struct):
 
 @cache
 def costs_of(gpu: str) -> Costs:
-    """Return the coefficients of a mock GPU, such as ``h100``."""
+    """Return the kernel cost model of a GPU type, such as ``h100``."""
     return msgspec.json.decode(FILE.read_bytes(), type=CostFile).gpus[gpu]

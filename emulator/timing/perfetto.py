@@ -15,7 +15,7 @@ MICROSECONDS = 1e6
 
 
 def trace(steps: Sequence[TypicalStep]) -> bytes:
-    """Return the slowest rank's step, with a process for each rank and a track for each stream."""
+    """Return a Perfetto trace of the slowest rank's step, with a process per rank and a track per stream."""
     slowest = max(steps, key=lambda step: step.seconds)
     events = [event for step in steps for event in _events(step, slowest.start_s, slowest.end_s)]
     return msgspec.json.encode({"displayTimeUnit": "ms", "traceEvents": events})

@@ -71,7 +71,7 @@ class TypicalStep(NamedTuple):
 
     @property
     def model_flops(self) -> int:
-        """Return the operations of the step without recomputation, as MFU counts them."""
+        """Return the step's FLOPs as MFU counts them, without activation recomputation."""
         backward = self.after.backward_flops - self.before.backward_flops
         return min(TRAINING_PASSES * self.forward_flops, self.forward_flops + backward)
 
@@ -100,7 +100,7 @@ def _boundaries(recording: Recording) -> list[int]:
 
 
 def typical_steps(recordings: Sequence[Recording], costs: Costs) -> list[TypicalStep]:
-    """Return a step for each rank. The median leaves out warm-up, evaluations and checkpoints."""
+    """Return each rank's step of median predicted time, to leave out warm-up, evaluations and checkpoints."""
     typical = []
     for recording, timeline in zip(recordings, replay(recordings, costs), strict=True):
         ends_s = timeline.step_ends_s
@@ -121,7 +121,8 @@ def step_seconds(recordings: Sequence[Recording], costs: Costs) -> float:
 def predict(
     recordings: Sequence[Recording], costs: Costs, peak_flops: float, tokens_per_gpu: float | None = None
 ) -> Prediction:
-    """Predict a step from the result of ``representatives``, which must not be empty.
+    """Predict a training step's time from the ranks' recorded GPU operations. ``recordings`` comes from
+    ``representatives``, and must not be empty.
 
     Without ``tokens_per_gpu``, the tokens are those that a rank looks up in its embedding.
     """

@@ -41,7 +41,7 @@ def stream_name(stream: int) -> str:
 
 
 class Step(msgspec.Struct, array_like=True):
-    """Holds the tokens and FLOPs of a process up to an optimizer step. Attention counts as if unmasked."""
+    """Holds a process's cumulative tokens and FLOPs at an optimizer step. Attention FLOPs ignore masks."""
 
     optimizer: int
     tokens: int
@@ -65,7 +65,7 @@ class _File(msgspec.Struct):
 
 
 class Recorder:
-    """Collects a recording until an optimizer has made ``MAX_STEPS`` steps, and then calls ``on_full``.
+    """Records GPU operations until an optimizer has made ``MAX_STEPS`` steps, and then calls ``on_full``.
 
     on_step:   called after each step, with the number of steps that its optimizer has made
     captured:  while a CUDA graph is captured, the list that takes the entries in place of the recording
@@ -145,8 +145,9 @@ class Recorder:
             self._tokens[vocabulary] += tokens
 
     def optimizer_stepped(self, stream: int, optimizer: int) -> None:
-        """End a step, but only if the model has run since this optimizer last stepped. The ``Trainer`` also
-        calls an optimizer as a trial, and on one part of the parameters at a time."""
+        """Record the end of a training step, if the model has run since this optimizer last stepped. Other
+        calls are ignored, since the ``Trainer`` also steps optimizers as a test, or on a few parameters at a
+        time."""
         if self.captured is not None:
             self.captured.append(lambda: self.optimizer_stepped(stream, optimizer))
             return
@@ -171,7 +172,7 @@ class Recorder:
         self.on_full()
 
     def take(self, job: str, rank: int) -> Recording:
-        """End the recording and hand it over. A second call gets an empty one."""
+        """Stop recording, and return the recorded GPU operations. A second call returns none."""
         recording = Recording(job, rank, list(self._works), self._entries, self._steps)
         self.active = False
         self._entries = []

@@ -1,4 +1,4 @@
-"""Plays recordings on virtual clocks: one for each rank's host, and one for each of its streams.
+"""Simulates the timing of recorded GPU operations, with a virtual clock for each rank's host and stream.
 
 Work starts when the host has queued it and its stream is free. Kernels of different streams share their GPU,
 so they overlap only with transfers. A collective starts when all its ranks have reached it and their
@@ -21,7 +21,7 @@ MAX_QUEUED = 1024  # CUDA blocks the host when a stream has so many kernels wait
 
 
 class Span(NamedTuple):
-    """When one piece of work ran."""
+    """Holds when one kernel or collective ran in the simulated timeline."""
 
     work: Work
     stream: int
@@ -58,7 +58,7 @@ class _Gpu:
 
 
 class _Network:
-    """Holds what the replayed ranks share: their arrivals at collectives, and the ends of their sends."""
+    """Holds the times at which simulated ranks reach each collective, and at which their sends finish."""
 
     def __init__(self, recordings: Sequence[Recording]) -> None:
         self.members = Counter(group for each in recordings for group in {work.group for work in each.works})
@@ -81,7 +81,8 @@ class _Rank:
         self._calls = Counter[str]()
 
     def run(self) -> Iterator[Callable[[], object]]:
-        """Replay the entries. To wait for other ranks, yield a function that tests whether they arrived."""
+        """Simulate this rank's recorded operations. Whenever it must wait for other ranks, yield a predicate
+        that becomes true once it can continue."""
         works = self._recording.works
         durations = [(self._costs.host_seconds(work), self._costs.seconds(work)) for work in works]
         streams = self._streams

@@ -26,9 +26,9 @@ FAMILY_OF: Final = {kind: family for family, kinds in FAMILIES.items() for kind 
 
 
 class Work(NamedTuple):
-    """One kernel or collective.
+    """Describes one kernel or collective by the sizes that determine its duration.
 
-    flops:     the floating-point operations that it executes, if they can limit it
+    flops:     the floating-point operations that it executes, if it can be compute-bound
     bytes:     what a kernel reads and writes; for a collective, the size of the whole buffer
     scores:    the pairs of a query and a key that attention visits
     group:     names the communicator of a collective, or the sender and the receiver of a send
