@@ -64,8 +64,8 @@ def fault_tolerant(trainer_class: type[T], **options: Any) -> type[T]:
 
 
 class _Replica(transformers.Trainer):  # type: ignore[misc]
-    """Makes a transformers Trainer one replica of a job. Callbacks run in an update's hooks, so a replica
-    that catches up runs them too. Evaluations and exports follow in the next step's body, at one replica."""
+    """Makes a transformers Trainer one replica of a job. Callbacks run with each optimizer update, so a
+    replica that is catching up runs them too. One replica evaluates and saves the model, in the next step."""
 
     job_options: ClassVar[dict[str, Any]]
     _writes = True  # whether this replica writes and reports
@@ -217,8 +217,8 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
             self._event("on_epoch_begin")
 
     def _log_update(self, update: Update, ends_epoch: bool) -> None:
-        """Log the mean loss since the last scheduled entry. The running sums are part of the job's state, so
-        that the next main rank can continue them."""
+        """Add an update's loss to a running total, and log the mean since the last logging step if due. The
+        total is part of the job's state, so that another rank can take over the logging."""
         loss = self._loss
         steps = update.step - loss["logged_step"]
         if math.isfinite(update.loss):

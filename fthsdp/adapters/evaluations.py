@@ -1,4 +1,4 @@
-"""Passes what a transformers Trainer has learnt from evaluations on to the replica that evaluates next.
+"""Shares a transformers Trainer's best metric and callback state with the replica that evaluates next.
 
 Only one replica evaluates a step, so the best metric and the counters of early stopping cannot be in the
 job's state. They are in one small file for each evaluation, ``evaluations/JOB/STEP.json`` under the output.
@@ -20,9 +20,9 @@ BEST: Final = ("best_metric", "best_global_step", "best_model_checkpoint")
 
 
 def write_evaluation(trainer: Any, earlier: int) -> None:
-    """Store the best result so far and the state of the callbacks, as of the trainer's step.
+    """Save the best evaluation metric so far and the callbacks' state in a file for the current step.
 
-    ``earlier`` is the number of earlier evaluations that this result covers.
+    ``earlier`` is the number of earlier evaluations that these values take into account.
     """
     content = {
         "format": FORMAT,

@@ -1,4 +1,4 @@
-"""Refuses the releases, classes and arguments of a transformers Trainer that cannot work in a job."""
+"""Rejects transformers versions, Trainer subclasses and arguments that cannot work with fthsdp."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def check_release(stock: Any) -> None:
 
 @final_refusals()
 def check_class(given: Any, stock: type) -> None:
-    """Raise ConfigError unless ``given`` is a subclass of ``stock`` that keeps its loop."""
+    """Raise ConfigError unless ``given`` subclasses ``stock`` without overriding its training loop."""
     if not (isinstance(given, type) and issubclass(given, stock)):
         raise ConfigError("give fault_tolerant the class of the trainer: fault_tolerant(Trainer)(model=...)")
     for name, remedy in NOT_CALLED.items():

@@ -1,8 +1,8 @@
-"""Divides a job's samples into the steps and epochs that transformers would have with as many processes.
+"""Divides a job's samples into the same steps and epochs as plain transformers with equally many processes.
 
-A *round* is one microbatch for each process. transformers fills an epoch's last round with the epoch's first
-samples, or drops that round, and then ends the epoch with a step of fewer rounds. Every step of a job has the
-same number of sample slots (*places*), so the unused places of such a short step stay empty.
+In this file, a *round* is one microbatch on every process. transformers pads an epoch's incomplete last round
+with the epoch's first samples, or drops it. The epoch's last step may then have fewer rounds than the others.
+fthsdp needs the same number of sample indices (*places*) in every step, so it pads that step with empty ones.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ _PHASES: Final = count()  # numbers the trainers of one script, each of which ha
 
 
 class Epochs:
-    """Holds the ``loader`` of a job, made from the one that transformers has built for one process.
+    """Builds the whole job's data ``loader`` from transformers' per-process one, with the same epochs.
 
     steps:        the number of steps to train
-    state:        the sample layout, to be saved in the job's state so that a later launch keeps it
+    state:        how samples are divided into steps; it is checkpointed, so that a resumed job does the same
     differences:  sentences that say how the job differs from a run without fthsdp
     """
 
@@ -103,7 +103,8 @@ class Epochs:
             vars(self.loader).update(batch_sampler=BatchSampler(padded, batches.batch_size, False))
 
     def _short_round(self) -> str:
-        """Return what accelerate does with an epoch's incomplete last round: "drop", "complete" or "keep"."""
+        """Return what accelerate does if an epoch's last samples do not fill a microbatch on every process:
+        "drop", "complete" or "keep"."""
         if getattr(self.loader.batch_sampler, "drop_last", False):
             return "drop"
         if job_size().data_ranks > 1 and self._args.accelerator_config.even_batches:
@@ -112,7 +113,7 @@ class Epochs:
 
     @property
     def whole_epochs(self) -> int | None:
-        """The number of epochs with which the job ends, or None if it may end within one."""
+        """Return the number of epochs to train, or None if training may end in the middle of an epoch."""
         args = self._args
         if args.max_steps > 0 or args.num_train_epochs % 1 or (self.is_earlier and args.dataloader_drop_last):
             return None
@@ -148,10 +149,10 @@ def _sampler_of(loader: Any) -> Any:
 
 
 class _Padded:
-    """Yields an epoch of ``sampler``, padded with the item ``gap`` to a multiple of ``step`` places.
+    """Yields an epoch of ``sampler``, padded with the item ``gap`` to a multiple of ``step`` items.
 
-    end:     whether to ``drop``, ``complete`` or ``keep`` a last round that is short
-    filled:  the number of places in the rounds that are not all padding
+    end:     whether to ``drop``, ``complete`` or ``keep`` a short last round (a microbatch per process)
+    filled:  the number of items in the rounds that are not all padding
     """
 
     def __init__(self, sampler: Any, per_round: int, step: int, end: str, gap: Any) -> None:

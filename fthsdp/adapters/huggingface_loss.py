@@ -1,8 +1,8 @@
-"""Gives each microbatch of a transformers Trainer the share of the update that it has in a stock run.
+"""Weights each microbatch's loss so that updates match those of an unmodified (stock) transformers Trainer.
 
-In a stock run a process adds up the losses of its microbatches, and processes are averaged. Each loss is told
-the number of labels in the whole step. A replica cannot know that number, so it extrapolates from the current
-microbatch, and the job's weighted mean corrects the error:
+In a stock run a process adds up the losses of its microbatches, and processes are averaged. The loss function
+receives the number of labels in the whole step. A replica cannot know that number, so it extrapolates from
+the current microbatch, and the job's weighted mean corrects the error:
 
     the loss                             its weight    against stock
     -----------------------------------  ------------  -----------------------------------------------------
@@ -30,7 +30,8 @@ NOISE: Final = 0.01  # two passes of one loss differ by less than this share
 
 
 class Kind(IntEnum):
-    """Says how a loss depends on the number of labels. If ranks find different kinds, the highest is used."""
+    """Says whether a loss ignores the step's label count, is divided by it, or has terms of both kinds. If
+    ranks detect different kinds, the highest value is used."""
 
     UNKNOWN = 0
     IGNORES = 1
@@ -39,14 +40,16 @@ class Kind(IntEnum):
 
 
 def _kind_of(whole: float, rest: float) -> Kind:
-    """Classify a loss by its values for a label count of 1 (``whole``) and a huge count (``rest``)."""
+    """Return how a loss depends on the label count, given its value for a count of 1 (``whole``) and for a
+    huge count (``rest``)."""
     if abs(whole - rest) < abs(whole) * NOISE:
         return Kind.IGNORES
     return Kind.MIXED if abs(rest) > abs(whole) * 1e-9 else Kind.DIVIDES
 
 
 class Losses:
-    """Runs ``trainer.training_step``, and calls ``announce`` with each difference from a stock run."""
+    """Runs ``trainer.training_step`` on microbatches, and weights their losses as plain transformers would.
+    It calls ``announce`` with a message wherever the result may differ."""
 
     def __init__(self, trainer: Any, announce: Callable[[str], None]) -> None:
         self._trainer = trainer
@@ -104,7 +107,8 @@ class Losses:
         return float(sum(losses))
 
     def train(self, step: Step, inputs: Any, rounds: int) -> None:
-        """Run forward and backward on a microbatch. A stock process has ``rounds`` of them in this step."""
+        """Run forward and backward on one microbatch. ``rounds`` is the number of microbatches that each
+        process would accumulate in this step without fthsdp."""
         inputs, labels = self._counted(inputs)
         weight = 1 if labels is None or self._kind == Kind.IGNORES else labels
         if labels is not None:

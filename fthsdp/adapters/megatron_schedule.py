@@ -96,7 +96,7 @@ class Schedule:
 
 
 def update_expert_bias(chunks: list[Any]) -> None:
-    """Balance the experts by the token counts in the routers, which the update has summed over all ranks."""
+    """Update the MoE routers' load-balancing bias from their token counts, already summed over all ranks."""
     config = chunks[0].config
     if config.moe_router_enable_expert_bias:
         _update_router_expert_bias(chunks, config)

@@ -11,7 +11,8 @@ UpdateHook = Callable[[Update], object]
 
 
 def with_options(own: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return ``own`` overridden by ``options``. Hooks run in turn, and dicts are merged."""
+    """Merge the adapter's job arguments ``own`` with the user's ``options``, which take precedence. If both
+    give a hook, both hooks run. If both give a dict, the dicts are merged."""
     merged = {**own, **options}
     for name in own.keys() & options.keys():
         if name in ("before_update", "after_update"):

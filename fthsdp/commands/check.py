@@ -1,4 +1,4 @@
-"""``fthsdp check``: the checker's verdict on a job of real processes."""
+"""``fthsdp check``: checks the event logs of a real job against the invariants."""
 
 from __future__ import annotations
 
@@ -91,7 +91,8 @@ def check_run(folder: Path, as_json: bool) -> int:
 
 
 class _Seen:
-    """Notes a log's opening entry, whether it has state digests, and how often ranks probed their data."""
+    """Collects facts about an event log as it is read: the run's settings, whether it has state digests, and
+    how many entries have digests of data samples."""
 
     def __init__(self) -> None:
         self.meta: dict[str, Any] = {}

@@ -1,4 +1,4 @@
-"""``fthsdp conformance``: compares reports of suites, and drivers."""
+"""``fthsdp conformance``: compares conformance test reports, and the behaviour of different drivers."""
 
 from __future__ import annotations
 

@@ -102,7 +102,7 @@ def doctor(
 
 
 def _meeting_point(meeting: str | None, listen: bool, interface: str) -> tuple[Endpoint, str]:
-    """Return where the members meet, and their token. Raises ConfigError."""
+    """Return the rendezvous address and secret token of the doctor's two processes. Raises ConfigError."""
     if meeting is None:
         if listen:
             raise ConfigError(
@@ -123,7 +123,7 @@ def _meeting_point(meeting: str | None, listen: bool, interface: str) -> tuple[E
 
 
 def _examine(request: Request, token: str, out: Path) -> int:
-    """Run this host's members, and return the exit status. ``out`` is rewritten after each finding."""
+    """Run this host's checks and return the exit status. The report ``out`` is saved after each check."""
     findings: list[Finding] = []
 
     def save(complete: bool) -> None:
@@ -156,8 +156,8 @@ def _examine(request: Request, token: str, out: Path) -> int:
 
 
 def _ratio(findings: list[Finding]) -> str:
-    """Return a clause that compares FTAR's speed with the newest finding, if that is another all-reduce's
-    speed. Otherwise return ""."""
+    """Return text that compares the speed of fthsdp's all-reduce (FTAR) with the last check's result, if that
+    check timed another all-reduce. Otherwise return ""."""
     rates = [found for found in findings if "bytes_per_second" in found.facts]
     if len(rates) < 2 or rates[-1] is not findings[-1] or "ftar" in rates[-1].check:
         return ""
@@ -183,7 +183,7 @@ def _member(request: Request, token: str) -> Iterator[tuple[subprocess.Popen[byt
 
 
 def _findings(request: Request, process: subprocess.Popen[bytes], pipe: IO[bytes]) -> Iterator[Finding]:
-    """Yield a member's findings, and then a failure if it hangs or dies in a check."""
+    """Yield the check results that a child process sends, and then a failure if it hangs or dies."""
     running = Begun("start", START_S)
     while select.select([pipe], [], [], running.limit_s)[0]:
         if not (line := pipe.readline()):

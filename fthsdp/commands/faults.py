@@ -92,7 +92,8 @@ def print_schema() -> int:
 
 
 def _reached(campaign: Path) -> dict[str, int] | None:
-    """Return how often a campaign reached each point, or None if it has no record. Raises UserError."""
+    """Return how often the fuzzing run in the folder ``campaign`` reached each fault injection point, or None
+    if it has no such report. Raises UserError."""
     path = campaign / "report.json"
     try:
         content = path.read_bytes()

@@ -1,4 +1,4 @@
-"""``fthsdp launch`` and ``fthsdp node``: the runtime's commands, with the option to rehearse on mock GPUs."""
+"""``fthsdp launch`` and ``fthsdp node``: the runtime's commands, with an added option to use mock GPUs."""
 
 from __future__ import annotations
 

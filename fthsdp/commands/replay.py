@@ -28,14 +28,14 @@ Sums = dict[str, list[Any]]  # replica or "job" -> [entries, sum of their hashes
 
 
 class Folded(msgspec.Struct):
-    """Records how a run that emulates identical ranks only once has grouped them. ``seats`` has the round of
-    each regrouping, and the positions that were taken out of their groups on purpose."""
+    """Records how the emulator grouped identical ranks, to run each group only once. ``seats`` lists each
+    regrouping as (round, the rank positions that were chosen to run individually)."""
 
     seats: list[tuple[int, list[int]]]
 
 
 class Recorded(msgspec.Struct):
-    """The fields of a summary that a replay needs."""
+    """Holds the fields of an emulated run's summary file that are needed to replay the run."""
 
     trace_hash: str
     trace_sums: dict[str, tuple[int, str]]

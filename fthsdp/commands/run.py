@@ -253,7 +253,7 @@ def _carry_out(rehearsal: Rehearsal, timing: step_time.Timing, json_file: Path |
 
 
 def _check(rehearsal: Rehearsal, reports: list[Report]) -> int:
-    """Judge the journals of a fault-tolerant job, and return the exit status of ``fthsdp check``."""
+    """Run ``fthsdp check`` on the event logs of a job on mock GPUs, and return its exit status."""
     if (sizes := summary.largest_sizes(reports)) is None:
         raise ConfigError("the program ran no fthsdp Trainer: give it one, or leave --replicas out")
     click.echo(f"fthsdp check {rehearsal.folder}")
@@ -267,7 +267,7 @@ def _check(rehearsal: Rehearsal, reports: list[Report]) -> int:
 
 
 def _search(o: dict[str, Any]) -> int:
-    """Rehearse the command for each value of ``--vary``, and list what fits."""
+    """Run the program on mock GPUs for each value of ``--vary``, and list which values fit in memory."""
     for name in ("replicas", "folder", "trace"):
         if o[name]:
             raise ConfigError(f"--{name} is for one rehearsal: leave it out, or --vary")
@@ -301,7 +301,7 @@ def _with_values(o: dict[str, Any], values: search.Values) -> dict[str, Any]:
 
 
 def _arguments(o: dict[str, Any]) -> Iterator[str]:
-    """Yield the command line that gives these options."""
+    """Yield the arguments of ``fthsdp run`` that reproduce the parsed options ``o``."""
     for option in run.params:
         value = o[option.name or ""]
         if isinstance(option, click.Option) and value is not None and value is not False:

@@ -80,7 +80,7 @@ def _watch(run: RunStatus, as_json: bool, every: float) -> None:
 
 
 def _serve(run: RunStatus, where: str, every: float) -> None:
-    """Follow the job on a page, until Ctrl-C. Raises ConfigError."""
+    """Serve a web page with the job's live status, until Ctrl-C. Raises ConfigError."""
     with LivePage(where) as page:
         print(f"follow it on {page.url}", file=sys.stderr)
         began = time.monotonic()
@@ -98,7 +98,7 @@ def _serve(run: RunStatus, where: str, every: float) -> None:
 
 
 def frame(found: dict[str, Any]) -> dict[str, Any]:
-    """Convert a job's status to a frame of the live page."""
+    """Convert a job's status to the data for one refresh of the live status web page."""
     update = found.get("update")
     facts = {
         **({} if update is None else {"loss": text.number_text(update["loss"])}),
@@ -123,7 +123,7 @@ def frame(found: dict[str, Any]) -> dict[str, Any]:
 
 
 def _without_news(last: dict[str, Any], found: dict[str, Any], answered: float) -> dict[str, Any]:
-    """Return the frame for a job whose store has not answered since the Unix time ``answered``."""
+    """Return the status page's data for a job whose store has been silent since Unix time ``answered``."""
     return last | {
         "states": ["absent"] * len(last["states"]),
         "title": f"job {found['job']}: its store has not answered since {text.moment(answered)}",

@@ -1,4 +1,4 @@
-"""``fthsdp tell``: gives an operator's order to a job (docs/steer.md)."""
+"""``fthsdp tell``: sends an operator's command, such as save or stop, to a job (docs/steer.md)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Examples:
 
 
 class Word(NamedTuple):
-    """Describes the arguments of an order: how many step numbers it takes, their usage, and its options."""
+    """Describes a ``fthsdp tell`` subcommand: how many step numbers it takes, its usage and its options."""
 
     steps: tuple[int, ...] = (0,)
     usage: str = ""
@@ -145,8 +145,8 @@ def _check(word: str, steps: tuple[int, ...], options: list[str]) -> None:
 
 
 def _tell_hosts(folder: Path, word: str, hosts: tuple[str, ...]) -> int:
-    """Exclude or admit ``hosts``, as ``word`` says, and return the exit status. The order goes into the
-    hosts' records in ``folder``, which the launcher reads every second."""
+    """Exclude ``hosts`` from the job or readmit them (``word`` is "exclude" or "admit"), and return the exit
+    status. This updates the hosts' records in ``folder``, which the launcher reads every second."""
     records = HostRecords(folder)
     if not (known := sorted(records.known())):
         raise ConfigError(f"{folder} knows no host: {word} needs the folder of a run that nodes have joined")
@@ -165,7 +165,7 @@ def _tell_hosts(folder: Path, word: str, hosts: tuple[str, ...]) -> int:
 
 
 def _tell_leaders(at: Connect, where: str, word: str, replicas: tuple[int, ...]) -> int:
-    """Send ``word`` to leaders, print their replies, and return the exit status."""
+    """Send the command ``word`` to the leaders, print their replies, and return the exit status."""
     if word == "rebuild":
         time.sleep(HEARD_S)  # a replica that has not reported by then is left out of the rebuild (!)
     answers = Teller(at, word, replicas).tell()

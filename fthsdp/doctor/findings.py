@@ -1,4 +1,4 @@
-"""What the doctor is asked to do, what it finds, and the file in which it is saved."""
+"""Defines the data types of ``fthsdp doctor``: its settings, its check results and its report file."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ KILL: Final = "a killed member"
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
-    """The work of one of the two members of the doctor's ring.
+    """Holds the settings of one of the two processes (members) that run the checks of ``fthsdp doctor``.
 
     index:    0 for the member that listens at ``port`` of its own address, 1 for the one that dials ``host``
     remote:   whether the other member is on another host
     gpu:      the number of the member's GPU; it wraps around if the host has fewer
-    seconds:  how long sums are compared under load
-    checkpoints:  the folder or URL that is tried as their storage, or ""
+    seconds:  how long all-reduce results are compared under load
+    checkpoints:  the folder or URL to test as checkpoint storage, or ""
     """
 
     index: int
@@ -34,7 +34,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Finding(msgspec.Struct, frozen=True, tag=True):
-    """The result of one check. ``text`` includes the remedy, and ``facts`` are for the file."""
+    """Holds one check's result. ``text`` is the message with any remedy; ``facts`` go to the JSON report."""
 
     check: str
     status: Literal["ok", "warning", "failed", "skipped"]
@@ -44,7 +44,7 @@ class Finding(msgspec.Struct, frozen=True, tag=True):
 
 
 class Begun(msgspec.Struct, frozen=True, tag=True):
-    """A member's announcement that it begins ``check``, which must end within ``limit_s``."""
+    """Tells the parent process that ``check`` has begun, and must end within ``limit_s`` seconds."""
 
     check: str
     limit_s: float

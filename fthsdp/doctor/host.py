@@ -105,7 +105,7 @@ def limits(device: str) -> Finding:
 
 
 def transport(device: str) -> Finding:
-    """Ask UCX how gradients would travel, under the settings that a rank would have."""
+    """Report which UCX transports would carry the gradients, with the settings that a rank would use."""
     if libfabric.is_chosen():
         return Finding("transport", "warning", f"{libfabric.UNEXAMINED}; judge it by the ring's speed", {})
     found = ucx.transports(ucx_library())

@@ -36,7 +36,7 @@ class Stop(Exception):
 
 
 class Member:
-    """Runs the checks of ``request`` in step with the other member, and passes messages to ``tell``."""
+    """Runs the doctor's checks in lockstep with a peer process, and passes their results to ``tell``."""
 
     def __init__(self, request: Request, tell: Callable[[Finding | Begun], object]) -> None:
         self._request = request
@@ -86,7 +86,7 @@ class Member:
             self._together("a waiting kernel", partial(beside_the_kernel, self._device))
 
     def _attempt(self, name: str, check: Callable[[], Finding], limit_s: float = CHECK_S) -> Finding:
-        """Run one check. Any error is its finding, since the doctor is there to report errors."""
+        """Run one check and return its result. Any exception becomes a failed result, to be reported."""
         self._tell(Begun(name, limit_s + self._request.seconds))
         try:
             finding = check()
@@ -121,7 +121,7 @@ class Member:
         return Finding("", "ok", self._address)
 
     def _meet(self) -> Finding:
-        """Serve a store, or connect to the other member's. It admits only holders of the token."""
+        """Host the rendezvous store, or connect to the peer process's. Access requires ``FTHSDP_TOKEN``."""
         token = checked_token(os.environ["FTHSDP_TOKEN"])
         self._kept: Any
         if self._request.index == 0:
@@ -142,7 +142,7 @@ class Member:
         return Finding("", "ok", "both members have come")
 
     def _swap(self, value: bytes) -> bytes:
-        """Send ``value`` to the other member, and return the value from that member's matching call."""
+        """Send ``value`` to the peer process, and return the value from the peer's matching call."""
         turn = next(self._swaps)
         index = self._request.index
         self._store.set(f"{turn}/{index}", value)

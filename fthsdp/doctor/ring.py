@@ -1,4 +1,4 @@
-"""Checks the all-reduce between two members: its bits under load, its speed, and the loss of a member."""
+"""Checks a two-process all-reduce: exact results under load, speed, and survival when one process dies."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MOST_CHUNK_BYTES: Final = 8 << 20
 
 
 class Site(NamedTuple):
-    """Describes where a member runs. ``swap`` sends bytes to the other member, and returns those it sent."""
+    """Holds a checking process's settings, device and address. ``swap`` exchanges bytes with its peer."""
 
     request: Request
     device: str
@@ -38,7 +38,7 @@ class Site(NamedTuple):
 
 
 class Ring:
-    """One member of a ring of two, with the all-reduce ``sums`` that a job would create."""
+    """Runs one side of a two-process all-reduce. ``sums`` names the back end, which is set up as in a job."""
 
     def __init__(self, site: Site, sums: str, direct: bool = False) -> None:
         self._index = index = site.request.index

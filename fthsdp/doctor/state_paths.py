@@ -1,4 +1,4 @@
-"""Checks the two ways that a replica's state takes: over TCP to a returning replica, and into checkpoints."""
+"""Checks the TCP link over which a restarted replica fetches its state, and the checkpoint storage."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def link(site: Site) -> Finding:
 
 
 def storage(site: Site) -> Finding:
-    """Write a file where checkpoints are to be, and read the one that the other member has written."""
+    """Check the checkpoint storage: write a file there, and read the file that the peer process wrote."""
     if not site.request.checkpoints:
         site.swap(b"null")
         return Finding("", "skipped", "it is not examined: give the job's --checkpoints")

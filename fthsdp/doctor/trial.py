@@ -1,4 +1,4 @@
-"""Runs a small FSDP job on this host through a kill and a hang, and compares it with its undisturbed twin."""
+"""Runs a small FSDP job on this host with a kill and a hang, and compares it with a run without faults."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CPU_RANKS: Final = 2
 
 
 class RankResult(msgspec.Struct, frozen=True):
-    """What one rank of ``trial_script.py`` ends with."""
+    """Holds the final step, the restart count and the final weights of one rank of the doctor's test job."""
 
     step: int
     life: int
@@ -90,7 +90,8 @@ def _run(folder: Path, ranks: int, steps: int) -> Results:
 
 
 def judge(disturbed: Results, twin: Results) -> Finding:
-    """Check that only the faults restarted anything, and that they have left no trace in the weights."""
+    """Check that the job with injected faults ends with the weights of the fault-free run ``twin``, and that
+    replicas restarted only because of those faults."""
     first, second, expected = (
         [w for rank in replica for w in rank.weights] for replica in (*disturbed, twin[0])
     )

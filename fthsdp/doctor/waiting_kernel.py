@@ -1,4 +1,4 @@
-"""Checks what a script may do on a GPU while FTAR's kernel waits there for its host (docs/ftar.md)."""
+"""Checks which GPU operations can run while the all-reduce kernel waits for the host (docs/ftar.md)."""
 
 from __future__ import annotations
 
@@ -51,7 +51,8 @@ def beside_the_kernel(device: str) -> Finding:
 
 
 def _seconds_beside(device: str, action: Callable[[], object]) -> float:
-    """Return the duration of ``action``. Raises RuntimeError if the kernel does not end by its deadline."""
+    """Return the seconds that ``action`` takes while the all-reduce kernel is waiting on the GPU. Raises
+    RuntimeError if that kernel does not end by its deadline."""
     stream, blocks = backends.platform.stream(device)
     with contextlib.closing(Engine(stream, SLOTS, CHUNK_BYTES, device=device, blocks=blocks)) as engine:
 
