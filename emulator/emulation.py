@@ -65,7 +65,7 @@ class Emulation:
     faults:   a schedule, or an endless iterator of (simultaneous) faults in order of time
     on_span:  called with (replica, name, start, end, args) for each span of the trace; None: no trace
     corpus:   replaces the corpus of the settings
-    points:   count the fault points that are reached, though no fault waits for one
+    points:   whether to count visits to fault injection points even if no fault is scheduled at one
     crossing: the link to other processes that run the rest of the job; None: all of it runs here
     Raises ConfigError and OutOfMemory for settings that cannot run.
     Raises ScheduleError for a schedule that is invalid for this job.
@@ -222,7 +222,7 @@ class Emulation:
 
     @property
     def hub_of_leaders(self) -> HubOfLeaders:
-        """The hub to which replica leaders report. In a real-time worker, this is a proxy for the hub."""
+        """The job's central services (``Hub``), to which leaders report; a proxy in a real-time worker."""
         return self.the_hub if self.elsewhere is None else self.elsewhere.hub
 
     def careful(self) -> frozenset[Position] | None:
@@ -235,8 +235,8 @@ class Emulation:
         return positions | self._injector.careful
 
     def tie(self) -> float:
-        """Return the time up to which the rings' event queues (lanes) may run ahead. It is finite only while
-        a fault is scheduled for the vote phase, because a leader's vote may then trigger that fault."""
+        """Return the latest virtual time to which one ring may be simulated ahead of the others. It is
+        infinite unless a fault is scheduled for the commit vote, which a leader could then trigger."""
         waits = self.hub is not None and self.hub.agenda.waits_for(Phase.VOTE)
         return self.lanes[0].next_time + COMMAND_S if waits else math.inf
 
@@ -307,8 +307,8 @@ class Emulation:
         }
 
     def _stated(self, t: Timeouts) -> dict[str, float]:
-        """Return the checker's time limits for ending a hung replica and for an undisturbed step. They apply
-        only in virtual time, because in real time a stalled machine would exceed them."""
+        """Return two limits for the log checker: how long a hung replica may survive, and how long a
+        fault-free step may take. They hold only in virtual time, since a real machine may stall."""
         return {"hang_bound_s": 2 * (t.lease + LOOKS_EVERY_S) + t.round, "calm_bound_s": 3 * t.chunk}
 
     # -- faults ------------------------------------------------------------------------------------
@@ -341,7 +341,7 @@ class Emulation:
             self._injector.inject(fault, now)
 
     def reached(self, point: str, address: Address, now: float) -> None:
-        """Inject the faults that wait for the fault point which the driver at ``address`` has reached."""
+        """Report that rank ``address`` reached the injection point ``point``, and inject any faults due."""
         if self.points is not None:
             own = self.points.reach(point, address, now)
             self.command(Inject(own), now)
@@ -349,21 +349,21 @@ class Emulation:
     # -- messages between hub and hosts ------------------------------------------------------------
 
     def command(self, command: Command, now: float) -> None:
-        """Send a command from the hub to all hosts."""
+        """Send a command from the job's coordinator (the hub) to all emulated hosts."""
         self.due(now + COMMAND_S, command)
         if self.crossing is not None:
             self.crossing.command(command, now)
 
     def report(self, report: Report, now: float) -> None:
-        """Send a report from a host to the hub."""
+        """Send a report from an emulated host to the job's coordinator (the hub)."""
         if self.hub is not None:
             self.due(now + SEES_DEATH_S, report)
         elif self.crossing is not None:
             self.crossing.report(report, now)
 
     def due(self, time: float, message: Command | Report) -> None:
-        """Deliver a hub's command or a host's report at ``time``. Simultaneous reports are ordered by sender
-        across all workers, because a launcher acts on the first exit that is reported for a replica."""
+        """Schedule a message between the job's coordinator and its hosts for ``time``. Simultaneous exit
+        reports are sorted by sender across all workers, because a launcher acts on a replica's first one."""
         if isinstance(message, Died | Left):
             self.kernel.afar(time, (message.life[0], message.position, message.life[1]), self.hear, message)
         else:
@@ -403,7 +403,7 @@ class Emulation:
 
     @property
     def folded(self) -> dict[str, Any] | None:
-        """Folding statistics for the summary; None if the run does not fold."""
+        """Statistics on running identical ranks only once (``--fold``), or None if that is turned off."""
         return None if self.folds is None else self.folds.report()
 
     @property
@@ -459,7 +459,8 @@ class Emulation:
 
 
 def levels(ranks: int, fan_out: int) -> tuple[Position, ...]:
-    """Return the first position of each tree level that has inner nodes, and then that of the first leaf."""
+    """Return the first position of each inner level of a replica's tree of ranks, in which a parent has up to
+    ``fan_out`` children. The last element is the position of the first leaf."""
     leaf = 0 if ranks == 1 else 1 + (ranks - 2) // fan_out
     found = [0]
     while found[-1] < leaf:

@@ -1,4 +1,4 @@
-"""The consensus store of the emulator: one register served in virtual time, with faults of its own.
+"""Emulates the consensus store in virtual time, including its outages, partitions and data loss.
 
 A request and its answer each take ``latency_s``, and each replica's messages keep their order.
 Requests that arrive at one time are served in the order of (replica, order of sending), and leases
@@ -73,7 +73,7 @@ class EmulatedStore:
 
     log:          called with the entries ``head``, ``register`` and ``fenced`` of the event log
     lists_checkpoints:  whether the log also gets the entries ``listed``
-    leases_lost:  if a fault of the store has lost the leases, the time since which they must be taken anew
+    leases_lost:  the time from which replicas must acquire new leases, after a store fault erased them
     """
 
     def __init__(
@@ -307,7 +307,7 @@ class EmulatedStore:
 
 
 def _key(change: store.Change) -> object:
-    """Return the key under which a missed change is kept, so that a newer one replaces it."""
+    """Return the key of an undelivered watch event. A newer event with the same key replaces it."""
     match change:
         case store.RecordChanged():
             return "record", change.record.member

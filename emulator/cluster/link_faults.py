@@ -95,7 +95,8 @@ class LinkFailure(NamedTuple):
 
 
 def _lost_times(share: float, draw: int) -> float:
-    """Return the delay of a message whose tries are each lost with probability ``share``."""
+    """Return a message's retransmission delay if each attempt is lost with probability ``share``, or infinity
+    if all attempts are lost. ``draw`` supplies the random bits."""
     late = 0.0
     for tried in range(TRIES):
         if draw >= share * (MASK + 1):
@@ -232,7 +233,7 @@ class LinkFaults:
 
     def _draw(self, fault: LinkFault, link: Link) -> int:
         """Return 64 random bits for the next message on ``link``. They do not depend on the position, because
-        a folded run lets one position stand for many."""
+        the emulator may run one position on behalf of many identical ones."""
         key = (fault.kind, fault.start, link)
         number = self._drawn[key] = self._drawn.get(key, 0) + 1
         return mix(fault.seed ^ mix(link[0][0] << 48 ^ link[1][0] << 24 ^ number))

@@ -65,8 +65,9 @@ class Topology:
         return Tier.ZONE if first // self._zone == second // self._zone else Tier.BUILDING
 
     def across(self, position: Position) -> tuple[Tier, ...]:
-        """Return the network tier between the ranks at ``position``, for each pair of replicas in the first
-        building. Other buildings are laid out alike, so positions with equal results have equal rings."""
+        """Return the network tier (rack, zone, ...) that connects the ranks at ``position``, for each pair of
+        replicas in the first building. All buildings have the same layout, so positions with equal results
+        have rings with the same links."""
         first = self.first_building
         return tuple([self.tier((a, position), (b, position)) for a in first for b in first if a < b])
 
@@ -76,8 +77,9 @@ class Network:
 
     faulty:  whether any fault may matter now; if not, messages take the fast path
     doubled: whether the message of the last call of ``arrival`` arrives twice; valid only while ``faulty``
-    rings_per_nic: by replica, the most positions that one GPU owns. All its ranks send that much slower: a
-             step waits for its slowest ring anyway, and positions stay alike, so they can be folded
+    rings_per_nic: by replica, the most rings that share one NIC after shrinking. All its ranks are slowed by
+                   this factor: a step waits for its slowest ring anyway, and identical positions can still be
+                   emulated only once
     """
 
     def __init__(self, replicas: int, ranks_per_replica: int, config: NetworkConfig) -> None:
@@ -155,7 +157,7 @@ class Network:
         return faults.in_order(source, target, departure + latency)
 
     def forget_old(self, now: float) -> None:
-        """Return to the fast path if all faults and their after-effects have ended."""
+        """Discard the link faults if all have ended, so that later messages skip the fault checks."""
         if self.faulty and self._faults.over(now):
             self._faults.clear()
             self.faulty = False

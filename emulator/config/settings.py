@@ -219,7 +219,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         )
 
     def mtbf_seconds(self) -> float:
-        """Virtual seconds between the failures of ``--faults table``."""
+        """The mean virtual seconds between randomly drawn failures (``--faults table``)."""
         if self.mtbf_minutes is not None:
             return self.mtbf_minutes * 60.0
         return faultinject.default_mtbf(self.shape())
@@ -385,7 +385,7 @@ def _complaints_of_workers(s: RunSettings) -> Iterator[str]:
 
 
 def _check_mtbf(settings: RunSettings) -> None:
-    """Refuse so many faults that the run could not store them in a schedule."""
+    """Raise ConfigError if the failure rate would produce more faults than a schedule can hold."""
     seconds = settings.steps * settings.step_seconds
     if seconds / settings.mtbf_seconds() > MOST_FAULTS:
         raise ConfigError(

@@ -1,1 +1,1 @@
-"""Emulated GPUs in two fidelities, their hardware model, and their input data."""
+"""Emulated GPUs, which hold either integer hashes or small tensors, their hardware model and input data."""

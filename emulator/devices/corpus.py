@@ -79,8 +79,8 @@ class FakerCorpus:
         return self._digests(tuple(ranges))
 
     def name(self, ranges: Sequence[SampleRange]) -> int:
-        """Return a 64-bit hash that tells ranges apart as ``digest`` does, but generates no document. That
-        suffices because a document depends only on the seed, its stream and its index."""
+        """Return a 64-bit hash that identifies the samples in ``ranges``. Unlike ``digest``, it does not
+        generate their text, which depends only on the seed, the stream and the index."""
         spelt = "/".join(f"{r.stream}:{r.start}+{r.count}" for r in ranges)
         digest = hashlib.blake2b(f"{self._seed}/{spelt}".encode(), digest_size=8).digest()
         return int.from_bytes(digest, "little")

@@ -1,8 +1,9 @@
-"""The mock GPU of one rank, in fingerprint fidelity: a shard is one integer, sums are exact.
+"""Emulates one rank's GPU with a single integer (a fingerprint) as its shard, so that sums are exact.
 
 It models a device and its share of the host: gradients, FTAR (``fingerprint_ring.py``), the optimizer, and
-frozen and staged states, with memory limits, stream order and faults. It does not validate the protocol's
-requests. A wrong one is executed, and the checker, which recomputes the arithmetic, detects it.
+host copies of states that are served or fetched, with memory limits, stream order and faults. It does not
+validate the protocol's requests. A wrong one is executed, and the checker, which recomputes the arithmetic,
+detects it.
 
 Operations that take time change the content at once and return their completion time, for the driver to
 schedule. Hangs are modelled by the driver. ``tensor`` fidelity (``tensor.py``) overrides the methods of
@@ -139,7 +140,7 @@ class FingerprintDevice:
         return mix(data)
 
     def spoilt_range(self, data: Any) -> Any:
-        """Return a range of a state with one bit flipped, but with its original checksum."""
+        """Flip one bit in ``data``, a (content, checksum) part of a state, and keep the old checksum."""
         content, checksum = data
         return self.spoilt(content), checksum
 
@@ -160,17 +161,17 @@ class FingerprintDevice:
         return mix(self.state ^ mix(total + divisor * GOLDEN + lr + scalar))
 
     def _cut(self, state: State, index: int) -> Any:
-        """Range ``index`` of a state, with its checksum."""
+        """Return part ``index`` of ``state`` and its checksum, for transfer to a recovering replica."""
         content = mix(state ^ index)
         return content, mix(content + index)
 
     def intact(self, index: int, data: Any) -> bool:
-        """Whether a range that has arrived fits its checksum."""
+        """Return whether ``data``, the received part ``index`` of a state, matches its checksum."""
         content, checksum = data
         return bool(mix(content + index) == checksum)
 
     def _join(self, parts: dict[int, Any]) -> State:
-        """Join staged ranges into a state. Ranges of different states give a state that matches none."""
+        """Reassemble a state from its fetched parts. Mixing parts of different states corrupts it."""
         states = [unmix(content) ^ index for index, (content, _) in sorted(parts.items())]
         if all(state == states[0] for state in states):
             return states[0]
@@ -184,14 +185,14 @@ class FingerprintDevice:
         return list(self._grads)
 
     def reduced_for_log(self, round: Round) -> Any:
-        """Return the sums of a round that is complete here, for the log's field ``reduced``."""
+        """Return this rank's all-reduced gradients of ``round``, for the log's field ``reduced``."""
         return self._rounds[round].reduced()
 
     # -- compute ----------------------------------------------------------------------------------
 
     def launch(self, ranges: Ranges, corpus: Corpus, reuse: bool, now: float) -> Launched:
-        """Run the forward and backward pass on the current state. With ``reuse``, take the retained gradients
-        instead if they are of the same state and ranges. Raises OutOfMemory."""
+        """Run the forward and backward pass on the samples in ``ranges``. With ``reuse``, use the gradients
+        of an earlier attempt instead, if it had the same state and samples. Raises OutOfMemory."""
         if reuse and self.can_reuse(ranges):
             return Launched(self._still_wanted(now), True, True)
         stopped = self._computing
@@ -202,8 +203,8 @@ class FingerprintDevice:
         return self._launched(ranges, now)
 
     def accumulate(self, ranges: Ranges, corpus: Corpus, now: float) -> Launched:
-        """Compute the gradients of further ``ranges``, and add them to the retained ones once those are
-        ready. Raises OutOfMemory."""
+        """Compute gradients for more samples, ``ranges``, and add them to the gradients that the device
+        already holds, once those are ready. Raises OutOfMemory."""
         assert self._retained is not None, "only retained gradients are added to"
         kept, before, start = self._grads, self._retained[1], self._still_wanted(now)[-1]
         self._make_room()
@@ -236,8 +237,8 @@ class FingerprintDevice:
         return sums, self._compute(ranges, now)[-1]
 
     def first_pass(self, ranges: Ranges, corpus: Corpus, adds: bool, now: float) -> tuple[list[int], float]:
-        """Run the first of the two passes of a step that is computed twice. Return each bucket's checksum,
-        and when the second pass may begin. With ``adds``, the retained gradients are added first."""
+        """Compute a step's gradients an extra time, to detect silent corruption. Return each bucket's
+        checksum and the end time. With ``adds``, the checksums include previously accumulated gradients."""
         grads = self._gradients(corpus)
         grads = self._added(self._grads, grads) if adds else grads
         self._miscompute(grads, ranges, salt=GOLDEN)
@@ -258,7 +259,7 @@ class FingerprintDevice:
             self._corrupt(grads)
 
     def _still_wanted(self, now: float) -> tuple[float, ...]:
-        """Return the time, not before ``now``, at which each retained gradient bucket is on the device."""
+        """Return when each bucket of an earlier attempt's gradients is ready for reuse, ``now`` or later."""
         if self._computing:
             return tuple(max(now, ready) for ready in self._ready)
         return (self._fetch_retained(now),) * len(self.shared.bucket_bytes)
@@ -308,7 +309,7 @@ class FingerprintDevice:
         return now
 
     def can_reuse(self, ranges: Ranges) -> bool:
-        """Whether a launch of ``ranges`` on the current state may reuse gradients."""
+        """Return whether the device still has gradients for its current state and the samples ``ranges``."""
         return self._retained == (self.lineage, ranges)
 
     def forget_gradients(self) -> None:
@@ -348,8 +349,8 @@ class FingerprintDevice:
         self._rounds[round] = buffer
 
     def buffer(self, round: Round) -> Any:
-        """Return the ``Exchange`` or ``HeldRound`` of ``round``, or None if it is freed. The buffer of an
-        applied round stays while replicas that catch up may ask for its sums."""
+        """Return the all-reduce buffer of ``round``, or None if it was freed. It is kept after the optimizer
+        step for as long as recovering replicas may ask for its summed gradients."""
         if self._served is not None and self._served[0] == round:
             return self._served[1]
         return self._kept_sums[round] if round in self._kept_sums else self._rounds.get(round)
@@ -367,7 +368,7 @@ class FingerprintDevice:
         return round in self._rounds
 
     def measure(self, round: Round) -> tuple[float, ...]:
-        """Return this rank's share of the scalars that a vote carries, such as the squared norm."""
+        """Return statistics of this rank's summed gradients, such as the squared norm, for its vote."""
         return self._scalars(self._rounds[round].reduced())
 
     def apply(
@@ -422,7 +423,7 @@ class FingerprintDevice:
             self.host.give(self.shared.memory.state)
 
     def range_data(self, lineage: Lineage, index: int) -> Any:
-        """Return range ``index`` of a frozen copy with its checksum, or None if there is no such copy."""
+        """Return part ``index`` of the host snapshot of state ``lineage`` with its checksum, or None."""
         state = self._frozen.get(lineage)
         return None if state is None else self._cut(state, index)
 
@@ -439,7 +440,8 @@ class FingerprintDevice:
         parts[index] = data
 
     def restore(self, lineage: Lineage, state: State, now: float) -> float:
-        """Stage a checkpoint's or the initial ``state``, and return when that is done. Raises OutOfMemory."""
+        """Load a checkpoint's or the initial ``state`` into host memory for ``install``, and return the
+        completion time. Raises OutOfMemory."""
         for index in range(self.shared.ranges):
             self.stage(lineage, index, self._cut(state, index))
         return self._copied(now, self.shared.memory.state)

@@ -1,4 +1,4 @@
-"""The data plane of FTAR in fingerprint fidelity: one integer for each chunk.
+"""Emulates the data of the ring all-reduce (FTAR) with one integer for each chunk, instead of a tensor.
 
 Chunk k of a bucket (k counts partitions and chunks) of a rank with bucket gradient g is ``g * w[k]``,
 and summing chunks sums gradients: the finished chunk is ``G * w[k]`` with G the sum of all members' g,
@@ -26,8 +26,9 @@ _WEIGHT = (1 << 30) - 1
 
 
 class Layout(NamedTuple):
-    """Lookup tables that say what one ring member does with each chunk. w and v are the chunk's weights, and
-    a chunk is *finished* when it holds the sum of all members.
+    """Lookup tables that say what one ring member does with each chunk. A chunk's value is its bucket's
+    integer gradient times a weight w, a second weight v serves to decode the sum, and a chunk is *finished*
+    when it holds the sum of all members.
 
     own:       by chunk number: (bucket, w) if the chunk begins at this member, else (-1, 0)
     sent:      by chunk number: (bucket, w, how many members it sums: this one and those before it)
@@ -47,7 +48,8 @@ class Layout(NamedTuple):
 
 @lru_cache(maxsize=1 << 16)
 def weights(bucket: int, partition: int, chunk: int) -> tuple[int, int]:
-    """Return the two weights of a chunk, which are odd numbers of 30 bits (see the top of the file)."""
+    """Return two odd 30-bit multipliers derived from a chunk's indices. The first encodes an integer gradient
+    as this chunk, and the second is used to decode the bucket's sum."""
     seed = mix(mix(bucket * ODD + partition) + chunk * ODD + 1)
     return seed & _WEIGHT | 1, seed >> 34 & _WEIGHT | 1
 
@@ -82,13 +84,14 @@ def layout(geometry: Geometry, index: int) -> Layout:
 
 
 def _even_places(geometry: Geometry) -> frozenset[tuple[int, int, int]]:
-    """Return the chunks whose weight v is made even, so that each bucket's divisor is odd and invertible."""
+    """Return the chunks whose decoding weight must be even. Decoding divides by a sum of weight products
+    modulo 2**64, so that sum must be odd for each bucket."""
     counts = [geometry.members * geometry.chunks_per_partition(b) for b in range(len(geometry.buckets))]
     return frozenset((bucket, 0, 0) for bucket, count in enumerate(counts) if count % 2 == 0)
 
 
 def _sums(table: Layout, chunks: list[int]) -> list[int]:
-    """Recover each bucket's digest from the finished ``chunks``, given in the order of finishing."""
+    """Decode each bucket's integer gradient sum from the fully reduced ``chunks``, in completion order."""
     sums, at = [], 0
     for finishers, inverse in zip(table.finishers, table.inverse, strict=True):
         end = at + len(finishers)
@@ -99,7 +102,7 @@ def _sums(table: Layout, chunks: list[int]) -> list[int]:
 
 
 class RingShares:
-    """The gradients of a ring's members, by ring index. They determine all chunks of a round."""
+    """Holds all ring members' gradients, from which any chunk of their all-reduce can be computed."""
 
     __slots__ = ("_gradients", "_members", "_sent", "_totals")
 
@@ -129,11 +132,11 @@ class RingShares:
 
 
 class Exchange:
-    """Runs one round of FTAR at one rank: it takes the rank's gradients, and collects the ring's sums.
+    """Runs one rank's part of a ring all-reduce, with one integer for each gradient bucket.
 
-    The gradients are only read; the sums have a buffer of their own (design 3.3). Fully summed chunks that
-    ``finish`` supplies are stored as a count and the bucket totals. ``tapped`` says that learners will ask
-    for fully summed chunks, even after the round was applied.
+    The input gradients are never modified; the sums have their own buffer (design 3.3). When ``finish`` skips
+    ahead, only a chunk count and the bucket totals are stored. ``tapped`` means that recovering ranks will
+    ask for the reduced chunks, even after the optimizer step.
     """
 
     __slots__ = (
@@ -168,7 +171,7 @@ class Exchange:
         self._result: list[int] | None = None
 
     def produce(self, number: int) -> int:
-        """Return chunk ``number``, which must be one that begins its way round the ring at this rank."""
+        """Return outgoing chunk ``number`` from the local gradient. This rank must be its first sender."""
         bucket, w = self._own[number]
         assert bucket >= 0, "only a first share is made from the own gradient alone"
         return self._grads[bucket] * w & MASK
@@ -211,7 +214,7 @@ class Exchange:
         return self._done[index - self._known]
 
     def reduced(self) -> list[int]:
-        """The digest of each bucket's sum. It is cached, so call this only after all chunks were taken."""
+        """Return each bucket's gradient sum. It is cached, so call this only after all chunks arrived."""
         if self._result is None:
             self._result = self._sum()
         return self._result

@@ -94,7 +94,7 @@ class MemoryConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def state(self) -> int:
-        """The bytes of parameters and optimizer, which a frozen or staged copy takes on the host."""
+        """The bytes of parameters and optimizer state, which is also the size of each host snapshot."""
         return self.params + self.optimizer
 
 
@@ -104,8 +104,8 @@ def slots_bytes(ftar: Ftar) -> int:
 
 
 class TensorConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Configures the small model that tensor fidelity trains. Each bucket has ``elements`` numbers, and a
-    ``max_norm`` of 0 turns clipping off."""
+    """Configures the small model that is trained when emulated GPUs use real tensors. Each bucket has
+    ``elements`` numbers, and a ``max_norm`` of 0 turns clipping off."""
 
     elements: int = 64
     dtype: Literal["float64", "float32"] = "float64"

@@ -1,11 +1,11 @@
-"""The mock GPU in tensor fidelity: small real tensors and a real optimizer of torch.
+"""Emulates a GPU with small real tensors and a real torch optimizer (the fidelity "tensor").
 
 What is trained is small but real: each bucket of a rank fits the frequencies of bytes in the samples,
 shifted by position and bucket, by least squares. Sums in ring order have the same bits at every
 member, since every chunk is reduced in one place; digests are of the tensors' bytes.
 
-States and chunks are never changed in place: a frozen copy, a chunk in flight and the state that
-trains on may share memory without seeing each other.
+States and chunks are never changed in place: a snapshot, a chunk in flight and the current state can safely
+share memory.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The data plane of FTAR in tensor fidelity: a chunk is a slice of a bucket's tensor.
+"""Emulates the data of the ring all-reduce (FTAR) with real tensors: each chunk is a slice of a bucket.
 
 A rank's gradient is cut into pieces, one for each chunk. Fully summed chunks are stored as they arrive, and
 concatenated once, on demand. Tensors that were sent or received are never changed in place, because a chunk
@@ -20,8 +20,8 @@ Tensor = torch.Tensor
 
 
 class Bucket(NamedTuple):
-    """Describes a bucket, which consists of the pieces ``first`` to ``end - 1``. ``turns[k, e]`` is the ring
-    member whose gradient is the k-th to be added to element e."""
+    """Describes a bucket, which consists of the gradient slices ``first`` to ``end - 1``. ``turns[k, e]`` is
+    the ring member whose gradient is the k-th to be added to element e."""
 
     first: int
     end: int
@@ -29,8 +29,8 @@ class Bucket(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """Lookup tables that say what one ring member does with each chunk. A *place* is a piece's index, and a
-    chunk is *finished* when it holds the sum of all members.
+    """Lookup tables that say what one ring member does with each chunk. A *place* is the index of a chunk's
+    slice of the gradient (a *piece*), and a chunk is *finished* when it holds the sum of all members.
 
     own:       by chunk number: its place if the chunk begins at this member, else -1
     sent:      by chunk number: (place, how many members it sums: this one and those before it)
@@ -114,7 +114,7 @@ class TensorShares:
         return layout(self._geometry, index, len(known) // len(self._geometry.buckets))
 
     def totals(self) -> Sequence[Tensor]:
-        """Return the sum of each piece. All members must have put their gradients."""
+        """Return the members' summed gradient, split into chunks. All members must have called ``put``."""
         if not self._totals:
             table = self._layout(0)
             rows = torch.stack(self._gradients).view(self._geometry.members, len(table.buckets), -1)
@@ -164,13 +164,13 @@ class TensorExchange:
             self._sums.fill(self._split())
 
     def produce(self, number: int) -> Tensor:
-        """Return chunk ``number``, which must be one that begins its way round the ring at this rank."""
+        """Return outgoing chunk ``number`` from the local gradient. This rank must be its first sender."""
         place = self._layout.own[number]
         assert place >= 0, "only a first share is made from the own gradient alone"
         return (self._shares or self._split())[place]
 
     def _split(self) -> tuple[Tensor, ...]:
-        """Split the own gradient into pieces, on first use."""
+        """Split this rank's gradient into one slice for each chunk, on first use."""
         self._shares = self._grads.split(self._layout.sizes)
         return self._shares
 
@@ -202,7 +202,7 @@ class TensorExchange:
         return self._sums.count
 
     def finish(self, count: int, totals: Sequence[Tensor]) -> None:
-        """Skip ahead until ``count`` chunks are fully summed, by taking each piece's sum from ``totals``."""
+        """Skip ahead until ``count`` chunks are fully summed, using the precomputed sums in ``totals``."""
         if self.done == 0 and count == len(totals):
             self._sums.fill(totals)
             return
@@ -253,7 +253,7 @@ class Sums:
         self._whole = None
 
     def fill(self, pieces: Sequence[Tensor]) -> None:
-        """Set all pieces at once; none may have arrived before."""
+        """Store all slices of the summed gradient at once. No slice may have been stored before."""
         self.pieces = list(pieces)
         self._left, self._whole = 0, None
 

@@ -1,1 +1,1 @@
-"""Virtual time: the event kernel, and draws that depend on a seed alone."""
+"""The discrete-event scheduler, and the hash function behind reproducible random numbers."""

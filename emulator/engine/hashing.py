@@ -1,7 +1,7 @@
-"""The 64-bit mixing function of the fingerprint arithmetic, and its inverse.
+"""A 64-bit hash function and its inverse, for emulated GPUs that represent their state as an integer.
 
-``mix`` is a bijection on 0 .. 2**64-1 (the finalizer of splitmix64), so a digest made with it loses
-nothing: two states that differ stay different, and a range of a shard gives its state back.
+``mix`` is the finalizer of splitmix64, a bijection on 0 .. 2**64-1. So different states never collide, and a
+state can be recovered from its hash.
 """
 
 from __future__ import annotations

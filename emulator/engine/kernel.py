@@ -33,7 +33,8 @@ OBJECTS_A_RANK = 100  # allocations between garbage collections
 
 
 class KernelError(Exception):
-    """Raised for an event in the past or an instant that never ends. The driver is at fault, not the job."""
+    """Raised for an event scheduled in the past, or an endless loop of events at one virtual time. It
+    indicates a bug in the emulator's driver, not in the job."""
 
 
 class Lane:
@@ -73,7 +74,8 @@ class Lane:
         due.append(event)
 
     def votes(self, now: float) -> None:
-        """Record that a rank may vote at ``now``, and stop this lane before the vote could affect it."""
+        """Record that a rank may cast its commit vote at ``now``, and limit this lane's run to the earliest
+        time at which the vote's outcome could reach it."""
         self.voting = True
         self._kernel.lane_limit = min(self._kernel.lane_limit, now + self._kernel.horizon)
 
@@ -90,7 +92,8 @@ class Lane:
         return sorted(self._due.items(), key=operator.itemgetter(0))
 
     def defer(self, time: float) -> None:
-        """Discard the queue but keep its first event's ``time``. ``Kernel.settle`` rebuilds it on demand."""
+        """Empty the queue, and remember only that its next event is at ``time``. ``Kernel.settle`` later
+        refills it from the recorded run of an identical ring."""
         self._due, self._times = {}, [] if time == math.inf else [time]
 
     def replace(self, due: list[tuple[float, list[Any]]]) -> None:
@@ -99,8 +102,8 @@ class Lane:
         self._times = [time for time, _ in due]
 
     def run(self, look: Callable[[Handler, float], object] | None = None) -> int:
-        """Run the events due before the kernel's ``limit``, and return their number. Stop after an instant
-        that schedules an event outside the lane, since that event may affect a rank of this lane.
+        """Run this lane's events before the kernel's time limit, and return their number. If one schedules a
+        global event, which may affect this lane's ranks, stop after the current timestamp.
 
         look: called with (handler, time) after each event
         """
@@ -122,8 +125,8 @@ class Lane:
 
 
 class Kernel:
-    """A clock in virtual seconds and the events that are still to come. Nothing is ever cancelled: the state
-    machine that set a timer ignores it if it is obsolete.
+    """The discrete-event scheduler: a virtual clock, an event queue for each ring (a lane), and global queues
+    for the other, *outside* events. Timers are never cancelled; their owners ignore obsolete ones.
 
     now:        the time of the event that is running, or of the last one that ran
     events:     how many events have run
@@ -135,8 +138,9 @@ class Kernel:
     horizon:    the least seconds from a vote to its effect
     until:      all events before this time may run now; leaf lanes may go further
     limit:      lanes may run up to this time, voting ones to ``voting_limit``, the current to ``lane_limit``
-    heavy:      an instant with longer queues is left to the next ``run``, so other workers get results first
-    inner_lanes: the lanes below this number are the inner ones
+    heavy:      a queue length; a timestamp that exceeds it waits for the next ``run``, so that other workers
+                get this worker's results first
+    inner_lanes: the lanes below this number belong to positions with children in the vote tree
     border:     only the lanes below this number receive votes from other processes
     outside_events: counts the scheduled outside events that may affect a lane sooner than ``horizon``
     """
@@ -203,8 +207,9 @@ class Kernel:
         self.outside_events += 1
 
     def vote(self, time: float, handler: Handler, event: object) -> None:
-        """Schedule the delivery of a "yes" vote. Among simultaneous events it runs after those of ``at`` and
-        before those of ``in_order``. It has no effect for ``horizon`` seconds, so lanes may run past it."""
+        """Schedule the delivery of a vote to commit. It cannot affect a ring for ``horizon`` seconds, so
+        lanes may run past it. At equal times, it runs after ``at()`` events and before
+        ``in_order()`` events."""
         due = self._votes.get(time)
         if due is None:
             self._check(time)
@@ -214,7 +219,7 @@ class Kernel:
         due.append(event)
 
     def in_order(self, time: float, key: Any, handler: Handler, event: object) -> None:
-        """Schedule an event that runs after those of ``at`` at its time. Such events run in ``key`` order."""
+        """Schedule an event for ``time``, after the ordinary events of that time. ``key`` breaks ties."""
         if time not in self._due:
             self._open(time)
         self._ordered.setdefault(time, []).append((key, handler, event))
@@ -288,18 +293,17 @@ class Kernel:
         return self._far.pop(heapq.heappop(self._far_times))
 
     def _entries(self, time: float) -> int:
-        """Return the length of the outside queues at ``time``. Each event takes two entries in them."""
+        """Return the length of the global (non-ring) queues at ``time``, at two entries for each event."""
         return len(self._due.get(time, ())) + len(self._votes.get(time, ()))
 
     def _run_lanes(self) -> bool:
-        """Run lanes up to the next event outside lanes. Returns whether any event ran.
+        """Run the rings' event queues (lanes) up to the next global event. Return whether any event ran.
 
-        A lane runs ahead of other lanes, and of the outside events that they create, up to the next outside
-        event that was already scheduled. This is sound if none of those can affect its ring in that interval.
-        A yes vote has no effect until its replica has all votes and has reached the store (``horizon``). But
-        ranks with children vote only after them, so *inner* lanes run behind. Where link faults allow a no
-        vote without a timer (``careful``), those lanes run first, instant by instant, and the events that
-        they create limit the others.
+        Each lane runs in one batch, which is correct only if no other lane can affect it meanwhile. A vote to
+        commit has no effect until its replica has all votes and has reached the store (``horizon``). But a
+        parent rank votes only after its children, so its lane runs after theirs. Link faults can cause an
+        immediate vote to abort, so lanes with such faults (``careful``) run first, one timestamp at a time,
+        and the events that they create limit how far the others run.
         """
         (leaves, inner), careful, before = self._awake, self.careful(), self.events
         first = min(self._first)
@@ -326,8 +330,8 @@ class Kernel:
         self._run_free(free, first, limit)
 
     def _run_inner(self, lanes: list[Lane], leaves: list[Lane], first: float) -> None:
-        """Run the inner ``lanes`` of the vote tree, deepest first. A lane must stop before the earliest time
-        at which it could receive a child's vote, or its own vote would count too early."""
+        """Run the ``lanes`` of positions that collect their children's commit votes, deepest level first.
+        Each stops before a child's vote could arrive, or else its own vote would count too early."""
         deeper = min((lane.next_time for lane in leaves), default=math.inf)
         for begin, end in zip(self._levels[-2::-1], self._levels[:0:-1], strict=True):
             level = [lane for lane in lanes if begin <= lane.number < end]
@@ -344,8 +348,8 @@ class Kernel:
             self.events += self.runner(lanes, first)
 
     def _run_carefully(self, lanes: list[Lane], first: float, limit: float) -> float:
-        """Run ``lanes`` together, instant by instant, until an event outside them is due. Return the time up
-        to which the other lanes may run."""
+        """Advance ``lanes`` together, one timestamp at a time, until a global event is due. Return the time
+        up to which the other lanes may run."""
         limit = min(limit, self._next_felt)
         while (time := min(lane.next_time for lane in lanes)) < limit:
             self.limit = self.voting_limit = math.nextafter(time, math.inf)
@@ -398,7 +402,7 @@ class Kernel:
 
     @property
     def outside(self) -> int:
-        """How many events outside lanes are scheduled and have not run."""
+        """The number of pending events in the global queues, which exclude the rings' own queues."""
         last = sum(len(events) for each in (self._ordered, self._far) for events in each.values())
         return last + (sum(len(due) for each in (self._due, self._votes) for due in each.values()) >> 1)
 
@@ -424,7 +428,7 @@ class Kernel:
         return self._far_times[0] + self.horizon if self._far_times else math.inf
 
     def next_of(self, entries: int) -> float:
-        """Return the next time for which the global queues hold over ``entries`` items, or infinity."""
+        """Return the earliest timestamp with more than ``entries`` global queue entries, or infinity."""
         times = [*self._times, *self._vote_times]
         return min((time for time in times if self._entries(time) > entries), default=math.inf)
 
@@ -435,12 +439,12 @@ class Kernel:
 
     @property
     def next_in_lanes(self) -> tuple[float, float]:
-        """Lower bounds on the next event time in the lanes of the vote tree's leaves and inner nodes."""
+        """Lower bounds on the next ring event's time: (at positions without children, at those with)."""
         return self._first[0], self._first[1]
 
     def coming(self) -> Iterator[tuple[float, list[Any], list[Handler]]]:
-        """Yield the outside events in order of time, without yes votes. Each item has the time, the list
-        [handler, event, handler, ...], and the handlers that were scheduled with ``in_order``."""
+        """Yield the pending global (non-ring) events by time, except votes to commit. Each item has the time,
+        the list [handler, event, handler, ...], and the handlers that were scheduled with ``in_order``."""
         times = self._times.copy()
         while times:
             time = heapq.heappop(times)
@@ -449,7 +453,7 @@ class Kernel:
                 yield time, due, [handler for _, handler, _ in self._ordered.get(time, ())]
 
     def coming_votes(self) -> Iterator[tuple[float, list[Any], list[Handler]]]:
-        """Yield the scheduled yes votes in order of time, in the form that ``coming`` has."""
+        """Yield the pending deliveries of votes to commit, by time, in the same format as ``coming()``."""
         for time in sorted(self._vote_times):
             yield time, self._votes[time], []
 
@@ -469,10 +473,10 @@ def _parted(lanes: list[Lane], numbers: Container[int]) -> tuple[list[Lane], lis
 def settled_heap(ranks: int = 0) -> Iterator[None]:
     """Keep the garbage collector away from existing objects while a job of ``ranks`` ranks is emulated.
 
-    A job of 98,304 ranks is some ten million long-lived objects without a cycle that dies; walking
-    them costs more than the run. One collection moves them to the oldest generation, which these thresholds
-    leave alone. Young collections are rare, not off, so a stray cycle of a long run is still found. How rare
-    depends on the ranks: with a million, collections took a tenth of the time.
+    A job of 98,304 ranks has some ten million long-lived objects and no cyclic garbage; scanning them costs
+    more than the run. One collection moves them to the oldest generation, which these thresholds leave alone.
+    Young collections are rare, not off, so a stray cycle of a long run is still found. How rare depends on
+    the ranks: with a million, collections took a tenth of the time.
 
     Nothing is frozen here: ``gc.unfreeze`` would also release what the caller has frozen, and each later run
     would walk all of that. A caller that has disabled the collector manages it alone.

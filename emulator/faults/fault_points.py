@@ -1,9 +1,8 @@
-"""Detects the named fault points of ``faultinject.points`` in the events and effects of emulated ranks.
+"""Detects when emulated ranks reach the named fault injection points of ``faultinject.points``.
 
-It is installed only on demand, and then wraps each process's step function to count points. If a fault waits
-for a point, a marker (``Reached``) is inserted before that effect. A fault of that rank alone (``OWN``) is
-injected at the marker, before the effect. Any other is sent as a hub command, and takes effect that much
-later.
+When enabled, it wraps each process's protocol step and counts the points. If a fault is scheduled at a point,
+a marker (``Reached``) is inserted before the matching effect. A fault that hits only that rank (``OWN``) is
+injected at the marker. Other faults are sent to the hosts as a command, and take effect after its latency.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ OWN = (v.Crash, v.Hang, v.Pause, v.LinkFlap)  # faults of one rank that touch no
 
 
 class Points:
-    """Counts the points that are reached, and triggers the faults that wait for them."""
+    """Counts how often ranks reach each fault injection point, and triggers the faults scheduled there."""
 
     def __init__(self, job: EmulatedJob, schedule: Schedule) -> None:
         self._job = job
@@ -36,11 +35,11 @@ class Points:
 
     @property
     def waits(self) -> bool:
-        """Whether a fault waits for a point."""
+        """Whether any pending fault is scheduled at a named injection point."""
         return self._agenda.waits_for_points
 
     def watch(self, process: Process) -> None:
-        """Wrap ``process`` so that its points are counted, and marked where a fault waits for them."""
+        """Wrap the protocol step of ``process`` to count injection points and mark those with a fault."""
         step, hear_chunk, rank = process.step, process.hear_chunk, process.rank
 
         def watched(event: Any, now: float) -> list[f.Effect]:
@@ -66,8 +65,8 @@ class Points:
             self.reached[name] += 1
 
     def reach(self, name: str, address: Address, now: float) -> tuple[AnyFault, ...]:
-        """Count that the rank at ``address`` has reached the point ``name``. Of the faults that this
-        triggers, return those that hit only that rank, and inject the others through a hub command."""
+        """Count that rank ``address`` reached the injection point ``name``. Return the triggered faults that
+        hit only this rank, and send the other triggered faults to the hosts for injection."""
         self.reached[name] += 1
         process = self._job.processes.get(address)
         step = 0 if process is None else process.rank.member.step
@@ -79,7 +78,7 @@ class Points:
         return own
 
     def strike(self, process: Process, name: str, now: float) -> None:
-        """Inject the faults that wait for ``process`` to reach the point ``name``."""
+        """Inject the faults that are due when ``process`` reaches the injection point ``name``."""
         if self._job.processes.get(process.address) is process:
             self._job.inject(self.reach(name, process.address, now), now)
         else:

@@ -1,4 +1,4 @@
-"""Carries out the faults of ``faultinject`` and notes them; ``kinds.py`` lists what each does."""
+"""Injects scheduled faults into an emulated job and logs them. ``kinds.py`` has each kind's handler."""
 
 from __future__ import annotations
 
@@ -25,11 +25,13 @@ class Injector:
     happened:    every fault that took effect, as the schedule has it
     lasting:     those that have not ended yet; some never do
     last_ended:  the virtual time at which a fault last ended
-    careful:     positions whose lanes must not run ahead, as a message may cause a no vote on healthy links
+    careful:     positions whose rings must not be simulated ahead of the others, because a message may abort
+                 the round even on healthy links
     """
 
     def __init__(self, job: EmulatedJob, hub: Hub | None, effects: Effects, of_the_hub: Effects) -> None:
-        """Store each fault kind's handler. ``effects`` run in all workers, ``of_the_hub`` at the hub only."""
+        """Store the handlers by fault kind. Those in ``effects`` run in every worker process, and those in
+        ``of_the_hub`` only in the process that has the store and the launchers."""
         self.job, self._hub = job, hub
         self._effects, self._of_the_hub = effects | of_the_hub, of_the_hub
         self.happened: list[AnyFault] = []
@@ -56,7 +58,7 @@ class Injector:
         self.last_ended = max(self.last_ended, ends)
 
     def _log(self, kind: str, fault: AnyFault, now: float) -> None:
-        """Log ``fault`` at the hub only, so that it appears once however many workers it touches."""
+        """Log ``fault`` only in the coordinating process, so that several workers do not repeat it."""
         if self.runs_hub:
             self.job.log([kind, now, self._entry(fault)])
 
@@ -110,7 +112,7 @@ class Injector:
 
     @property
     def runs_hub(self) -> bool:
-        """Whether the hub is in this process."""
+        """Whether this process runs the hub, which holds the job's store and launchers."""
         return self._hub is not None
 
     def carefully(self, fault: AnyFault) -> None:

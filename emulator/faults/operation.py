@@ -49,8 +49,8 @@ def config_changed(i: Injector, fault: v.ConfigChanged, now: float) -> None:
 
 
 def other_program(i: Injector, fault: v.OtherProgram, now: float) -> None:
-    """Restart the replica with another program, but only while another replica trains. Otherwise the job
-    would simply continue with the edited script."""
+    """Restart the replica with a script that computes different results, to test that the job rejects it. Do
+    nothing if no other replica is training, since the job would then just adopt the edited script."""
     launcher = i.hub.launcher
     is_watched = any(
         state == "up" for replica, state in enumerate(launcher.states) if replica != fault.replica

@@ -28,7 +28,7 @@ def donor_lost(i: Injector, fault: v.DonorLost, now: float) -> None:
 
 
 def donor_slow(i: Injector, fault: v.DonorSlow, now: float) -> None:
-    """Slow down the targets' serving of their state. Ranges that are already sent arrive as usual."""
+    """Slow down the targets' state transfers to recovering replicas. Data already sent is unaffected."""
     faults = [faults_of(process) for process in i.targets(fault)]
     for each in faults:
         each.host_slow *= fault.factor

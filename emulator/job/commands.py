@@ -20,7 +20,7 @@ Life = tuple[Replica, int]  # a replica, and how often it was started before
 
 
 class HubMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Base of the commands and reports."""
+    """The base class of messages between the job's coordinator (the hub) and its emulated hosts."""
 
 
 # -- from the hub to all hosts ------------------------------------------------------------------------
@@ -50,7 +50,7 @@ class End(HubMessage, frozen=True, array_like=True, tag=True):
 
 
 class Inject(HubMessage, frozen=True, array_like=True, tag=True):
-    """Carry out ``faults``, whose phase or fault point has been reached."""
+    """Tells hosts to inject ``faults``, because the job has reached the phase or point that triggers them."""
 
     faults: tuple[AnyFault, ...]
 

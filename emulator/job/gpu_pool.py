@@ -65,7 +65,8 @@ class GpuPool:
         return layout
 
     def layout(self, replica: Replica, now: float) -> ShrunkLayout | None:
-        """Return the layout of a life that would start now with the free spares, or None if it must wait."""
+        """Return the GPU layout that ``replica`` would get if it restarted now and used the free spare hosts,
+        or None if it would have to wait for GPUs."""
         replaced = self._replaceable(replica, now)
         broken = sorted(gpu for gpu in self._broken[replica] if gpu // RANKS_PER_HOST not in replaced)
         if not broken:
@@ -115,8 +116,8 @@ class GpuPool:
 
 
 def break_even_gain(settings: RunSettings) -> float:
-    """Return the gain, as a share of a whole replica, at which growing pays for its restart. The gain lasts
-    only until the replica's next failure, after which the repaired GPUs are used anyway."""
+    """Return the fraction of a full replica's throughput that a shrunk replica must regain to justify a
+    restart with repaired GPUs. The gain lasts only until its next failure, when it would get them anyway."""
     seconds = settings.reshard_seconds or settings.restart_seconds
     restart = draw_restart(settings.gpus_per_replica, seed=0, replica=0, life=0, seconds=seconds)
     return restart.seconds / (settings.replicas * settings.mtbf_seconds())

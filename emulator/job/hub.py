@@ -30,7 +30,7 @@ PHASES = {"begin": Phase.PLAN, "voted": Phase.COMMIT, "fetching": Phase.FETCH, "
 
 
 class AnyLeader(Protocol):
-    """The facts about a replica's leader that the hub reads, whichever worker runs it."""
+    """The interface through which the job's coordinator reads a leader's status, in any worker process."""
 
     @property
     def address(self) -> Address: ...
@@ -123,7 +123,7 @@ class Hub:
             self._phase(leader, PHASES[note.what], now)
 
     def _nothing(self, leader: AnyLeader, note: f.Note, now: float) -> None:
-        """Ignore a note that needs no action."""
+        """Ignore a leader's progress report that needs no action."""
 
     def _log_start(self, leader: AnyLeader, now: float) -> None:
         replica, incarnation = leader.address[0], leader.incarnation
@@ -196,7 +196,7 @@ class Hub:
         self._phase(leader, Phase.APPLY, now)
 
     def _phase(self, leader: AnyLeader, phase: Phase, now: float) -> None:
-        """Inject the faults that wait for ``leader`` to reach ``phase``."""
+        """Inject the faults that are scheduled for this ``phase`` of the leader's current step."""
         due = self.agenda.at_phase(leader.address[0], leader.at_step, phase)
         if due:
             self.command(Inject(due), now)

@@ -34,7 +34,7 @@ class HostsOfJob(HostsOfProcess, Protocol):
 
 
 class FoldsOfJob(FoldedReplica, Protocol):
-    """Keeps the job folded: positions that behave alike are run once."""
+    """The interface of ``Folds``, which runs one representative for each group of identical positions."""
 
     def seat(self, process: Process) -> None: ...
     def happens(self, fault: AnyFault) -> None: ...
@@ -43,7 +43,7 @@ class FoldsOfJob(FoldedReplica, Protocol):
 
 
 class PointsOfJob(PointsOfProcess, Protocol):
-    """Watches processes for fault points, and injects the faults that wait for them."""
+    """The interface of ``Points``, which injects faults when processes reach named injection points."""
 
     def watch(self, process: Process) -> None: ...
 
@@ -60,9 +60,9 @@ class Crossing(OtherWorkers, Protocol):
     """The link to the other processes of an emulation.
 
     positions:   the positions whose ranks this process runs
-    is_hub:      whether this process runs the hub
+    is_hub:      whether this process runs the job's store and launchers
     over:        the virtual time at which the run is over, as far as it is known
-    interrupted: whether the run is to end before the next window
+    interrupted: whether the run is to end when the processes next synchronize
     """
 
     is_hub: bool
@@ -78,14 +78,14 @@ class Crossing(OtherWorkers, Protocol):
 
 
 class WorkersWithHub(OtherReplicas, Protocol):
-    """A real-time worker's link to the other workers and to the hub's process."""
+    """A real-time worker's connection to the other workers and to the coordinating process (the hub)."""
 
     @property
     def hub(self) -> HubOfLeaders: ...
 
 
 class WorkersOfHub(Protocol):
-    """The hub's link to the workers of a real-time run. ``final_states`` has a row for each leader."""
+    """The coordinator's connection to real-time workers. ``final_states`` has each leader's last state."""
 
     final_states: list[list[Any]]
 
@@ -94,7 +94,7 @@ class WorkersOfHub(Protocol):
 
 
 class EmulatedJob(JobOfProcess, Protocol):
-    """The interface of an emulated job that its hosts, hub, faults and shortcuts use.
+    """The interface of ``Emulation`` that its components, such as hosts and the fault injector, use.
 
     positions:  the positions that this worker runs
     zombies:    leaders that were taken for dead

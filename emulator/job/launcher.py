@@ -29,8 +29,8 @@ BACKOFF = Backoff(rest_s=0.0, first_s=10.0, longest_s=640.0, short_s=120.0)
 
 
 class HubOfLaunchers(Protocol):
-    """The interface of the hub that launchers use. ``hears_of_ends`` is true if hosts report when all
-    processes of a replica have exited."""
+    """The interface of the job's coordinator (``Hub``) that launchers use. ``hears_of_ends`` is true if hosts
+    report when all processes of a replica have exited."""
 
     config: JobConfig
     settings: RunSettings
@@ -205,9 +205,10 @@ class Launcher:
         self._restart_later(replica, now)
 
     def _fail(self, replica: Replica, end: LifeEnd, now: float) -> str:
-        """Tell the supervisor that the current life is over, and return the reason for its decision.
+        """Report the replica's failure to the restart policy (``Supervisor``), and return its decision's
+        reason.
 
-        The modelled delay of a restart includes the wait for the processes, so they count as gone at once.
+        The processes are reported as exited at once, since the modelled restart delay includes that wait.
         """
         if self.supervisor[replica].state is not ProcessState.RUNNING:
             return end.reason

@@ -90,7 +90,7 @@ class OperatedLauncher(Launcher):
             self.states[replica] = "down"
 
     def take_back(self, replica: Replica, now: float) -> None:
-        """Let a ``replica`` that was given up run again."""
+        """Allow a replica that an operator removed to run again, and schedule its restart if it is down."""
         self.supervisor.revive(replica)
         if self.states[replica] == "down":
             self._restart_later(replica, now)

@@ -93,7 +93,7 @@ class Process(ProcessState):
         self.handle(event, now)
 
     def on_range(self, event: e.Received, now: float) -> None:
-        """A range arrived: verify its checksum, then pass it to the protocol."""
+        """Verify the checksum of a received part of a donor's state, and pass it to the protocol."""
         if self.deaf:
             self._keep(self.on_range, event)
             return
@@ -130,7 +130,7 @@ class Process(ProcessState):
         self.device.computed()
 
     def on_changed(self, event: e.Applied, now: float) -> None:
-        """Log an update or install that the device has completed, and tell the protocol."""
+        """Log that the device has finished an optimizer step or loaded a state, and tell the protocol."""
         if self.job.alike.deferred_lanes:
             self.job.alike.settle(self.lane)
         if self.deaf:
@@ -253,7 +253,7 @@ class Process(ProcessState):
         self.tell_mate(to, found[1], message, now + found[0])
 
     def tell_mate(self, to: Address, hearer: Handler | None, message: m.Message, arrival: float) -> None:
-        """Schedule ``message`` for the handler ``hearer`` of a rank in this replica; None if it is remote."""
+        """Deliver ``message`` within the replica. ``hearer`` is the receiver's handler, or None if remote."""
         job, kernel, kind = self.job, self.job.kernel, type(message)
         ordered = False
         if kind is m.Vote:
@@ -276,8 +276,8 @@ class Process(ProcessState):
             job.lanes[to[1]].voting = True  # what it answers may end the round without any vote
 
     def _note_vote(self, yes: bool, arrival: float) -> bool:
-        """Note a vote, and return whether it must be delivered in the order of senders. That holds for a "no"
-        and for later votes of the same instant, because only the first "no" is forwarded."""
+        """Record an outgoing commit vote, and return whether its delivery must be sorted by sender: true for
+        a "no" and later votes with the same ``arrival``, since a parent forwards only the first "no"."""
         if not yes:
             self.no_at = arrival
         return self.no_at == arrival
@@ -298,7 +298,7 @@ class Process(ProcessState):
         handler: Callable[[Process, Any, float], None],
         extra: float = 0.0,
     ) -> None:
-        """Send to a rank of another replica through the network model. A dead process refuses it."""
+        """Send ``message`` to a rank of another replica. If that rank is dead, the connection is refused."""
         job = self.job
         self.sent += 1
         arrival = job.network.arrival(self.address, to, size, now)
@@ -324,7 +324,7 @@ class Process(ProcessState):
         self.device.buffer(effect.round).store(effect.index, self.tapped)
 
     def send_range(self, effect: f.SendRange, now: float) -> None:
-        """Send a range of the frozen state. It uses the hosts' network, and not the NIC of FTAR."""
+        """Send part of a state snapshot to a recovering rank, over the host network, not the ring's NIC."""
         data = self.device.range_data(effect.lineage, effect.index)
         fields = (effect.lineage, effect.index, self.member.replica, self.member.incarnation)
         seconds, data = sends_range(self, data)

@@ -1,7 +1,7 @@
 """The effects of the active faults of one process (``fault_state.py``).
 
-In a healthy process ``Process.faults`` is None. A process with faults is excluded from lockstep
-(``lockstep.py``), and prevents refolding (``refold.py``).
+In a healthy process ``Process.faults`` is None. A process with faults is always emulated individually
+(``lockstep.py``), and prevents changing the set of ranks that are run (``refold.py``).
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def sends_range(process: ProcessState, data: Any) -> tuple[float, Any]:
 
 
 def asks_doomed_donor(process: ProcessState, message: m.Message, to: Address, now: float) -> None:
-    """Kill the donor of a range request, if a ``donor_lost`` fault is pending."""
+    """Kill the donor ``to`` if ``message`` requests part of its state and a ``donor_lost`` fault is due."""
     faults = process.faults
     if faults is not None and faults.asks and type(message) is m.RangeRequest:
         faults.asks -= 1

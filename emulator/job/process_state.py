@@ -105,11 +105,11 @@ class ProcessState(abc.ABC):
 
     @abc.abstractmethod
     def tell_mate(self, to: Address, hearer: Handler | None, message: m.Message, arrival: float) -> None:
-        """Schedule ``message`` for the handler ``hearer`` of a rank in this replica; None if it is remote."""
+        """Deliver ``message`` within the replica. ``hearer`` is the receiver's handler, or None if remote."""
 
     @abc.abstractmethod
     def on_changed(self, event: Any, now: float) -> None:
-        """Log an update or install that the device has completed, and tell the protocol."""
+        """Log that the device has finished an optimizer step or loaded a state, and tell the protocol."""
 
     @abc.abstractmethod
     def watched(self, change: s.Change, now: float) -> None:
@@ -173,7 +173,7 @@ class OtherWorkers(Protocol):
 
 
 class OtherReplicas(Protocol):
-    """The other processes of an emulation that run whole replicas."""
+    """The interface for reaching replicas that other worker processes of the emulation run."""
 
     def carry(self, process: ProcessState, to: Address, message: m.Message, arrival: float) -> bool: ...
     def died(self, process: ProcessState, now: float) -> None: ...
@@ -181,7 +181,7 @@ class OtherReplicas(Protocol):
 
 
 class PointsOfProcess(Protocol):
-    """Injects the faults that wait for a process to reach a fault point."""
+    """The interface for injecting the faults that are due when a process reaches a named injection point."""
 
     def strike(self, process: Any, name: str, now: float) -> None: ...
 

@@ -26,7 +26,7 @@ def restore(process: ProcessState, effect: f.Restore, now: float) -> None:
 
 
 def install(process: ProcessState, effect: f.InstallStaged, now: float) -> None:
-    """Make the staged state the rank's state. That is logged when the device has completed it."""
+    """Replace the rank's state by the fetched or restored one. This is logged when the device finishes."""
     done = process.device.install(effect.step, effect.lineage, now)
     member, digest = process.member, process.device.digest()
     who = [member.replica, member.incarnation, process.address[1]]
@@ -48,8 +48,8 @@ def recompute(process: ProcessState, effect: f.Recompute, now: float) -> None:
 
 
 def prove(process: ProcessState, effect: f.Try, now: float) -> None:
-    """Compute the trial gradient that shows that a restarted replica runs the job's program (design 3.13).
-    Only the leader computes it; other ranks would begin the first round with the trial still queued."""
+    """Compute a test gradient, to verify that a restarted replica gets the same results as the job (design
+    3.13). Only the leader does so: other ranks would start their first round with the test still queued."""
     if process.address[1] == 0:
         ranges = effect.ranges
         _, done = process.device.recompute(ranges, process.job.read(ranges).corpus, max(now, process.warm_at))
