@@ -262,16 +262,11 @@ def write_page(results: Results, revisions: list[str], page: Path) -> None:
     controls = [row for revision in revisions for row in results.of(revision, UNCHANGED)]
     passed = sum(not row["findings"] for row in controls)
     lines.append(f"- The unchanged runtime passes {passed} of the {len(controls)} cases that it was given.")
-    lines += ["", "| part | mutant | first | final | case | finding |", "|---" * 6 + "|"]
+    lines += ["", "| part | mutant | first | final | case |", "|---" * 5 + "|"]
     for name, mutant in TABLE.items():
         cells = [outcome(results, judged, name) for judged in columns.values()]
-        row = results.finding(revisions, name) or {"case": "", "findings": [""], "of": 0}
-        finding = (
-            re.sub(r"(?<= )/\S*/", "", row["findings"][-1 if row["of"] is None else 0])
-            .partition("; ")[0]
-            .replace("|", "/")
-        )
-        lines.append(f"| {mutant.section} | `{name}` | {' | '.join(cells)} | {row['case']} | {finding} |")
+        row = results.finding(revisions, name) or {"case": ""}
+        lines.append(f"| {mutant.section} | `{name}` | {' | '.join(cells)} | {row['case']} |")
     page.write_text("\n".join(lines) + "\n")
 
 

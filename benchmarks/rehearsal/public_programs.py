@@ -46,7 +46,7 @@ def row(name: str, program: Program, summary: Path) -> str:
     peak_bytes = found["memory"]["allocated_bytes"] if found["memory"] else 0
     result = "runs" if peak_bytes else "**uses no GPU**"
     if found["exit_status"]:
-        result = f"**fails**: {' '.join(found['problems'][-1].split())[:120]}"
+        result = "**fails**"
     source = program.checkout.split()[0]
     return f"| {name} | {source} | `{program.options}` | `{' '.join(program.command.split())}` | {result} |"
 

@@ -125,7 +125,7 @@ def ratio_cells(row: Row, emulator: Row) -> list[str]:
     """Return the cells of one line in the table of ratios."""
     found = [times_text(ratio) for ratio in ratios(row, emulator).values()]
     if row.same_job_why:
-        found[-1] = f"the emulator did not finish it: {row.same_job_why}"
+        found[-1] = "the emulator did not finish"
     return [row.title, *found]
 
 
