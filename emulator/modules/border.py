@@ -17,8 +17,8 @@ from torch import Tensor
 class Boundary:
     """Converts a mocked model's inputs and outputs, and remembers the inputs for the backward pass.
 
-    seed:      checksum of the inputs of the forward pass that is now in its backward pass
-    rows:      how many samples these were
+    seed:      the checksum of the input batch whose backward pass is running
+    rows:      the number of samples in that batch
     backward:  called when a backward pass enters the model
     """
 
@@ -27,7 +27,7 @@ class Boundary:
         self.backward: Callable[[], object] = _nothing
 
     def enter(self, leaves: Sequence[Any]) -> tuple[list[Any], int, int]:
-        """Return the inputs as meta tensors, their checksum, and the number of samples in the first."""
+        """Return the inputs as meta tensors, a checksum of their values, and the batch size."""
         tensors = [leaf for leaf in leaves if isinstance(leaf, Tensor) and not leaf.is_meta]
         seed = 0
         for tensor in tensors:

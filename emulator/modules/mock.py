@@ -47,7 +47,7 @@ class Common:
     """Holds the state that all mocks of one model share.
 
     kept:      bytes saved for the backward pass since the script last passed real tensors in
-    inside:    how many modules run their own code at present
+    inside:    the number of nested modules that are now running their original ``forward``
     learning:  a ``Signature`` is being recorded, so nested modules run their own code too
     """
 
@@ -112,7 +112,8 @@ class Mock:
             self._common.inside -= 1
 
     def _learn(self, leaves: list[Any], spec: TreeSpec) -> Signature:
-        """Run the module's own code on detached inputs, and return what it outputs, uses and saves."""
+        """Run the original ``forward`` on detached inputs, and return its output shapes, which inputs get
+        gradients, and the bytes that it saves for the backward pass."""
         apart = [_detached(leaf) for leaf in leaves]
         sources = [leaf for leaf in apart if isinstance(leaf, Tensor)] + list(self._module.parameters())
         weights = {p.untyped_storage()._cdata for p in self._module.parameters()}

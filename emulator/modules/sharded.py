@@ -74,7 +74,8 @@ class Bucket:
         self._module.set_force_sum_reduction_for_comms(enable)
 
     def set_all_reduce_hook(self, hook: Callable[[Tensor], object]) -> None:
-        """Have FSDP call ``hook`` as usual, but with the small sums in place of the full ones."""
+        """Register ``hook`` with FSDP. It receives the reduced gradients of the small stand-in parameters,
+        since the full-size gradients have no values."""
 
         def reduced(flat: Tensor) -> None:
             if len(flat) != sum(self._numels):
@@ -85,7 +86,7 @@ class Bucket:
 
 
 class _Gather(DefaultAllGather):
-    """Replaces FSDP's all-gather. It gathers the small tensors, and leaves the full ones on meta."""
+    """Replaces FSDP's all-gather. Only small stand-ins are sent; the real parameters stay meta tensors."""
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket

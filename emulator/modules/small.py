@@ -23,6 +23,7 @@ def small(name: str, numel: int, position: int) -> Tensor:
 
 
 def small_gradient(value: Tensor, seed: int, rows: int, salt: int) -> Tensor:
-    """Return the gradient at ``value`` of a loss summed over ``rows`` samples with checksum ``seed``."""
+    """Return a synthetic gradient for the parameter ``value``, as if summed over ``rows`` samples. Its noise
+    is seeded by the samples' checksum, ``seed``, and by ``salt``."""
     draw = torch.Generator().manual_seed(seed ^ salt)
     return rows * value - math.sqrt(rows) * torch.randn(value.shape, generator=draw)

@@ -30,9 +30,9 @@ class Trained(nn.Module):
 
 
 def stand_in(model: nn.Module, optimizer: torch.optim.Optimizer) -> Trained:
-    """Mock ``model``; ``optimizer`` trains the small parameters from now on.
+    """Mock ``model``, switch ``optimizer`` to its small stand-in parameters, and return those as a model.
 
-    Raises ConfigError if the optimizer has begun already.
+    Raises ConfigError if the optimizer already has state.
     """
     if optimizer.state:
         raise ConfigError("the optimizer has a state already: with FTHSDP_EMULATE a model begins anew")

@@ -1,4 +1,4 @@
-"""One job in real time: a hub, and worker processes that act as hosts and can be killed (design 5)."""
+"""Emulates a job in real time, with a coordinator (the hub) and killable workers as hosts (design 5)."""
 
 from .crew import host_crew
 

@@ -66,7 +66,7 @@ class HostProcess:
 
 
 class HostCrew:
-    """Starts and ends the workers of a real-time run. ``crossing`` is the hub's link to them."""
+    """Starts and stops a real-time run's worker processes. ``crossing`` holds the connections to them."""
 
     def __init__(self, settings: RunSettings, log: Path) -> None:
         self._settings, self._log = settings, log
@@ -91,8 +91,8 @@ class HostCrew:
         return worker
 
     def _bury(self, worker: HostProcess) -> None:
-        """Reap the worker, and cut an incomplete last block off its log; no other process has seen the
-        effects of that block. Raises WorkersError if the worker failed by itself."""
+        """Reap a dead worker and truncate its log to the last complete block, which is safe because no other
+        process saw the later events. Raises WorkersError if the worker exited with an error status."""
         worker.process.join(REAPED_S)
         worker.end()
         del self._workers[worker.number]
@@ -111,8 +111,8 @@ class HostCrew:
         write_atomic(self._log.with_name(PIDS), msgspec.json.encode(found) + b"\n")
 
     def gently(self) -> contextlib.AbstractContextManager[None]:
-        """Defer Ctrl-C to the end of a turn of the event loop. Within a turn it could break the shutdown of
-        the workers, and the resulting error would hide the Ctrl-C (!)."""
+        """Return a context that defers Ctrl-C until the current event loop iteration ends. An interrupt
+        within an iteration could break the workers' shutdown, and that error would hide the Ctrl-C."""
         return gently(self.crossing)
 
     def finish(self) -> None:

@@ -44,7 +44,8 @@ class RankMessage(Envelope, frozen=True, array_like=True, tag=True):
 
 
 class Refused(Envelope, frozen=True, array_like=True, tag=True):
-    """Tells the sender ``to`` that no process runs at ``peer``, where ``incarnation`` ran last."""
+    """Tells rank ``to`` that its connection failed: ``peer``, last seen as ``incarnation``, is
+    not running."""
 
     to: Address
     peer: Address
@@ -103,8 +104,8 @@ class LeaderStatus(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LeaderNote(Envelope, frozen=True, array_like=True, tag=True):
-    """Reports a replica leader's progress to the hub. If ``note`` is true, ``what`` is the name of a protocol
-    ``Note``. Otherwise it is the name of the hub's method to call."""
+    """Reports a replica leader's progress to the coordinating process. ``what`` names a protocol ``Note`` if
+    ``note`` is true, and otherwise the ``Hub`` method to call."""
 
     leader: LeaderStatus
     what: str
@@ -126,7 +127,7 @@ class LifeEnded(Envelope, frozen=True, array_like=True, tag=True):
 
 
 class Farewell(Envelope, frozen=True, array_like=True, tag=True):
-    """A worker's last message. ``final_states`` are its leaders' rows for the log's ``end`` entry."""
+    """A worker's last message, with its leaders' final states, its message count and its peak memory."""
 
     final_states: list[list[Any]]
     messages: int

@@ -1,7 +1,7 @@
-"""The hub of a real-time run: it has the store and the launchers, and no ranks.
+"""The coordinating process (hub) of a real-time run. It runs the store and the launchers, but no ranks.
 
-It detects workers that are dead, stopped or unreachable. Deaths are reported to the launchers. The other two
-are only logged as faults, to explain their consequences.
+It reports dead workers to the launchers. Stopped or unreachable workers are only logged as faults, so that
+the log explains their consequences.
 """
 
 from __future__ import annotations
@@ -238,7 +238,7 @@ class HubSide(Side):
     # -- sending ----------------------------------------------------------------------------------------
 
     def command(self, command: Command, now: float) -> None:
-        """Send a command to the workers that it concerns. Faults are left to ``inject``."""
+        """Send a command to the affected workers. ``Inject`` commands are skipped: ``inject`` sends those."""
         if isinstance(command, Inject):
             return
         concerned = [command.life[0]] if isinstance(command, Start | End) else None
@@ -263,7 +263,7 @@ class HubSide(Side):
         HEAR[type(envelope)](self, other, envelope)
 
     def connected(self, other: int) -> None:
-        """Hang up on a worker that was replaced while its handshake was under way."""
+        """Close the new connection to worker ``other`` if that worker was replaced during the handshake."""
         if other not in self.workers:
             self.drop(other)
 

@@ -83,7 +83,8 @@ class Side(abc.ABC):
         self._out[other] = []
 
     def say(self, other: int, envelope: AnyEnvelope) -> None:
-        """Queue ``envelope`` for the end of the turn; drop it unless ``other`` is connected or expected."""
+        """Queue ``envelope`` for process ``other``, to be sent at the end of this event loop iteration. Drop
+        it if that process is neither connected nor expected to connect."""
         if other in self._out:
             self._out[other].append(envelope)
 

@@ -25,7 +25,7 @@ WARM_SAMPLES = 64  # enough to draw each language
 
 
 def work(settings: RunSettings, number: int, hub: HubAddress, zero: float | None, path: Path) -> None:
-    """Run the replicas that the hub starts here, until it ends the run or is gone."""
+    """Run a worker process, which hosts replicas until the coordinator at ``hub`` ends the run or dies."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # only the hub handles Ctrl-C
     try:
         _work(settings, number, hub, zero, path)

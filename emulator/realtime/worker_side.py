@@ -40,7 +40,7 @@ class HubAddress(NamedTuple):
 class WorkerSide(Side):
     """A worker's links to the hub and to other workers.
 
-    hub:    the hub, as leaders see it
+    hub:    the proxy through which local replica leaders call the coordinating process
     where:  the worker of each replica that is not run here
     """
 

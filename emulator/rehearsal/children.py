@@ -1,7 +1,7 @@
-"""Passes mock GPUs on to the ranks of a rehearsal, and to the processes that they start.
+"""Makes mock GPUs available to the ranks of ``fthsdp run`` and to their subprocesses.
 
-Every Python gets them through the launcher's hook. A temporary folder goes first on ``PATH`` and
-``LD_LIBRARY_PATH``, and holds ``nvidia-smi``, NVML and the rehearsal's settings.
+Each Python process installs them through the launcher's start-up hook. A temporary folder is put first on
+``PATH`` and ``LD_LIBRARY_PATH``, and holds a mock ``nvidia-smi``, a mock NVML and the run's settings.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Children:
         os.environ.update(hook_variables("emulator.rehearsal.rank"))
 
     def describe(self, rehearsal: Rehearsal) -> None:
-        """Store the settings that children read from now on."""
+        """Write the run's settings to the file from which new child processes read them."""
         (self._folder / SETTINGS).write_bytes(pickle.dumps(rehearsal))
 
     def close(self) -> None:

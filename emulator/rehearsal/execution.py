@@ -1,5 +1,5 @@
-"""Adapts the ``Trainer`` of a rehearsed program: it audits every step, injects faults, and exchanges a
-miniature in place of a model that is too large."""
+"""Adapts the ``Trainer`` to a run on mock GPUs. It records every step for checking, injects faults, and makes
+replicas exchange a small stand-in if the model is too large."""
 
 from __future__ import annotations
 
@@ -39,7 +39,8 @@ POLL_SHARE_S = 2e-3  # between idle polls, for each further rank: polls then fil
 
 
 class RehearsedExecution(Execution):
-    """The ``Execution`` that a rehearsal installs in the ``Trainer``."""
+    """Connects a ``Trainer`` to its driver on mock GPUs, adding fault injection and, if needed, a small
+    stand-in for the model's state and gradients."""
 
     rehearsal: ClassVar[Rehearsal]
     machine: ClassVar[Machine]
@@ -75,8 +76,8 @@ class RehearsedExecution(Execution):
         return has_values and sum(self.config.ftar.buckets) <= self.machine.compute_bytes
 
     def driver(self, settings: Settings, shelf: TorchShelf | None) -> Driver:
-        """Create a driver that injects faults. At rank 0 of a folded replica it also starts the folded
-        ranks."""
+        """Create a driver that injects faults. If only some ranks of the replica run the script, the driver
+        of rank 0 also starts stand-ins for the others."""
         settings = replace(settings, config=self._protocol_config(settings.config))
         kind = RehearsedDriver
         if self.rehearsal.folded:
@@ -152,8 +153,9 @@ class RehearsedExecution(Execution):
             substitute(f"straggler handling ({asked.stragglers})", "turned off")
 
     def works(self, ordered: Iterator[Work]) -> Iterator[Work]:
-        """Yield each ``Work`` with buckets of the model's full size, and inject the faults that are due.
-        Raises ConfigError if the first one shows that no step can end within the round's timeout."""
+        """Yield each of the driver's gradient requests (``Work``) with full-size buckets, and inject the
+        faults that are due. Raises ConfigError if the first step shows that the round timeout is
+        too short."""
         for work in steps(self._injector, ordered):
             for byte in bytes_to_spoil(self._injector, self.trainee):
                 self.machine.as_hardware(partial(byte.bitwise_xor_, FLIPPED_BIT))

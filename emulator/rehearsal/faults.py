@@ -1,4 +1,4 @@
-"""Says which kinds of fault a rehearsal supports and where they strike, and draws random schedules."""
+"""Validates the faults of a run on mock GPUs, finds their target ranks, and draws random schedules."""
 
 from __future__ import annotations
 

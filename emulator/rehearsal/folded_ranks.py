@@ -1,9 +1,9 @@
-"""Runs the protocol for a replica's folded ranks, which are those that do not run the program.
+"""Runs the protocol for a replica's folded ranks, which are those that do not run the user's script.
 
-One rank of each class (``Rehearsal.seating``) has the runtime's driver, connections and a journal, and trains
-a ``SmallShard``. These ranks are threads of one process without torch, a child of the replica's rank 0. Over
-a pipe, that process gets the settings, then the digest of the samples whenever the program has a gradient,
-and None when the program has left its loop.
+One rank of each group of equivalent ranks (``Rehearsal.seating``) gets a real driver, connections and a
+journal, and trains a ``SmallShard``. These ranks are threads of one child process of rank 0, which does not
+import torch. Rank 0 sends it three things over a pipe: the settings, a hash of the samples each time that the
+script computes a gradient, and None when the training loop ends.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ FINISH_S = 60.0
 
 
 class FoldedLeader(RehearsedDriver):
-    """The driver of rank 0 in a folded replica. It starts the process of the folded ranks, and exits if that
-    process fails."""
+    """The driver of rank 0 when only some ranks run the script. It starts the child process that runs the
+    protocol for the other ranks, and exits if that process fails."""
 
     _loop_left = False
 
@@ -82,10 +82,10 @@ class FoldedLeader(RehearsedDriver):
 
 
 class FoldedRank(RehearsedDriver):
-    """The driver of a rank that runs the protocol but not the program.
+    """The driver of a rank that runs the protocol but not the user's script.
 
-    ``digests`` receives the hash of the samples each time that the program computes a ``Work``. All ranks of
-    a replica get the same works, so this rank needs exactly one hash for each of its own.
+    The queue ``digests`` receives a hash of the samples each time that the script computes gradients. All
+    ranks of a replica get the same gradient requests, so this rank takes exactly one hash per request.
     """
 
     def __init__(self, rehearsal: Rehearsal, leader: Settings, position: int) -> None:
@@ -113,7 +113,7 @@ class FoldedRank(RehearsedDriver):
 
 
 class FoldedInjector(RehearsalInjector):
-    """Injects faults into a folded rank, which is only one thread of its process."""
+    """Injects faults into a stand-in rank, which runs as a thread in a process shared with other ranks."""
 
     def __init__(self, rehearsal: Rehearsal, driver: FoldedRank) -> None:
         super().__init__(rehearsal, driver.address)

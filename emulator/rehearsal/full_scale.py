@@ -1,4 +1,4 @@
-"""Writes the settings with which ``fthsdp emulate`` repeats a folded rehearsal in virtual time."""
+"""Writes the settings with which ``fthsdp emulate`` repeats a mock-GPU run at full scale in virtual time."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ def write_emulation(rehearsal: Rehearsal, sizes: Sizes) -> Path:
 
 
 def _at_a_phase(fault: AnyFault) -> AnyFault:
-    """Return ``fault`` with its injection point replaced by the nearest phase of a step, because a folded
-    emulation supports only phases."""
+    """Return ``fault`` with its injection point replaced by the nearest phase of a step, because ``fthsdp
+    emulate --fold`` supports only phases."""
     if not fault.point:
         return fault
     phase = PHASE_OF.get(fault.point, Phase.FORWARD)

@@ -1,7 +1,7 @@
-"""Describes a rehearsal that spans hosts: a real launcher, and nodes whose ranks have mock GPUs.
+"""Holds the settings of a multi-host rehearsal: a real launcher, and nodes whose ranks have mock GPUs.
 
-The launcher writes the description into the job's folder, where the nodes read it. A node refuses a job that
-has none, so that placeholders never enter a real job. This file imports no torch, as a launcher needs none.
+The launcher writes the settings into the job's folder. A node with mock GPUs joins only a job that has them,
+so fake tensor values never enter a real job. This file does not import torch, which a launcher does not need.
 """
 
 from __future__ import annotations
@@ -55,7 +55,8 @@ class Hosts(msgspec.Struct, frozen=True):
 def set_up(options: Options, gpus: str, slowdown: float | None) -> tuple[Options, Rehearsal]:
     """Write the settings for running the job on mock GPUs, and return its launch options and ``Rehearsal``.
 
-    It gets its own folder, checkpoints and store, as it writes placeholders. Raises ConfigError, OSError.
+    The run has its own folder, checkpoints and store, since its tensor values are fake. Raises ConfigError,
+    OSError.
     """
     on_host = parse_gpus(gpus)[1]
     if not options.ranks_per_node:

@@ -43,7 +43,7 @@ JOB_VARIABLES = "REPLICA REPLICAS STORE TOKEN JOURNALS CHECKPOINTS BEGIN_WITH IN
 
 
 class Launch:
-    """Runs a rehearsal, and starts it again if its program needs more ranks unfolded.
+    """Runs a script on mock GPUs, and reruns it with more processes if it talks to a rank without one.
 
     ``rehearsal`` holds the settings of the current attempt.
     """
@@ -71,8 +71,8 @@ class Launch:
         return status
 
     def _adapt(self, environment: dict[str, str]) -> dict[str, str]:
-        """Return ``environment`` with the rank that the process would have if no rank were folded. Also
-        report a restart that no fault explains."""
+        """Return ``environment`` with the process's rank in the full-size replica, of which only some ranks
+        are started. Also report a restart that no injected fault explains."""
         rehearsal = self.rehearsal
         if not rehearsal.replicas:
             return environment

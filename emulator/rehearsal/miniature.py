@@ -1,8 +1,8 @@
-"""A small stand-in that replicas exchange in place of a model that is too large to have values.
+"""A small stand-in that replicas exchange when a model is too large for mock GPUs to store its values.
 
-The Trainer collects gradients and runs the optimizer on the mock GPU, at full size. The driver sees a few
-numbers for each bucket, whose gradient follows from the step's samples: they are summed, applied, fetched,
-saved and checked. Totals and plain values, such as a scheduler's, travel as they are.
+The Trainer still collects gradients and runs the optimizer at full size. The driver sums, applies, transfers,
+saves and checks only a few numbers for each bucket, whose gradients are derived from the step's samples.
+Summed metrics and non-tensor state, such as a scheduler's, are exchanged unchanged.
 """
 
 from __future__ import annotations

@@ -33,8 +33,8 @@ KEPT_ARGUMENT = 6
 class MockPlatform(Platform):
     """Gives FTAR the mock GPUs of ``machine``.
 
-    delay_s:  returns by how much a fault delays a message from a replica now. If it is given, the Python loop
-              runs, because the native one passes no message through Python
+    delay_s:  returns the injected delay of a message from a given replica. If it is set, FTAR polls in
+              Python, because its native polling loop cannot delay messages
     """
 
     def __init__(self, machine: Machine, delay_s: Callable[[int], float] | None = None) -> None:

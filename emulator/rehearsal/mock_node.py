@@ -16,7 +16,7 @@ from .origin import ForkedOrigin
 
 @contextlib.contextmanager
 def mock_ranks(gpus: str, command: tuple[str, ...]) -> Iterator[None]:
-    """Let a node that runs in this context start ``command`` on mock GPUs.
+    """Return a context in which a node starts the ranks of ``command`` on mock GPUs.
 
     The mock needs a folder now, but the job's folder is unknown until the launcher has answered. So the mock
     gets a symbolic link, which is redirected then. Raises ConfigError, BuildError and OSError.

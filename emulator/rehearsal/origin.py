@@ -1,6 +1,6 @@
-"""Forks the launcher's warm processes from one that has imported torch, which saves seconds for each job.
+"""Forks the launcher's fork servers from a process that has imported torch, which saves seconds per job.
 
-As under ``fthsdp launch``, a *warm process* then imports the script's libraries, and forks its ranks.
+As under ``fthsdp launch``, each fork server (*warm process*) imports the script's libraries and forks ranks.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from ftruntime.launch.ranks.warm_ranks import WarmRanks
 
 
 class ForkedOrigin:
-    """Forks the launcher's warm processes until it is closed. Make it before any thread is started.
+    """A helper process that forks the launcher's fork servers. Create it before starting any thread.
 
     adapt:     returns the environment of a rank, given the launcher's
     on_error:  is called in a rank with the description of an uncaught exception

@@ -21,7 +21,7 @@ FORMAT = 1
 
 
 class Planning(msgspec.Struct, frozen=True, kw_only=True):
-    """What a rehearsal found. Each size is the largest of any rank, in bytes.
+    """The memory sizes and step time from a run on mock GPUs. Sizes are in bytes, the maximum over ranks.
 
     problem:         why the figures must not be used, or empty
     timeout_factor:  by how much the timeouts in the job's configuration were lengthened
@@ -44,7 +44,8 @@ class Planning(msgspec.Struct, frozen=True, kw_only=True):
 def write_planning(
     rehearsal: Rehearsal, reports: Sequence[Report], passed: bool, step: Prediction | None = None
 ) -> None:
-    """Write ``planning.json``, even after a failure: without it the folder looks like a real run's."""
+    """Write the measured sizes and the step time to ``planning.json``. It is written even after a failure,
+    because it also marks the folder as that of a run on mock GPUs."""
     model, gpus_per_host = parse_gpus(rehearsal.gpus)
     sizes = [report for report in reports if isinstance(report, Sizes)]
     peaks = [report.peak_bytes for report in reports if isinstance(report, Usage)]

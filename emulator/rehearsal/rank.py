@@ -46,7 +46,8 @@ def prepare() -> None:
 
 
 def enter(is_fork: bool) -> None:
-    """Set up a rank: a fork of the launcher's warm process if ``is_fork``, else a child of the program."""
+    """Set up reporting in a new process on mock GPUs. ``is_fork`` is true for a rank that the launcher
+    forked, which also gets fault injection, and false for a subprocess of the user's program."""
     rehearsal = _settings()
     machine = installed()
     assert machine is not None

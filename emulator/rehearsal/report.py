@@ -13,7 +13,7 @@ FILE = "reports"
 
 
 class Finding(msgspec.Struct, tag=True):
-    """A mistake of the program that did not end it."""
+    """Reports a non-fatal problem that was found in the user's program."""
 
     rank: str
     text: str

@@ -27,7 +27,8 @@ Axes = dict[str, Sequence[str] | range]  # the values to try for each placeholde
 
 
 class Trial(NamedTuple):
-    """Holds one rehearsal of a search. ``summary`` is its JSON document, and ``verdict`` a line about it."""
+    """The result of running the script on mock GPUs with one combination of ``--vary`` values. ``summary`` is
+    the run's JSON summary, and ``verdict`` states its outcome in one line."""
 
     values: Values
     summary: dict[str, Any]
@@ -83,20 +84,21 @@ def parse_axes(texts: Sequence[str], words: Sequence[str]) -> Axes:
 
 
 def filled(word: str, values: Mapping[str, str]) -> str:
-    """Return a word with its placeholders replaced. Other braces stay, such as those of JSON."""
+    """Substitute ``values`` for the placeholders in a command-line argument. Other braces are kept."""
     for name, value in values.items():
         word = word.replace(f"{{{name}}}", value)
     return word
 
 
 def listed(axes: Axes) -> list[Values]:
-    """Return every combination of the axes' values, in which a range contributes only its first value."""
+    """Return every combination of the ``--vary`` values. A range contributes only its first value."""
     choices = [[str(each[0])] if isinstance(each, range) else each for each in axes.values()]
     return [dict(zip(axes, values, strict=True)) for values in itertools.product(*choices)]
 
 
 def trials(axes: Axes, rehearse: Callable[[Values], Trial]) -> Iterator[Trial]:
-    """Rehearse each combination of the listed values, and search a range for the largest value that fits."""
+    """Run each combination of the ``--vary`` values on mock GPUs, and yield the results. For a numeric range,
+    search for the largest value that fits in GPU memory."""
     ranges = [(name, values) for name, values in axes.items() if isinstance(values, range)]
     for values in listed(axes):
         if ranges:
@@ -158,7 +160,7 @@ def ranked(found: Sequence[Trial]) -> list[Trial]:
 
 
 def lines(axes: Axes, found: Sequence[Trial], tokens_given: bool = False) -> Iterator[str]:
-    """Yield the answer of a search: the largest value of a range, and then all trials."""
+    """Yield the lines of a search's report: the largest value that fits in memory, then each run's result."""
     passed = [trial for trial in ranked(found) if trial.passed]
     if not passed:
         yield "none of them runs and fits"

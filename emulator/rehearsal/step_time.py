@@ -1,4 +1,4 @@
-"""Gathers the recordings of a rehearsal's processes, and reports the step that they predict."""
+"""Predicts and reports the step time from the GPU operations that ranks recorded on mock GPUs."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def save_recording(folder: Path, recording: Recording) -> None:
 
 
 def take_recordings(folder: Path) -> list[Recording]:
-    """Return the recordings that a prediction needs, and delete the files of all processes."""
+    """Read all ranks' recorded GPU operations, delete their files, and return a representative subset."""
     files = sorted(folder.glob(f"{_PART}*"))
     recordings = [recording for file in files for recording in read_recordings(file)]
     for file in files:
@@ -48,7 +48,8 @@ def take_recordings(folder: Path) -> list[Recording]:
 
 
 def predict_step(folder: Path, timing: Timing, keep: bool) -> Prediction | None:
-    """Predict the step and write its trace. ``keep`` leaves the operations in the folder."""
+    """Predict the step time from the GPU operations recorded in ``folder``, or return None without any. Write
+    a Perfetto trace if ``timing`` asks for one. With ``keep``, the recordings stay in the folder."""
     if not (recordings := take_recordings(folder)):
         return None
     if keep:
@@ -59,7 +60,7 @@ def predict_step(folder: Path, timing: Timing, keep: bool) -> Prediction | None:
 
 
 def duration_text(step: Prediction) -> str:
-    """Return a step's time with its interval, or only the interval if most of it is guessed."""
+    """Format a predicted step time with its uncertainty range, or only the range if it is mostly a guess."""
     interval = f"{step.low_seconds:.3g} to {step.high_seconds:.3g} s"
     return interval if step.mostly_guessed else f"{step.seconds:.3g} s ({interval})"
 

@@ -21,7 +21,8 @@ from .settings import Rehearsal
 
 
 class RehearsalInjector(Injector):
-    """Injects faults into the rank ``address``. A fault begins at one rank, and its replica stops with it."""
+    """Injects faults into rank ``address``. Each fault fires at one rank, and stops the rest of
+    its replica."""
 
     def __init__(self, rehearsal: Rehearsal, address: Address) -> None:
         faults = msgspec.to_builtins(rehearsal.faults)
@@ -71,7 +72,7 @@ def injector_of(rehearsal: Rehearsal, address: Address) -> RehearsalInjector:
 
 
 class RehearsedDriver(StrikingDriver):
-    """The driver of a rank in a rehearsal. It expects no messages from ranks that folding leaves out."""
+    """The driver of a rank on mock GPUs. It does not wait for ranks that are left out as duplicates."""
 
     def join(self, injector: RehearsalInjector) -> None:
         """Attach the fault ``injector`` and its rehearsal's settings. Call this before ``start``."""

@@ -139,7 +139,7 @@ def real_parts(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[str]:
 
 
 def substitutes(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[Substitute]:
-    """Return each part that was replaced, once, with what ran in its place."""
+    """Return the components that were mocked, without duplicates, each with what ran in its place."""
     found = [Substitute("CUDA kernels", "computed on the CPU or skipped; their workspaces are not counted")]
     if rehearsal.folded:
         found.append(Substitute("folded ranks", "taken to need the memory and time of those that ran"))

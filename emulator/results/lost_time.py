@@ -1,27 +1,6 @@
-"""Where the time went: lost time and effective training time, from the event log alone.
+"""Computes a run's lost time and effective training time from its event log.
 
-Expected step: the median time between two commits that nothing disturbed (same contributors, nobody
-catching up, no fault, start or end of a process). The time from the opening of the first round that trains
-to the first commit, between commits, and from the last commit to the end is cut into *gaps*. The first
-``expected`` seconds of a gap are the step that was due; the rest, if the gap is longer by more than
-``TOLERANCE``, is lost, and every lost second belongs to the phase that it falls in:
-
-detect       from the effect of a fault (fault, crash, exit) to the first close of a round, or first no (drop)
-reconfigure  from the close to the first gradient (computed or reused) of a later round
-retry        from there to the commit, or to the next fault or close; and the due part of a step that was
-             committed before and rolled back, for it is trained again
-join         all of a gap in which a replica contributes for the first time after a restart, or was refused
-             for it, unless a fault struck in it
-other        the rest: waiting for the store, slow links, ...
-
-One gap is judged by ``ftruntime.observe.stalls``, as a real job does it live. So the parts add up to the lost
-time exactly. A step counts as effective by its share of contributors, unless a rollback took it away:
-effective = sum(contributors / R x expected) / virtual seconds.
-
-With a constant batch every step counts in full. One in which a replica trains more than its own share is
-expected to take longer by that factor: this time is the cost of the missing replica, and no stall.
-
-A shrunk replica counts by its samples, and is expected to take as long for them as its speed implies.
+PLACEHOLDER_SKIP
 """
 
 from __future__ import annotations
@@ -73,7 +52,7 @@ class Stalls:
 
 
 class Timeline:
-    """Takes in the entries of a log in order, and keeps a few numbers for each round.
+    """Reads a run's log entries in order, and collects the timing of each round to compute lost time.
 
     steps: the number of steps that the run was asked for. Time after the last one's commit is not lost time
     """

@@ -106,7 +106,7 @@ class TraceWriter:
         self._put({"ph": "M", "name": name, **_track(replica, lane), "args": args})
 
     def _lane(self, replica: int, name: str, start: float, end: float) -> int:
-        """Return the first lane for ``name`` that is free at ``start``, and add one if there is none."""
+        """Return a timeline row for the span ``name`` that is free at ``start``, adding a row if needed."""
         ends = self._ends.setdefault((replica, name), [])
         number = next((n for n, free in enumerate(ends) if free <= start + 1e-9), len(ends))
         lane = 1 + NAMES.index(name) * MOST_LANES + min(number, MOST_LANES - 1)
@@ -132,7 +132,7 @@ class TraceWriter:
 
 
 def _track(replica: int, lane: int) -> dict[str, int]:
-    """Return a lane's pid and a unique tid. The pid is never 0, which Perfetto treats as idle."""
+    """Return the pid and unique tid of a timeline row. The pid is never 0, which Perfetto treats as idle."""
     process = replica + 2
     return {"pid": process, "tid": process * THREADS + lane}
 

@@ -1,1 +1,1 @@
-"""One run from settings to summary."""
+"""Runs one emulation: builds it from settings, shows its progress, checks it and writes its summary."""

@@ -10,7 +10,7 @@ STATES = {"restarting": "restarting", "down": "down", "up": "up"}  # all others 
 
 
 class Followed(Progress):
-    """Passes progress on to ``other`` and to the live page."""
+    """Sends progress updates both to the display ``other`` and to the run's live web page."""
 
     def __init__(self, other: Progress, page: LivePage, title: str, steps: int) -> None:
         self._other, self._page, self._title, self._steps = other, page, title, steps
@@ -22,7 +22,7 @@ class Followed(Progress):
         self._other.building(ranks)
 
     def update(self, run: Running) -> None:
-        """Publish a frame of the page."""
+        """Publish the run's current state to the live web page."""
         self._other.update(run)
         self._page.publish(
             run.now,

@@ -51,7 +51,7 @@ class Progress:
         """Show the run's current state. Called a few times a second."""
 
     def widening(self, window: int) -> None:
-        """Show that a folded run restarts, and now unfolds the targets of the next ``window`` faults."""
+        """Show that the run restarts, now emulating each rank that the next ``window`` faults hit."""
 
     def checking(self, done: int, total: int) -> None:
         """Show that the checker has read ``done`` of ``total`` entries."""

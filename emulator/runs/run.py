@@ -92,7 +92,7 @@ def run(
     """Run an emulation, check its log, and write the results into ``folder``.
 
     meeting: the rendezvous of externally started workers
-    If a fault hits a folded rank, the run restarts and looks further ahead in the faults.
+    If a fault hits a rank that ``--fold`` merged with others, the run restarts with fewer ranks merged.
     Raises RunError or ConfigError for what the user can fix, OSError of the disk.
     """
     began, window = time.perf_counter(), 0
@@ -186,8 +186,8 @@ def build(
 
 
 def drive(emulation: Any, log: EventLog, progress: Progress, team: Crew | None = None) -> tuple[bool, str]:
-    """Run the emulation to its end and close ``log``. Raises RunError when the log cannot be written, Widen
-    when a run that folds must begin anew.
+    """Run the emulation to its end and close ``log``. Raises RunError when the log cannot be written, and
+    Widen when it must restart because a fault hit a rank that was merged with others.
 
     Returns (interrupted, traceback of a failure of the emulation itself or "").
     """

@@ -1,9 +1,9 @@
-"""Keeps a job folded: of positions that behave alike, one representative is run (design 5).
+"""Implements folding: only one representative of each group of identical positions is run (design 5).
 
-Faults are known in advance. The positions that the next few (the *window*) affect are *unfolded*, that is,
-run individually; positions that relate differently to them in the tree get separate classes. After such a
-fault and the recovery, representatives are chosen again (a *seating*, see ``refold.py``). If faults come too
-densely for that, one hits a folded position, and the run restarts from the beginning with twice the window.
+Faults are known in advance, so the targets of the next few (the *window*) are run individually. The other
+positions are grouped by where they sit in the replica's tree relative to those targets. After a fault and its
+recovery, new representatives are chosen (``refold.py``). If faults come too fast for that and one hits a
+grouped position, the run restarts from the beginning with twice the window.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ LOOK_AFTER_S = 0.1  # from a commit: in the middle of the update, which takes tw
 
 
 class Widen(Exception):
-    """Raised when a fault hits a folded position. The run must restart with the same ``faults``, and unfold
-    the targets of the next ``window`` faults in advance."""
+    """Raised when a fault hits a position that is emulated only as part of a group. The run must restart with
+    the same ``faults``, and emulate the targets of the next ``window`` faults individually."""
 
     def __init__(self, window: int, faults: Schedule | DrawnFaults) -> None:
         super().__init__(f"a fault struck a rank that was folded; again with {window} faults ahead")
@@ -37,10 +37,10 @@ class Widen(Exception):
 
 
 class Folds:
-    """Decides which positions are run, and when that changes.
+    """Chooses one representative to run for each group of identical positions, and regroups after faults.
 
-    window:  the number of upcoming faults whose targets are unfolded in advance
-    seats:   for each seating, its round and the positions that were unfolded for faults
+    window:  the number of upcoming faults whose targets are run individually
+    seats:   for each regrouping, its round and the fault targets that were run individually
     """
 
     def __init__(self, job: EmulatedJob, faults: Schedule | DrawnFaults) -> None:
@@ -67,11 +67,11 @@ class Folds:
         self._sit(0, self._positions(0), [])
 
     def meta(self) -> dict[str, object]:
-        """The representatives and class sizes, for the log's first entry."""
+        """Return the positions that are run and how many each represents, for the log's first entry."""
         return {"positions": list(self.seating.positions), "counts": self.seating.sizes}
 
     def report(self) -> dict[str, Any]:
-        """Return how the run was folded, for its summary. A replay needs the ``seats`` in it."""
+        """Return folding statistics for the run's summary, with the regroupings that a replay must repeat."""
         return {
             "positions": len(self.seating.positions),
             "most_positions": self._most,
@@ -97,7 +97,8 @@ class Folds:
         self.deliver(process, to, message, now + latency)
 
     def deliver(self, process: ProcessState, to: Address, message: m.Message, arrival: float) -> None:
-        """Deliver ``message`` to the representative of ``to``, once for that whole class of positions."""
+        """Deliver ``message`` to the rank that is run on behalf of ``to``, once for all that
+        it represents."""
         replica, at = process.address
         speaker, hearer, times = self.seating.route(at, to[1])
         process.sent += times
@@ -112,7 +113,7 @@ class Folds:
     # -- faults --------------------------------------------------------------------------------------
 
     def happens(self, fault: AnyFault) -> None:
-        """Note that ``fault`` is about to take effect. Raises Widen if it hits a folded position."""
+        """Mark ``fault`` as happening. Raises Widen if a position that it hits is not run individually."""
         self._coming.happened(fault)
         self._planned = [other for other in self._planned if other is not fault]
         shape, target = self._job.shape, fault.target()
@@ -165,8 +166,8 @@ class Folds:
         return sorted({p for fault in self._planned for p in fault.target().positions(self._job.shape)})
 
     def _sit(self, round: Round, touched: list[Position], keys: list[tuple[object, ...]]) -> None:
-        """Choose the representatives. Each position in ``touched`` is run individually, and positions whose
-        states differ, as ``keys`` gives them, get different classes."""
+        """Group identical positions, and choose one of each group to run. Positions in ``touched`` are run
+        individually, and positions with different state ``keys`` are never grouped."""
         job, ranks = self._job, self.seating.ranks
         alone: dict[Position, Hashable] = {position: position for position in touched}
         colours = combined(ranks, self._links, alone, *([keys] if keys else []))

@@ -1,15 +1,15 @@
 """Runs only one of the positions whose rings are in the same state, and copies its result to the others.
 
-Between outside events, the rings of all positions usually have equal counters, times and messages in flight.
-One of them then runs through the protocol, event by event, and its result (ring states, NIC times, messages
-in flight) is copied to the others. Data and votes are still computed for each rank: the data from its
-position's gradients, the vote by the protocol itself. A position that differs in any way runs by itself, and
-so do all if anything but ring messages occurred. ``tests/emulator/test_alike.py`` compares the traces with
-and without this.
+Between global events such as faults, the rings of all positions usually have equal counters, times and
+messages in flight. One of them then runs through the protocol, event by event, and its result (ring states,
+NIC times, messages in flight) is copied to the others. Data and votes are still computed for each rank: the
+data from its position's gradients, the vote by the protocol itself. A position that differs in any way runs
+by itself, and so do all if anything but ring messages occurred. ``tests/emulator/test_alike.py`` compares the
+traces with and without this.
 
 Copying is deferred until a rank can vote: a crash splits a round into many short intervals, and visiting all
-ranks in each would cost more than their events. Code that touches a rank from outside its ring must *settle*
-its lane first.
+ranks in each would cost more than their events. Code that touches a rank from outside its ring must first
+call ``LockStep.settle``, which performs the pending copy.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ Party = list[LaneRank]  # the ranks of one position, by replica
 
 
 class RecordedRank(NamedTuple):
-    """The state of one rank after its lane ran.
+    """A snapshot of one rank after its ring's events ran, to be copied to ranks of identical rings.
 
     ring, share: snapshots of its ring and its part in the round; the latter is from before any vote
     sent, stale: how many messages it has sent, not counting its vote, and how many it has ignored
@@ -97,8 +97,8 @@ class Recording(NamedTuple):
 
 
 class _Recordings:
-    """Maps the state in which a lane began to the recording of its run. It is a list, because there are few
-    and the last used one usually matches: comparing is quicker than hashing a key of some hundred numbers.
+    """Caches the recorded results of running a ring's events, keyed by the ring's initial state. It is a
+    list, since entries are few, the last used one usually matches, and the long keys are slow to hash.
 
     recording: the one that the last successful call of ``has`` found
     """
@@ -138,8 +138,7 @@ class LockStep:
         self._shares: list[dict[Round, Any]] = [{} for _ in range(job.config.ranks_per_replica)]
 
     def opened(self, position: Position, task: Task, round: Round, shape: Geometry, exchange: Any) -> None:
-        """Record a rank's gradients for ``round``, from which its chunks are computed if its lane is
-        copied."""
+        """Store a rank's gradients for ``round``, so its chunks can be computed without running its ring."""
         rounds = self._shares[position]
         if round not in rounds:
             rounds[round] = exchange.shares(shape)
@@ -182,14 +181,15 @@ class LockStep:
         return lane.voting, self._links_of(lane.number), images, moving
 
     def _links_of(self, position: Position) -> tuple[Tier, ...]:
-        """Return the network tiers of a ring's links. Rings with nothing in flight differ only in these."""
+        """Return the network tiers (rack, zone, ...) of a ring's links, which tell idle rings apart."""
         links = self._links.get(position)
         if links is None:
             links = self._links[position] = self._job.network.topology.across(position)
         return links
 
     def _party(self, position: Position) -> Party | None:
-        """Return a lane's ranks if each is idle or is reducing just one round. Otherwise return None."""
+        """Return the ranks of the ring at ``position`` if it can share a result with identical rings, else
+        None. That needs healthy non-leader ranks, each in at most one all-reduce, and not all idle."""
         party: Party = []
         for replica in self._replicas:
             process = self._job.processes.get((replica, position))
@@ -242,7 +242,8 @@ class LockStep:
     # -- let others follow ---------------------------------------------------------------------------
 
     def _follow(self, lane: Lane, recording: Recording) -> int:
-        """Copy ``recording`` to the lane, at a later time if possible, and return its number of events."""
+        """Apply an identical lane's recorded result to ``lane`` instead of running it, and return the number
+        of events. The copy is deferred if possible."""
         self.folded += 1
         lane.behind.append(recording)
         lane.voting = recording.voting
@@ -262,7 +263,8 @@ class LockStep:
         lane.stands = recording
 
     def settle(self, lane: Lane) -> None:
-        """Copy any deferred results to the ranks of ``lane``. Call it before using one of those ranks."""
+        """Bring the ranks of ``lane`` up to date with results recorded from an identical lane, which are
+        copied lazily. Call this before accessing any of those ranks."""
         if lane.behind:
             self._catch_up(lane)
         elif lane.stands is not None:
@@ -270,13 +272,14 @@ class LockStep:
             self.deferred_lanes -= 1
 
     def settle_all(self) -> None:
-        """Copy all deferred results to the ranks of their lanes."""
+        """Bring all ranks up to date with the lazily copied results of identical rings."""
         if self.deferred_lanes:
             for lane in self._job.lanes:
                 self.settle(lane)
 
     def _catch_up(self, lane: Lane) -> Party:
-        """Apply the lane's deferred recordings to its ranks."""
+        """Copy the pending results of an identical lane into the ranks of ``lane``, and return
+        those ranks."""
         ways: list[Recording] = lane.behind
         lane.behind = []
         self.settle(lane)
@@ -321,7 +324,7 @@ class LockStep:
             buffers.incoming[number % slots] = shares.passed(i - 1, number)
 
     def _due(self, party: Party, due: Plain, position: int) -> Due:
-        """Turn a recording's messages in flight into events for the ranks of ``position``."""
+        """Build the event queue of the ring at ``position`` from an identical ring's messages in flight."""
         of = {part.process.address[0]: part for part in party}
         found = []
         for time, events in due:
@@ -352,7 +355,7 @@ class LockStep:
 
 
 class EndedProcess:
-    """A stand-in for an ended process in a copied lane. It ignores all events."""
+    """Receives and ignores the events for a dead process when one ring's event queue is copied to another."""
 
     alive = False
 
@@ -388,9 +391,9 @@ class _Before:
 
 
 class _Ready:
-    """Records when each rank of a lane has its norm and its last acknowledgement, and so may vote.
+    """Records when each rank of a ring can vote: once it has its gradient norm and last acknowledgement.
 
-    strangers: whether a process that is none of the lane's ranks, a zombie, has handled an event
+    strangers: whether a process that was presumed dead, and so is not a ring member, has handled an event
     """
 
     def __init__(self, party: Party) -> None:
@@ -421,7 +424,8 @@ class _Ready:
 
 
 def _plain(due: Due, party: Party) -> Plain | None:
-    """Return a lane's queue without positions and data, or None if it holds anything but ring traffic."""
+    """Return the event queue ``due`` without positions and gradient data, so that rings can be compared.
+    Return None if any event is unrelated to the ring's all-reduce."""
     shares = {part.process: part.share for part in party}
     found: Plain = []
     for time, flat in due:
@@ -455,6 +459,6 @@ def _without_data(chunk: m.Chunk) -> m.Chunk:
 
 
 def _heard_in_ring(message: m.Message, share: Share | None) -> bool:
-    """Whether ``message`` only advances the rank's open ring, or is addressed to a ring that has ended."""
+    """Return whether ``message`` is an acknowledgement or belongs to the rank's current all-reduce."""
     kind = type(message)
     return kind is m.Ack or (kind in RING and share is not None and message.round == share.plan.round)  # type: ignore[attr-defined]

@@ -19,8 +19,8 @@ from ..cluster.network import Topology
 
 
 class Route(NamedTuple):
-    """Routes a message in a folded job: ``hearer`` gets it as if from ``speaker``. It stands for ``times``
-    messages of the unfolded job."""
+    """A message's route when only representative positions are run. Position ``hearer`` receives it as if
+    from ``speaker``, and it counts as ``times`` messages of the full job."""
 
     speaker: Position
     hearer: Position
@@ -51,8 +51,8 @@ def classes(colours: Sequence[int], fan_out: int) -> list[int]:
 
 
 def link_colours(topology: Topology, fan_out: int) -> list[int]:
-    """Return a colour for each position. Positions share one if their links to their parents and within their
-    rings are of the same tiers. Position 0, the leader, has a colour of its own."""
+    """Return a label for each position. Labels are equal if the links to the parent and within the ring cross
+    the same network tiers (rack, zone, ...). Position 0, the leader, has a unique label."""
     firsts = topology.first_building  # other buildings are laid out alike
     names: dict[object, int] = {}
     colours = []
@@ -74,7 +74,7 @@ def combined(ranks: int, *shades: Sequence[Hashable] | dict[Position, Hashable])
 
 
 class Seating:
-    """The representatives of a folded job.
+    """Maps each class of identically behaving positions to the one representative that the emulator runs.
 
     positions:  those that are run, in ascending order
     stands_in:  the representative of each position

@@ -1,10 +1,10 @@
-"""Changes which positions of a folded job are run, at moments when that is safe.
+"""Changes, during a run, which positions are emulated as representatives of identical ones.
 
-It is safe while all ranks apply the same round: 0.2 s in which only device completions are pending
-(``ftruntime/protocol/twin.py``). A replica without processes does not prevent it; one that catches up does. A
-newly run position is cloned from its former representative, with a state derived from that one's. This state
-is equal in all replicas, but differs from that of an unfolded run. A position that is no longer run is simply
-dropped, since its representative is equivalent.
+This is safe only while all ranks run the optimizer step of the same round, 0.2 s in which only device
+completions are pending (``ftruntime/protocol/twin.py``). Replicas may be down then, but not catching up. An
+added position is cloned from its former representative, and gets a derived state that is equal in all
+replicas but differs from that of a run of all ranks. A position that is no longer needed is dropped, since
+its representative is equivalent.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def _applies(process: Process, round: Round, now: float) -> bool:
 
 
 def _bare(device: FingerprintDevice, now: float) -> bool:
-    """Whether the device is in an update, holds only its state, and has no pending fault."""
+    """Whether the device is in an optimizer step, has no buffer besides its state, and no pending fault."""
     held = device.resources()
     free = (
         not any(held.values())
@@ -90,7 +90,7 @@ def reseat(job: EmulatedJob, old: Seating, new: Seating) -> list[list[Any]]:
 
 
 def _share_out(job: EmulatedJob, old: Seating, fresh: list[Position]) -> None:
-    """Give every checkpoint a shard for each newly run position in ``fresh``, unless it has one."""
+    """Add any missing shards for the newly emulated positions ``fresh`` to every stored checkpoint."""
     for shards in job.storage.values():
         for position in fresh:
             if position not in shards:
@@ -111,7 +111,8 @@ def _seat(job: EmulatedJob, replica: Replica, old: Seating, fresh: list[Position
 
 
 def _double(job: EmulatedJob, model: Process, position: Position) -> Process:
-    """Clone the process ``model`` for ``position`` during its update, and schedule that update's end."""
+    """Clone the process ``model``, which is in an optimizer step, for ``position``, and schedule the
+    completion of the clone's step."""
     address = (model.address[0], position)
     device = model.device.twin(position, state_of(position, model.device.state))
     process = Process(job, twin(model.rank, position), device, address, model.life)

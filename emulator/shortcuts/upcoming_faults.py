@@ -1,4 +1,4 @@
-"""Looks ahead at the upcoming faults, whose targets a folded run must unfold in advance."""
+"""Looks ahead at upcoming faults, so that their target ranks can be emulated individually in time."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class DrawnFaults(Iterator[Interruption]):
         return found
 
     def coming(self, number: int) -> list[Interruption]:
-        """Peek at the next ``number`` interruptions."""
+        """Return the next ``number`` groups of simultaneous faults, without consuming them."""
         while len(self._ahead) < number:
             drawn = next(self._source, None)
             if drawn is None:
@@ -39,7 +39,7 @@ class DrawnFaults(Iterator[Interruption]):
         return list(self._ahead)[:number]
 
     def anew(self) -> DrawnFaults:
-        """Return an iterator that yields the same interruptions again from the beginning."""
+        """Return an iterator that yields the same groups of faults again from the beginning."""
         other = DrawnFaults(self._source)
         other._ahead.extend((*self._taken, *self._ahead))
         return other

@@ -43,11 +43,11 @@ class WorkerProgress(msgspec.Struct, frozen=True, array_like=True):
     """Holds the virtual times from which the other workers compute how far they may run (``windows.py``).
 
     next:   the time of this worker's next event
-    felt:   the earliest time at which its events outside lanes can affect another worker
-    quiet:  as ``felt``, for a worker that receives no votes, while no leader reacts to a yes vote at once
+    felt:   the earliest time at which its non-ring events can affect another worker
+    quiet:  as ``felt``, but assuming that votes to commit take effect only through the store
     lanes:  the time of the next event in its lanes
     voted:  the earliest time at which its lanes can affect another worker
-    heavy:  the next time at which it has many events
+    heavy:  the next timestamp with so many events that running them takes far longer than synchronizing
     """
 
     next: float
@@ -59,12 +59,13 @@ class WorkerProgress(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Packet(msgspec.Struct, array_like=True):
-    """What a worker sends to another at the end of a window. Times are in virtual seconds.
+    """What a worker sends to another each time that they synchronize. Times are in virtual seconds.
 
     progress: the sender's time bounds, without the messages that it receives in this exchange
-    sent_bounds: for each worker, the first delivery to it, and the ``felt`` and ``quiet`` of its deliveries
+    sent_bounds: for each worker, when the first message to it arrives, and how soon those messages can affect
+                 other workers (as ``WorkerProgress.felt`` and ``.quiet``)
     careful:  whether links fail, as far as the sender knows
-    heeded:   whether some leader reacts to a yes vote at once
+    heeded:   whether some leader would react to a vote to commit without waiting for the store
     tie:      the latest time to which lanes may run ahead
     over:     when the run is over, if it is known
     """
@@ -84,7 +85,7 @@ _packet = msgspec.msgpack.Decoder(Packet)
 
 
 class Outbox:
-    """The messages to send to one worker at the end of the window."""
+    """Collects the messages for one other worker until the workers next synchronize."""
 
     def __init__(self) -> None:
         self._seen: dict[int, int] = {}  # by identity: equal messages are mostly one object

@@ -84,7 +84,8 @@ def split(ranks: int, fan_out: int, workers: int) -> Split:
 
 
 def _dealt(ranks: int, fan_out: int, workers: int) -> Iterator[tuple[int, Position]]:
-    """Yield (worker, root position) for each subtree. Worker 0 keeps all positions above these roots.
+    """Split a replica's tree of ranks into subtrees, and yield (assigned worker, root position) for each.
+    Worker 0 keeps all positions above these roots.
 
     Each worker gets consecutive roots, because positions with close numbers are close in the network.
     """

@@ -1,13 +1,17 @@
-"""Windows of virtual time: how far each worker may run before it must synchronise with the others.
+"""Computes how far in virtual time each worker may run before it must synchronize with the others.
 
-No worker affects another within ``lookahead`` seconds, so the workers' next event times bound when a message
-can arrive. Leaf lanes receive nothing before a vote completes, so they run further, up to the earliest effect
-of other workers' events outside lanes (``kernel.py``). Sending a message shortens the window, because a reply
-may come.
+This is conservative parallel discrete-event simulation. An event needs at least ``lookahead`` seconds to
+affect another worker, so a worker may run until the others' next event plus that delay. This interval is its
+*window*. Sending a message shortens the window, because a reply may come.
 
-Usually only the leaders' worker receives votes from other workers. A yes vote affects the other workers only
-through the store, ``horizon`` later, unless a leader already knows the round's outcome. So workers run past
-each other's votes, and all reach the end of a round together.
+Two rules lengthen windows. Both concern the commit votes that a replica's ranks send up a tree to its leader.
+
+First, ranks at the tree's leaves receive nothing from it until a vote completes. So their rings may run until
+a non-ring event of another worker could affect them (``kernel.py``).
+
+Second, usually only the worker that runs the leaders receives votes from others. Unless a leader already
+knows the round's outcome, a yes vote affects the other workers only through the store, ``horizon`` seconds
+later. So workers need not wait for each other's votes, and all reach the end of a round together.
 """
 
 from __future__ import annotations
@@ -104,8 +108,8 @@ class Windows:
         self._note_sent(out, now + SEES_DEATH_S, self._horizon)
 
     def _note_sent(self, out: Outbox, arrival: float, distance: float, quiet: float = 0.0) -> None:
-        """Shorten the window so that it ends before a sent message can be answered. That is ``distance``
-        seconds after ``arrival``, or ``quiet`` seconds for a yes vote to which no leader reacts at once."""
+        """Make this worker stop before a reply to a sent message could come, ``distance`` seconds after
+        ``arrival``. For a commit vote that takes effect only through the store, the delay is ``quiet``."""
         answered, quietly = arrival + distance, arrival + (quiet or distance)
         out.first, out.felt = min(out.first, arrival), min(out.felt, answered)
         out.quiet = min(out.quiet, quietly)
@@ -114,7 +118,8 @@ class Windows:
     # -- the end of a window -------------------------------------------------------------------------------
 
     def next(self, stop: float) -> Window | None:
-        """Return the next window, or None if no worker has an event before ``stop`` or the run's end."""
+        """Synchronize with the other workers, and return how far in virtual time this one may run. Return
+        None if no worker has an event before ``stop`` or the run's end."""
         packets = self._exchange()
         self.over = packets[0].over
         stop = min(stop, self.over)
@@ -140,7 +145,8 @@ class Windows:
         return min(stop, *(min(other.felt, other.voted) for other in others))
 
     def _progress_of(self, rank: int, packets: dict[int, Packet]) -> WorkerProgress:
-        """Return the time bounds of worker ``rank``, lowered by the messages that were just sent to it."""
+        """Return when worker ``rank`` next has an event and can affect others, counting messages
+        just sent."""
         own = packets[rank].progress
         bounds = [packet.sent_bounds[rank] for packet in packets.values()]
         first, felt, quiet = (min(times) for times in zip(*bounds, strict=True))

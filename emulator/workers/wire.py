@@ -1,7 +1,7 @@
 """Packets between workers over torch.distributed's gloo: one send and one receive for each peer and window.
 
-gloo's own waiting has no bound but that of its group, and a lost peer shows as an error of the pending
-receive. Both are reported in one line that names the worker.
+A wait ends only at the process group's timeout, and a lost peer makes the pending receive fail. Both errors
+are reported in one line that names the worker.
 """
 
 from __future__ import annotations
