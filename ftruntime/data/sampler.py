@@ -74,7 +74,7 @@ class LedgerSampler:
         return tuple(sample_ids(ranges))
 
     def follow(self, ledger: Ledger) -> None:
-        """Move to the ledger of the new held state, after a commit, an install or a rollback.
+        """Replace the ledger after a commit, a catch-up or a rollback has changed this replica's state.
 
         Cursors may move in either direction. Raises ProtocolError if the number of streams differs.
         """

@@ -19,11 +19,11 @@ from .state.trainee import TorchTrainee
 
 
 def audit_facts(feed: Feed, trainee: TorchTrainee, whole: bool) -> AuditFacts:
-    """Probe the data, and list which parameter lies where in the gradient buckets.
+    """Return hashes of some samples, and each parameter's location in the gradient buckets, for an audit.
 
-    The data is probed twice. A sample that reads differently the second time, for example because it is
-    augmented by a generator of its own, proves nothing about the order of the data and is left out. Only a
-    ``whole`` replica names its parameters, because a shrunk one has other buckets.
+    The samples are read twice. One that differs the second time, for example through an augmentation with its
+    own generator, proves nothing about the data's order and is left out. Parameters are listed only if the
+    replica has all its GPUs (``whole``), because its buckets are different otherwise.
     """
     first = feed.probe()
     second = feed.probe()

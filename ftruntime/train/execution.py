@@ -1,4 +1,4 @@
-"""Connects a Trainer to its job. A rehearsal on mock GPUs puts a subclass in ``Job.execution``."""
+"""Connects a Trainer to its driver. A run on mock GPUs overrides this by setting ``Job.execution``."""
 
 from __future__ import annotations
 
@@ -34,6 +34,6 @@ class Execution:
         return Driver(settings, self.trainee, shelf, self.trainee.place)
 
     def works(self, ordered: Iterator[Work]) -> Iterator[Work]:
-        """Return the work for the loop's body to compute. ``ordered`` yields the warm-up and then the work
-        that the driver has ordered."""
+        """Return the work items that the training loop computes. By default these are ``ordered`` unchanged:
+        the warm-up, and then each step that the driver requests."""
         return ordered

@@ -161,7 +161,8 @@ class Job:
         self._begin(given)
 
     def _inspect(self, given: Arguments) -> Inspected:
-        """Inspect what is trained. All ranks of the replica call it together."""
+        """Return the model, optimizers, parallel layout and buffers. All ranks of the replica must call
+        it."""
         shards = given.model
         assert isinstance(shards, Shards)
         layout = ShardLayout(shards, self._data_rank, self.me.position, self.me.ranks)
@@ -218,8 +219,8 @@ class Job:
             self.driver.journal.facts = audit_facts(self._feed, self.trainee, whole)
 
     def _phase_after_last_loop(self) -> Phase | None:
-        """Return the phase that follows the script's last loop, or None for its first Trainer. Raises
-        SystemExit if the process must restart to begin that phase."""
+        """Return the next training phase if the script has already run a Trainer's loop, and otherwise None.
+        Raises SystemExit if the process must restart to begin that phase."""
         if not (Job._next_phase and launched()):
             return None
         me = environment()
@@ -301,7 +302,7 @@ class Job:
 
     @property
     def last_update(self) -> Update | None:
-        """The update that led to the state, also if that was fetched or restored; None before any."""
+        """The latest optimizer update, even if the state came from a peer or checkpoint; None before any."""
         return self.trainee.last_update
 
     @property
@@ -370,10 +371,8 @@ class Job:
             Job._next_phase[self._membership] = next_phase
 
     def refuse_next_phase(self, after: str) -> None:
-        """Let a later Trainer raise ConfigError, as when the model was changed at one replica after the loop.
-
-        ``after`` says what that Trainer would follow, and the remedy.
-        """
+        """Make any Trainer that the script creates later raise ConfigError, for example because one replica
+        changed the model after the loop. ``after`` ends the error message with the cause and the remedy."""
 
         def refuse() -> Phase:
             raise ConfigError(f"a second Trainer follows {after}")

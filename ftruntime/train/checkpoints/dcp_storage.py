@@ -192,7 +192,8 @@ class TorchShelf:
                 raise OSError(str(error)) from None
 
     def _layout(self, own: list[Stage]) -> list[Stage]:
-        """Gather each rank's pipeline stages (``own``) into one list. Equal stages are sent only once."""
+        """Gather the tensor shardings of all pipeline stages; ``own`` are this rank's. Equal ones are sent
+        once."""
         by_digest = {checksum_of(msgspec.json.encode(stage.tensors)): stage for stage in own}
         if self._group is None:
             return list(by_digest.values())

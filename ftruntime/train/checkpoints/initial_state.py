@@ -56,11 +56,11 @@ def adopt_initial_state(
     shelf: TorchShelf,
     earlier: Sequence[PhaseEnd] = (),
 ) -> bool:
-    """Claim the state of ``trainee`` as the job's initial state, or load the state that another replica has
-    claimed. Returns True if it loaded one.
+    """Publish the state of ``trainee`` as the job's initial state, or load the one that another replica has
+    published first. Returns True if it loaded one.
 
-    ``shelf`` is the storage that belongs to this replica's own state, and ``earlier`` has the ends of the
-    script's earlier phases. All ranks of the replica must call it. Raises ConfigError.
+    ``shelf`` is the checkpoint storage for this replica's own state. ``earlier`` says where the script's
+    earlier Trainers ended. All ranks of the replica must call it. Raises ConfigError.
     """
     checkpoints = shelf.folder.parent
     own = Claim(shelf.folder.name, me.replica)
@@ -111,7 +111,8 @@ def keep_initial_state(trainee: TorchTrainee, shelf: TorchShelf) -> None:
 
 
 def _mark_start(starts: Path, me: Environment) -> Path:
-    """Mark this life as started, and return the path of its job's claim, which may not exist yet."""
+    """Create a marker file for this life. Return the path of the file that names the job's initial state,
+    which may not exist yet."""
     newest = max((int(path.name) for path in starts.glob("[0-9]*")), default=0)
     life = f"{me.replica}-{me.life}"
     folder = starts / str(newest + (starts / str(newest) / life).exists())

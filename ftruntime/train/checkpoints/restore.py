@@ -36,11 +36,11 @@ OTHERS = "`others`"  # what messages call the plain values
 def load_state(
     trainee: TorchTrainee, path: Path, position: int, ranks: int, all_buffers: bool, other_mesh: bool = False
 ) -> None:
-    """Make the checkpoint at ``path`` the state of ``trainee``, which has not trained yet (design 3.9).
+    """Load the checkpoint at ``path`` into ``trainee``, which has not trained yet (design 3.9).
 
-    Non-persistent buffers are loaded only with ``all_buffers`` and an unchanged layout; otherwise they keep
-    the script's values. ``other_mesh`` says that the ranks were arranged in another mesh, because an index
-    common to all ranks does not show that they swapped places. All ranks must call it. Raises BadCheckpoint.
+    Non-persistent buffers are loaded only with ``all_buffers`` and an unchanged sharding. Set ``other_mesh``
+    if the checkpoint was written with a different device mesh, because an index shared by all ranks does not
+    reveal that. All ranks must call it. Raises BadCheckpoint.
     """
     names = Names(trainee)
     state = copy_of(trainee)
@@ -96,7 +96,7 @@ def _of_all_ranks(own: dict[str, list[int]]) -> dict[str, list[int]]:
 
 
 def _share(reader: CheckpointReader, position: int, ranks: int) -> tuple[int, int]:
-    """Return the start and end of the range of stored ranks that rank ``position`` of ``ranks`` checks."""
+    """Split the checkpoint's ranks into ``ranks`` ranges; return the start and end of range ``position``."""
     return position * reader.ranks // ranks, (position + 1) * reader.ranks // ranks
 
 
@@ -113,8 +113,8 @@ def _failing_together() -> Iterator[None]:
 
 
 def load_tensors(trainee: TorchTrainee, path: Path, position: int, ranks: int) -> None:
-    """Load the tensors of the checkpoint at ``path`` into ``trainee``. Learning rates and other plain values
-    keep their present values. Raises BadCheckpoint."""
+    """Load the tensors of the checkpoint at ``path`` into ``trainee``. Learning rates and other non-tensor
+    state are left unchanged. Raises BadCheckpoint."""
     values = trainee.content.values
     size = sum(len(view) for view in trainee.state())
     state = read_state(Names(trainee), path, np.zeros(size, np.uint8), position, ranks)
@@ -177,8 +177,8 @@ def _buffer(reader: CheckpointReader, rank: int, key: str) -> Tensor:
 
 
 def _refuse_differences(reader: CheckpointReader, position: int, ranks: int, kinds: tuple[str, ...]) -> None:
-    """Raise BadCheckpoint if a per-rank tensor whose name begins with one of ``kinds`` differs between stored
-    ranks. Each caller compares its share and the next stored rank, so together they cover all."""
+    """Raise BadCheckpoint if a per-rank tensor with a name prefix in ``kinds`` differs between the ranks that
+    wrote the checkpoint. Callers check overlapping ranges of those ranks, which together cover all."""
     first, last = _share(reader, position, ranks)
     compared = range(first, min(last + 1, reader.ranks))
     if len(compared) < 2:

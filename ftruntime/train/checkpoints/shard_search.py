@@ -59,9 +59,9 @@ def has_shards(index: Metadata, tensors: Mapping[str, Tensor]) -> bool:
 
 
 class ShardSearch:
-    """Collects in ``found`` just those index entries that are needed to load ``tensors``, by flattened key.
+    """Searches a checkpoint's indexes for the shards needed to load ``tensors``; collects them in ``found``.
 
-    missing:  by key, the boxes of the tensor that were not found yet. A key stays until its shape is known
+    missing:  for each flattened key, the tensor regions not found yet. A key stays until its shape is known
     """
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
@@ -90,8 +90,8 @@ class ShardSearch:
                 self.missing.pop(key, None)
 
     def _entry(self, key: str, shape: Size) -> TensorStorageMetadata:
-        """Return the entry of ``key`` in ``found``, adding it if it is new. Stop searching for the key if no
-        box of it is missing, or if the stored ``shape`` is wrong, which the reader reports."""
+        """Return the metadata of tensor ``key`` in ``found``, adding it if it is new. Stop searching for the
+        tensor if none of it is missing, or if its stored ``shape`` is wrong, which the reader reports."""
         entries = self.found.state_dict_metadata
         entry = entries.setdefault(key, TensorStorageMetadata(TensorProperties(), shape, []))
         assert isinstance(entry, TensorStorageMetadata)

@@ -44,7 +44,7 @@ class Names:
         self._groups_key = _groups_key(list(self._aliases))
 
     def parts(self, state: Bytes) -> Iterator[Part]:
-        """Yield the parts of the state, with tensors that are views of the bytes in ``state``."""
+        """Yield each named tensor of the training state, as a view into the byte buffer ``state``."""
         at = 0
         on_host = functools.cache(host_mesh)  # a mesh lists its ranks, so tensors share one
         for part in self._parts:
@@ -69,8 +69,8 @@ class Names:
         return found
 
     def _names_in(self, group: dict[str, Any]) -> list[str]:
-        """Return the names of the parameters in ``group``, without the repetitions that a shrunk replica has
-        (one for each position)."""
+        """Return the parameter names of the optimizer's ``group``, each once. A process that has taken over a
+        lost GPU's shards lists each parameter several times."""
         return list(dict.fromkeys(self._names[p] for p in group["params"] if p in self._names))
 
 

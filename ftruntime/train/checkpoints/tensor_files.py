@@ -1,4 +1,4 @@
-"""Writes and reads the files of tensors of a checkpoint, so that each byte moves once.
+"""Writes and reads a checkpoint's tensor data files, avoiding intermediate copies.
 
 The files are those of torch.distributed.checkpoint: one item after another, each as ``torch.save`` writes it.
 The index entry of an item also has a checksum for each of its blocks, and the place of its elements. A rank
@@ -111,7 +111,7 @@ class _HashedItem:
         """Do nothing. torch requires this method, and the file is flushed when it is complete."""
 
     def sums(self) -> bytes:
-        """Return ``Blocks.sums``, or raise the error with which a write has failed."""
+        """Return the concatenated checksums of the written blocks, or raise the error of a failed write."""
         if self._error is not None:
             raise self._error
         return b"".join(self._sums) + (self._block.digest() if self.length % BLOCK_BYTES else b"")
@@ -208,10 +208,10 @@ def _size_bytes(item: WriteItem) -> int:
 
 
 class Piece(NamedTuple):
-    """The bytes from ``start`` up to ``end`` of a file, which belong to the item with the index ``entry``.
-    They hold the box ``stored`` of a tensor, whose box ``wanted`` is to be copied into ``target``.
+    """One byte range to read from a checkpoint file, from ``start`` up to ``end``, within the item that
+    ``entry`` indexes. It holds the tensor region ``stored``, whose part ``wanted`` is copied into ``target``.
 
-    elements:  the offset of that box in the file; 0 if the piece is a whole item that torch must unpack
+    elements:  the file offset of ``stored``; 0 if the range is a whole item that ``torch.load`` must unpack
     """
 
     start: int

@@ -40,7 +40,7 @@ class Bookmark(NamedTuple):
 
 
 class Bookmarks:
-    """The bookmark files of one shard: one file in ``folder`` after each ``every`` batches.
+    """Saves the loader's position in one data shard to a file in ``folder`` after each ``every`` batches.
 
     Older files are thinned out, so that a rollback finds one nearby and n batches leave about 2 log n files.
     If ``folder`` is None, nothing is saved.

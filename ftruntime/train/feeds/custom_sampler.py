@@ -1,4 +1,4 @@
-"""Replays a script's own sampler or batch sampler, so that every process can enter its order anywhere."""
+"""Replays a script's custom sampler or batch sampler, so that any process can resume it at any sample."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ _KEPT = 2  # epochs; streams that lag are still in the one before
 
 
 class ReplayedOrder:
-    """Lists one epoch of ``sampler`` at a time, with seeded global generators. Raises ConfigError.
+    """Gives random access to the order of a custom ``sampler``. Raises ConfigError if it is not reproducible.
 
-    The script's sampler is never iterated, only copies of it are. Epochs may differ in length.
+    It iterates copies of the sampler, an epoch at a time, with seeded global generators. Epochs may differ in
+    length.
 
-    of_batches:  whether ``sampler`` yields lists of indices. The ledger then counts those lists as its
-                 samples
+    of_batches:  whether ``sampler`` yields lists of indices. The ledger then counts each list as one sample
     size:        the length of the first epoch
     """
 

@@ -129,8 +129,8 @@ class Feed(ABC):
         return 0
 
     def sample(self, position: int) -> dict[str, str]:
-        """Return hashes of a few samples that identify the data, as ``probe`` does. All ranks call it before
-        ``configure``, and only the result at ``position`` 0 counts."""
+        """Return hashes of a few samples by name, to detect whether the dataset has changed. All ranks call
+        it before ``configure``, and only the result at ``position`` 0 is used."""
         return {}
 
     def reread(self, ranges: Sequence[SampleRange]) -> list[Batch]:

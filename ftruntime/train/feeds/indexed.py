@@ -303,8 +303,8 @@ class _Reader(Dataset[Any]):
         return read_or_damage(index, read)
 
     def _filler(self) -> list[Any]:
-        """Return the samples of a filler batch. They are real and fill the usual shape, so that the loss is
-        finite."""
+        """Return samples for a dummy batch, which only keeps the ranks' collectives matched. They are real
+        samples of the usual shape, so that the loss is finite."""
         samples: list[Any] = []
         for number in range(self._batch + self._max_damaged):
             samples += [result for result in self._read((number,)) if not isinstance(result, Damage)]

@@ -81,9 +81,9 @@ class IteratedFeed(Feed):
         return with_identity(config, f"first batch {self._identity}")
 
     def _order(self, earlier: dict[str, int] | None) -> dict[str, int]:
-        """Return the constants that define how batches are numbered: "stride" if the shards take turns in one
-        loader, "wait" if short shards wait for the longest, or none, as in old releases. A job that has begun
-        keeps its ``earlier`` constants, because its ledger depends on them."""
+        """Return how batches are divided among data shards: the key "stride" if shards take turns reading one
+        loader, "wait" if short shards wait for the longest, or no key if each restarts on its own. A resumed
+        job keeps its ``earlier`` choice, because its ledger depends on it."""
         if self._is_whole and (earlier is None or "stride" in earlier):
             return {"stride": self._shards}
         if earlier is None:
@@ -135,14 +135,14 @@ class IteratedFeed(Feed):
         return batches
 
     def numbered_batches(self, ranges: Sequence[SampleRange]) -> Iterator[tuple[int, int, Batch]]:
-        """Yield (shard, number in the shard, batch) for each of this rank's batches, except fillers."""
+        """Yield (shard, number in the shard, batch) for each of this rank's batches, except dummy batches."""
         for stream, index in self._microbatches(ranges):
             number = index // (self.batch * self._share.ranks)
             if (batch := self._batch(*self._reader(stream).get(number))).samples:
                 yield self._shard(stream), number, batch
 
     def probe(self) -> dict[str, str]:
-        """Hash the first batch of each of the first shards."""
+        """Return a hash of each data shard's first batch, for at most ``_AUDITED_SHARDS`` shards."""
         found = {}
         for shard in range(min(self._shards, _AUDITED_SHARDS)):
             with suppress(Exception):
@@ -163,8 +163,8 @@ class IteratedFeed(Feed):
         return stream * self._share.ranks + self._share.part
 
     def _folder_of(self, part: int | str) -> Path | None:
-        """Return the folder for the bookmarks of shard ``part``, or for the shards' lengths if ``part`` is
-        "lengths". The folder's name includes how batches are numbered."""
+        """Return the folder for the saved loader positions of data shard ``part``, or for the shards' lengths
+        if ``part`` is "lengths". Each way of dividing batches among shards has its own folder."""
         order = "-strided" if self._stride > 1 else "-waiting" if self._waits else ""
         return self._folder / f"{part}-of-{self._shards}{order}" if self._folder else None
 

@@ -47,6 +47,7 @@ class Ramp:
         return microbatches * self.microbatch + min(offset, count * self.microbatch)
 
     def slots_for(self, samples: int) -> int:
-        """Return how many slots, including empty ones, it takes to hold the first ``samples`` samples."""
+        """Return how many ledger positions the first ``samples`` samples span, with the gaps of small
+        batches."""
         slots = range((samples + self.replicas * self.microbatch) * self.most)
         return bisect_left(slots, samples, key=self.samples_before)

@@ -30,6 +30,6 @@ def sample_in(slot: int, global_batch: int, times: int) -> int:
 
 
 def slots_for(samples: int, global_batch: int, times: int) -> int:
-    """Return how many slots of the ledger hold all repeats of the first ``samples`` samples."""
+    """Return how many ledger positions ``samples`` samples span if each batch is trained ``times`` times."""
     batches = -(-samples // global_batch)
     return samples + batches * (times - 1) * global_batch

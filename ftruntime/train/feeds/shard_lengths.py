@@ -48,10 +48,11 @@ class ShardLengths:
             yield known.get(other, 0)
 
     def _read_along(self, shard: int, epoch: int, begins: int) -> Iterator[int]:
-        """Count the batches of ``shard``, until it ends or another rank notes its length.
+        """Yield a running count of the batches of ``shard``, until it ends or another rank records its
+        length.
 
-        Shards of equal length end in the same step, so the note often appears a moment later. The cost of
-        listing the notes grows with the number of shards, so the interval between listings doubles.
+        Shards of equal length end in the same step, so that rank's file often appears a moment later. Listing
+        the files costs more with more shards, so the polling interval doubles.
         """
         began_s = time.monotonic()
         wait_s = _FIRST_LOOK_SECONDS
@@ -66,7 +67,7 @@ class ShardLengths:
         self._note(shard, epoch, passed)
 
     def _noted(self, epoch: int) -> dict[int, int]:
-        """Return the noted length of each shard in ``epoch``. Raises ConfigError if a shard has two."""
+        """Read each data shard's recorded length in ``epoch``. Raises ConfigError if two records conflict."""
         lengths: dict[int, int] = {}
         if self._folder is None:
             return lengths

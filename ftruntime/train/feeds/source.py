@@ -66,7 +66,8 @@ class SourceFeed(Feed):
         return {f"sample {index} of stream 0": digest for index, digest in found.items()}
 
     def probe(self) -> dict[str, str]:
-        """Hash the first samples of the first streams."""
+        """Return a hash of the first ``_AUDITED`` samples of each data stream, for at most that many
+        streams."""
         firsts = (
             SampleRange(stream, 0, _AUDITED) for stream in range(min(len(self._sampler.ledger), _AUDITED))
         )

@@ -1,4 +1,4 @@
-"""Turns the driver's work into a step for the loop's body, and the body's gradients into buckets."""
+"""Builds the ``Step`` for each iteration of the training loop, and collects its gradients into buckets."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ class Body:
         ]
 
     def _accumulation(self, work: Work, config: JobConfig) -> int:
-        """Return how many microbatches a rank of a whole replica has in a step without failures."""
+        """Return a rank's number of microbatches in this step if no GPU or replica is missing."""
         return self._trainee.samples_at(work.step) // (self._feed.batch * self._layout.batch_ranks)
 
     def after_pause(self) -> None:

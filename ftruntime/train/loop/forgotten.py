@@ -68,8 +68,8 @@ class _Seen:
 
 
 class ForgottenState:
-    """Looks for such tensors in the script that trains ``trainee``, starting from its variables and from the
-    objects in ``roots``. A tensor whose name has the rule "local" in ``buffers`` is exempt."""
+    """Detects tensors that training changes but a restart would not restore. It searches the script's
+    variables and the objects in ``roots``. Tensors that ``buffers`` declares "local" are exempt."""
 
     def __init__(self, trainee: TorchTrainee, roots: Mapping[str, object], buffers: Buffers) -> None:
         self._trainee = trainee
@@ -86,7 +86,7 @@ class ForgottenState:
 
     @contextmanager
     def watching(self, first_attempt: bool) -> Iterator[None]:
-        """Wrap the body of a step. Raises ConfigError for a tensor that the table above refuses."""
+        """Wrap one step. Raises ConfigError if training depends on a changing tensor that is not saved."""
         if not first_attempt:
             yield
             if self._after_body:  # the body has replaced its batch again, which must not be blamed on a hook
@@ -105,8 +105,8 @@ class ForgottenState:
             self._check_parameters(in_body=True)
 
     def _look_after_body(self) -> None:
-        """Note the variables that the body has made of their own old values. It replaces many others, such as
-        the batch, and a restart loses nothing with those."""
+        """Record the script's tensor variables that this step recomputed from their own old values, such as a
+        running average. A restart loses nothing with other reassigned variables, such as the batch."""
         for name, tensor in self._outside_the_state().items():
             if name in self._changing and tensor.numel() > 1:
                 self._after_body[name] = weakref.ref(tensor)
@@ -151,8 +151,9 @@ class ForgottenState:
         }
 
     def _check_parameters(self, in_body: bool) -> None:
-        """Refuse parameters outside the state that have changed since the last check. Exempt are copies of
-        the model's parameters, and trainable ones that the loop's body has changed (``in_body``)."""
+        """Raise ConfigError if a parameter that is not in the saved state has changed since the last check.
+        Copies of the model's parameters are exempt, as are trainable ones changed in the loop (``in_body``).
+        """
         alive = self._alive(self._seen).items()
         changed = {
             name: tensor

@@ -52,9 +52,9 @@ class Attempt(NamedTuple):
 
 
 class LoopForm(Protocol):
-    """Builds the steps that a script's loop gets, and completes them.
+    """The interface for one style of training loop: it creates each ``Step`` and validates it afterwards.
 
-    totals:        the format of the buckets that follow the gradients, or None if there are none
+    totals:        the format of the extra buckets that sum losses, metrics and buffers, or None without them
     adopts_state:  whether replicas that were initialised differently load the first one's state
     collector:     the class that collects the gradients
     """
@@ -67,10 +67,11 @@ class LoopForm(Protocol):
         """Seed the random generators and return the step for the body. Raises ConfigError."""
 
     def check(self, step: Step) -> None:
-        """Raise ConfigError if the body has left something out or changed a buffer that it must not."""
+        """Raise ConfigError if the script left a loss unreported or made a forbidden change to a buffer."""
 
     def write_totals(self, step: Step, blocks: Sequence[Tensor], shared: Mapping[str, float]) -> None:
-        """Fill the buckets that follow the gradients. All ranks of the replica call it together."""
+        """Write the step's loss, metrics and buffers into ``blocks``. All of the replica's ranks must call
+        it."""
 
 
 class DataForm:
@@ -89,7 +90,7 @@ class DataForm:
         self.totals: TotalsFormat | None = self._totals
 
     def begin(self, attempt: Attempt) -> Step:
-        """Seed each microbatch from its first sample, so it gets the same numbers at any replica."""
+        """Return the step. Each microbatch is seeded from its first sample's id, equally at any replica."""
         keys = attempt.seed_keys
         number = attempt.work.step
 
@@ -126,7 +127,7 @@ class SubmittedForm(DataForm):
 
 
 class SourceForm:
-    """The form of the first release, in which the script runs backward on a sum over samples."""
+    """Supports the legacy training loop, which calls ``loss.backward()`` on a loss summed over samples."""
 
     totals: TotalsFormat | None = None
     adopts_state = False
@@ -156,7 +157,7 @@ class SourceForm:
         return Step(work.step, batch.content, attempt.gradients.set_last, attempt.warm_up)
 
     def check(self, step: Step) -> None:
-        """Refuse any change of a buffer, because this form has no bucket that would carry it to others."""
+        """Raise ConfigError if the step changed a model buffer, which the legacy loop cannot synchronise."""
         self._buffers.check()
         if name := self._buffers.changed():
             raise ConfigError(

@@ -133,12 +133,11 @@ class Gradients(SubmittedGradients):
         name: str | None = None,
         retain_graph: bool = False,
     ) -> None:
-        """Run the backward pass of ``loss``, a mean over ``weight`` items, at the scale of a plain loop.
+        """Run the backward pass of ``loss``, a mean over ``weight`` items, scaled as in an ordinary loop.
 
-        first:  whether this is the first loss of its microbatch. Without FSDP, ranks may have different
-                numbers of further losses, so they cannot agree on a new unit for those, and keep the first's
-        last:   whether the loss belongs to the step's last microbatch. ``param.grad`` then becomes the
-                weighted mean
+        first:  whether this is the first loss of its microbatch. Without FSDP, later losses reuse its scale
+                factor: ranks may have different numbers of them, and so cannot all-reduce a new factor
+        last:   whether this is the step's last microbatch. ``param.grad`` then becomes the weighted mean
         """
         self._loss = None if self.losses is None or name is None else self.losses.by_name[name]
         if self._loss is not None:
@@ -188,7 +187,7 @@ class Gradients(SubmittedGradients):
                     flat[start : start + numel][:1].add_(0.0)  # removes the mark of an unused parameter
 
     def before_own_backward(self) -> None:
-        """Set the unit to 1 before a backward pass that the script runs itself, on a summed loss."""
+        """Rescale accumulated gradients to sums, before the script itself runs backward on a summed loss."""
         if not self.in_backward:
             self._change_unit(1.0)
 
@@ -264,12 +263,12 @@ class Gradients(SubmittedGradients):
             self.refuse_if(torch.stack(self._changes), _changed_between_passes)
 
     def _scales_of(self, work: Work) -> dict[int, Number] | None:
-        """Return ``work.scales`` if ``param.grad`` may be a view of its bucket, and otherwise None. Views
-        save a GPU a copy of all gradients. The bucket then keeps the scale of plain FSDP, and ``work.scales``
-        holds the factor that it lacks, which is the weight of its first pass.
+        """Return the factors by which the buckets must still be multiplied (``work.scales``), or None if
+        ``param.grad`` may not be a view of its bucket. Such views save a GPU a copy of all gradients, but the
+        bucket must then keep FSDP's usual scale. Its factor is the weight of its first backward pass.
 
-        The round must not commit until it is checked that the body has not changed such a bucket. So this
-        needs the buckets of totals (``totals.py``), which are sent last (!).
+        Views are allowed only if loss totals are sent after the gradients (``totals.py``). That keeps the
+        round from committing before it is checked that the script has not modified a bucket (!).
         """
         return work.scales if len(work.grads) > len(self._groups) else None
 
@@ -336,7 +335,8 @@ class Gradients(SubmittedGradients):
             raise ConfigError("no parameter has a gradient: a step's body must call backward on its loss")
 
     def _taken(self, group: Group) -> Iterator[tuple[Piece, Tensor | None]]:
-        """Yield each piece of a non-FSDP bucket with its gradient, which on a GPU is then freed."""
+        """Yield each parameter's span in a non-FSDP bucket with its gradient. On a GPU, then free the
+        gradient."""
         for piece in group.pieces:
             yield piece, None if piece.param.grad is None else _flat_gradient(piece.param)
             if not self._place.on_cpu:

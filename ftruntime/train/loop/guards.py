@@ -1,9 +1,9 @@
-"""Refuses lines of an ordinary training loop that would make replicas differ, or change the gradient.
+"""Raises ConfigError if a training loop modifies the state or the gradients, as by ``optimizer.step()``.
 
-A step's body may run twice, or not at all in a replica that catches up. So it must only compute gradients.
-The checks of the state read version counters, not tensors. A write through ``.data`` changes no version, so
-gradients are also compared by their norms, and so is the state in a process's first attempts. What that
-misses is left to the comparison of replicas (design 3.10).
+The loop's body may run twice, or not at all in a replica that catches up, so it must only compute gradients.
+Changes are detected by tensor version counters. Writes through ``.data`` bypass those, so the norms of the
+gradients are compared too, and in a process's first steps also those of the state. The periodic comparison of
+replicas catches the rest (design 3.10).
 """
 
 from __future__ import annotations
@@ -47,7 +47,8 @@ def refuse_ddp(model: nn.Module) -> None:
 
 
 def refuse_steps_before_loop(trainee: TorchTrainee) -> ExitStack:
-    """Refuse the script's own calls of ``optimizer.step()`` until the returned stack is closed."""
+    """Make the script's calls of ``optimizer.step()`` raise ConfigError until the returned stack is
+    closed."""
 
     def refuse(*unused: object) -> None:
         if not trainee.updating:
@@ -76,13 +77,13 @@ class StateGuards:
 
     @contextmanager
     def watching(self, step: Step) -> Iterator[None]:
-        """Wrap the body of ``step``. Refuse ``optimizer.step()`` inside it, and a changed state after it."""
+        """Raise ConfigError if the wrapped block calls ``optimizer.step()`` or changes the training state."""
         with _before_steps(self._trainee, _refuse_step):
             yield
         self.check_state()
 
     def check_state(self) -> None:
-        """Refuse a change of the state since the last update."""
+        """Raise ConfigError if the script has changed the training state since the last optimizer update."""
         if found := self._trainee.content.changed():
             what, remedy = found
             raise ConfigError(
@@ -94,7 +95,7 @@ class StateGuards:
 
 
 class Guards(StateGuards):
-    """Watches the script that trains ``trainee`` until ``close``, and raises ConfigError for forbidden lines.
+    """Raises ConfigError if the script modifies the gradients or state of ``trainee``, until ``close``.
 
     ``alone`` says that the job has one rank. Its gradients are then those that the update uses, so the body
     may change them through ``.data``, as a plain loop does.
@@ -160,8 +161,8 @@ class Guards(StateGuards):
             self._grads[param] = param.grad, param.grad._version
 
     def _check_second_loss(self, first: bool) -> None:
-        """Refuse a further loss of a microbatch if its gradients go to other optimizers than those of the
-        ``first`` loss. The two then cannot be chunks of one loss, and must not be averaged."""
+        """Raise ConfigError if a later loss of a microbatch trains different optimizers than its first loss.
+        The two then cannot be chunks of one loss, and must not be averaged."""
         if first:
             self._reached_first = self._reached
         elif self._reached and self._reached_first and self._reached != self._reached_first:
@@ -185,7 +186,8 @@ class Guards(StateGuards):
 
     @contextmanager
     def watching(self, step: Step) -> Iterator[None]:
-        """Wrap the body of ``step``. Refuse forbidden calls in it, then check gradients and state."""
+        """Raise ConfigError if the wrapped block steps the optimizer, clips, or modifies gradients or
+        state."""
         self._step = step
         step.after_loss = self._check_second_loss
         step.after_last_loss = self._take_norms
@@ -211,7 +213,8 @@ class Guards(StateGuards):
 
     @contextmanager
     def _norms_of_state_kept(self) -> Iterator[None]:
-        """Refuse a block that changes the norm of a parameter, or of a tensor of the script's objects."""
+        """Raise ConfigError if the block changes the norm of a parameter or of a tensor given in
+        ``state=``."""
         device = self._trainee.device
         content = self._trainee.content
         tensors: dict[str, Tensor] = {n: p for p, n in content.param_names.items() if type(p) in PLAIN_TYPES}
@@ -323,7 +326,7 @@ def _replaced(module: Any, name: str, function: object) -> Iterator[None]:
 
 @contextmanager
 def _means_refused(step: Step) -> Iterator[None]:
-    """Refuse a backward pass on a mean inside the block, because the loss of a ``source`` must be a sum."""
+    """Raise ConfigError if the block runs backward on mean losses; ``Trainer(source=...)`` needs sums."""
     means: list[bool] = []
     with before_backward(lambda root: means.append(is_mean(getattr(root, "grad_fn", None)))):
         yield

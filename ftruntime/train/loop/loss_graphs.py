@@ -84,7 +84,8 @@ def _is_sum(node: Any) -> bool:
 
 
 def _terms(root: Any, passed: tuple[str, ...]) -> list[Any]:
-    """Walk the autograd graph from ``root`` through ``passed`` node types; return the end nodes."""
+    """Return the terms of a loss: on each autograd path from ``root``, the first node whose type is not in
+    ``passed``."""
     terms = []
     nodes = [root]
     for _ in range(MAX_NODES):

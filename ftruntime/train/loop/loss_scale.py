@@ -1,12 +1,12 @@
-"""Chooses the root gradient of a backward pass, so that the body sees the gradients of a plain loop.
+"""Scales each loss so that the script sees the same gradients as in an ordinary training loop.
 
-A bucket holds the sum of weight x gradient. Multiplying the loss by its weight would be the simple way to get
-that, but it changes everything that is not linear in the root gradient: losses that an autograd function
-attaches, hooks that clamp, and clipping. So the weight is split into two factors:
+A bucket holds the sum of weight x gradient, where the weight counts a loss's samples or tokens. Multiplying
+the loss by its weight would break whatever depends on the gradients' scale: auxiliary losses that autograd
+functions attach, hooks that clamp, and clipping. So the weight is applied in two factors.
 
-    root   multiplies the loss. It is 1 / accumulation, times this rank's weight relative to the mean weight
-           of the replica's ranks. That part cannot come later, because gradients cross ranks during the pass
-    unit   multiplies the finished gradients. It is accumulation x the mean weight, and equal at all ranks
+The *root* multiplies the loss. It is this rank's weight / (accumulation x the ranks' mean weight), and cannot
+be applied later, because gradients are reduced across ranks during the backward pass. The *unit* multiplies
+the finished gradients. It is accumulation x the mean weight, and equal at all ranks.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Refuses a pipeline whose own loss function returns a mean, which the weight would divide a second time.
+"""Raises ConfigError if a pipeline's loss function returns a mean, which the runtime would average again.
 
-The evidence is the end of each loss's autograd graph, read before the backward pass frees its constants. A
-graph that may be a sum is accepted, and so is that of a compiled function, which shows nothing.
+It inspects the last operations of each loss's autograd graph, before the backward pass frees their constants.
+A loss that may be a sum is accepted, and so is a compiled one, whose operations are hidden.
 """
 
 from __future__ import annotations

@@ -10,11 +10,11 @@ from ftruntime.protocol.config import JobConfig
 
 
 class SharedValues:
-    """Keeps a queue of values for each name. Every attempt at a step sends the oldest value of each queue
-    with its loss, in the bucket of totals, until an attempt commits.
+    """Queues the values given to ``job.share``, by name. Each attempt at a step sends the oldest value of
+    each queue to the other replicas along with its loss, until an attempt commits.
 
-    A value is usually the result of a pause, during which the other replicas have trained on. The attempt in
-    which it was computed is then thrown away, and a later one must carry it.
+    A value is usually computed in ``job.pause()``, while the other replicas train on. That attempt is then
+    discarded, so a later one must send the value.
     """
 
     def __init__(self) -> None:

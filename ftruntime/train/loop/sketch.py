@@ -37,7 +37,7 @@ Addend: TypeAlias = tuple[int, Tensor]  # a part, and the sums of one tensor in 
 
 
 class Sketch:
-    """Computes the sketch of one attempt at a step, and reports it to the drivers.
+    """Computes a sketch of a step's gradient, a few sums that replicas compare, and gives it to the drivers.
 
     All ranks of the replica use it together. ``works`` has the work of each position that this process runs.
     ``parts`` lists the parameter names that are sketched together (``parts_of``), and ``totals`` is the
@@ -78,7 +78,8 @@ class Sketch:
             yield
 
     def add_state(self) -> None:
-        """Add a checksum of the state to the result, which reveals a different hook or optimizer."""
+        """Add a checksum of the training state to the report, so replicas notice differing hooks or
+        optimizers."""
         trainee = self._trainee
         trainee.state()  # waits for copies of offloaded tensors
         samples = (sampled_elements(t) for t in trainee.tensors if type(t) in (Tensor, torch.nn.Parameter))
@@ -87,7 +88,8 @@ class Sketch:
         self._state = zlib.crc32(replica_digest(own).encode())
 
     def _add(self, number: int, buckets: int, bucket: int, event: Any) -> Any:
-        """Sketch a finished bucket, and return the event after which the all-reduce may overwrite it."""
+        """Add a finished bucket to the gradient summary. Return the event after which it may be
+        overwritten."""
         if self._is_reported or bucket >= buckets:
             return event
         work = self._works[number]
@@ -102,23 +104,25 @@ class Sketch:
         return self._place.mark()
 
     def _addend(self, param: Tensor, flat: Tensor, factor: Number) -> Addend:
-        """Return the sketch of ``flat`` x ``factor``, which is this rank's gradient of ``param``."""
+        """Summarise ``flat`` x ``factor``, this rank's gradient of ``param``, as ``STRIDE`` strided sums.
+        Return the index of the parameter's group in the summary, and those sums."""
         rest = len(flat) % STRIDE
         sums = flat[: len(flat) - rest].view(-1, STRIDE).sum(0, dtype=torch.float32)
         sums[:rest] += flat[len(flat) - rest :]
         return self._part_of[param], sums * factor
 
     def report_microbatch(self, gradients: SubmittedGradients, ranges: Ranges, is_separate: bool) -> bool:
-        """Report the sketch of only the first microbatch, whose samples are ``ranges``, if its gradient
-        ``is_separate`` from those of later ones at all ranks. Otherwise ``report`` covers the whole attempt.
-        Returns whether the attempt can end here, because it was run only for this sketch."""
+        """Send the drivers a summary of the gradient of the first microbatch, whose samples are ``ranges``.
+        Nothing is sent unless that gradient ``is_separate`` from later ones at all ranks; ``report`` then
+        covers the whole step. Returns whether the step can end now, because it ran only for this summary."""
         pieces = gradients.so_far()
         addends = (self._addend(*piece) for piece in pieces or ())
         self._report(addends, ranges, is_separate and pieces is not None)
         return self._is_reported and self._works[0].discarded
 
     def report(self) -> None:
-        """Report the whole attempt, once all buckets are ready, unless its first microbatch was reported."""
+        """Send the drivers a summary of the step's finished gradient, unless ``report_microbatch`` sent
+        one."""
         if not self._is_reported:
             self._report(
                 (addend for key in sorted(self._addends) for addend in self._addends[key]), None, True
@@ -127,7 +131,8 @@ class Sketch:
             work.before_ready = None
 
     def _report(self, addends: Iterable[Addend], ranges: Ranges | None, is_valid: bool) -> None:
-        """Sum the sketch over the ranks, and pass it to the drivers if it ``is_valid`` at every rank."""
+        """All-reduce the gradient summary in the replica; give it to the drivers if all ranks say
+        ``is_valid``."""
         layout = self._layout
         sums = torch.zeros(self._parts + 1, 4 * LANES, device=self._place.device)
         for part, addend in addends:

@@ -98,7 +98,8 @@ class Step:
         raise needs_data("step.backward()")
 
     def record(self, loss_sum: Tensor | float, weight: Tensor | float | None = None) -> None:
-        """Report a sum over ``weight`` items on which the script has run the backward pass itself."""
+        """Report a loss, summed over ``weight`` items, on which the script has called ``backward()``
+        itself."""
         raise needs_data("step.record()")
 
     def submit(self, gradients: Mapping[str, Tensor | None], scale: Tensor | float = 1.0) -> None:
@@ -121,7 +122,8 @@ class Step:
         """Note that a backward pass has reached a parameter. Only the runtime calls this."""
 
     def finish(self) -> None:
-        """Raise ConfigError if the body has left something out. Only the runtime calls this."""
+        """Raise ConfigError if the script has not reported every microbatch's loss. Only the runtime calls
+        it."""
 
 
 class Microbatches(NamedTuple):
@@ -221,7 +223,7 @@ class WeightedStep(Step):
         name: str | None = None,
         retain_graph: bool = False,
     ) -> None:
-        """See ``Step.backward``."""
+        """Run the backward pass of ``loss``, a mean over ``weight`` items. See ``Step.backward``."""
         self._check_loss(loss)
         if name is not None or self._gradients.losses is not None:
             self._backward_named(loss, weight, self._checked_name(name), retain_graph)
@@ -269,7 +271,7 @@ class WeightedStep(Step):
         self._reported = self._taken
 
     def log(self, weight: Tensor | float | None = None, **values: Tensor | float) -> None:
-        """See ``Step.log``."""
+        """Report metrics that are means over ``weight`` items. See ``Step.log``."""
         check_metrics(values, self.metric_names, self._gradients.losses)
         filler = self._taken and not self.batch_samples
         weight = 0.0 if filler else self._weight(weight, [self.batch_samples or self.tally.samples])
@@ -289,7 +291,7 @@ class WeightedStep(Step):
             )
 
     def record(self, loss_sum: Tensor | float, weight: Tensor | float | None = None) -> None:
-        """See ``Step.record``. It covers all microbatches that were taken since the last report."""
+        """Report the summed loss of all microbatches taken since the last report. See ``Step.record``."""
         if self._gradients.losses is not None:
             raise ConfigError("step.record does not work with losses=: write step.backward(loss, name=...)")
         covered = self._pending()
@@ -308,7 +310,7 @@ class WeightedStep(Step):
         self._unreported = False
 
     def submit(self, gradients: Mapping[str, Tensor | None], scale: Tensor | float = 1.0) -> None:
-        """See ``Step.submit``."""
+        """Copy the shards' ``gradients``, times ``scale``, into the buckets. See ``Step.submit``."""
         self._gradients.submit(gradients, scale)
 
     def _pending(self) -> list[int]:
@@ -318,7 +320,8 @@ class WeightedStep(Step):
         return [batch.samples for batch in self._batches[self._reported : self._taken]]
 
     def _report(self, count: int) -> None:
-        """Mark the first ``count`` microbatches' losses as reported; undo a filler batch's buffer changes."""
+        """Mark the first ``count`` microbatches as trained, and undo a dummy batch's changes to model
+        buffers."""
         if self._before_filler is not None:
             self._buffers.revert(self._before_filler)
         self._reported = count
@@ -354,7 +357,7 @@ class WeightedStep(Step):
         self._unreported |= not self._gradients.in_backward
 
     def finish(self) -> None:
-        """See ``Step.finish``."""
+        """Raise ConfigError if the script has not reported the loss of every microbatch and backward pass."""
         if self._unreported:
             raise ConfigError(
                 "the loop calls loss.backward(), which does not say how to weigh replicas: write "

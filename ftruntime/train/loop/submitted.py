@@ -64,7 +64,7 @@ class SubmittedGradients:
             piece.param.grad = None
 
     def submit(self, gradients: Mapping[str, Tensor | None], scale: Number) -> None:
-        """See ``Step.submit``."""
+        """Copy the shards' ``gradients``, times ``scale``, into the buckets. See ``Step.submit``."""
         work = self._work
         if not self._places:
             raise ConfigError("step.submit is for a Job: the Trainer collects the gradients of step.backward")
@@ -163,7 +163,7 @@ class SubmittedGradients:
         name: str | None = None,
         retain_graph: bool = False,
     ) -> None:
-        """Refuse ``step.backward``, since a framework runs its own passes."""
+        """Always raise ConfigError: a framework that submits gradients must run its own backward passes."""
         raise ConfigError("step.backward is for a Trainer: run backward, then step.record and step.submit")
 
     def so_far(self) -> list[tuple[Tensor, Tensor, Number]] | None:

@@ -1,6 +1,6 @@
-"""Reports the exception of which a script dies: one line for people, and a record for the launcher.
+"""Reports a script's uncaught exception, as one line for the user and as a record for the launcher.
 
-A *refusal* is a ConfigError. If it is *final*, the launcher does not restart the replica.
+The code calls a ConfigError a *refusal*. If it is marked as final, the launcher does not restart the replica.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ LIBRARIES: Final = ("torch", "ftruntime", "fthsdp", "contextlib", "importlib", "
 
 
 class LayoutError(ConfigError):
-    """Raised when the files that a whole replica has stored do not fit a shrunk one, or cannot be read. They
-    may be stale and about to be replaced, so this refusal is not saved in the shrink rules."""
+    """Raised when a replica that has lost GPUs cannot read or use the layout files of a full-size replica.
+    The files may be stale and about to be replaced, so this error does not disable later shrinking."""
 
 
 class MisfitError(ConfigError):
@@ -38,10 +38,10 @@ class MisfitError(ConfigError):
 
 
 class FailureReport:
-    """Installs itself as ``sys.excepthook``. It prints one line for a refusal, and a traceback otherwise.
+    """Installs itself as ``sys.excepthook``. It prints one line for a ConfigError, and otherwise a traceback.
 
-    shrink_rules:  the folder of the shrink rules, if this replica has shrunk. A refusal is then stored there,
-                   so that the replica next starts with all of its GPUs
+    shrink_rules:  set only if the replica runs without some of its GPUs. A ConfigError is then recorded in
+                   this folder, so that the replica next starts with all of its GPUs
     """
 
     shrink_rules: Path | None = None

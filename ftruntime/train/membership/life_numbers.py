@@ -135,7 +135,7 @@ def read_store(me: Environment, job: str, quiet_s: float = 0.0) -> tuple[s.View,
         loop.stop()
 
     def ask() -> None:
-        """Send the request once a tick, because a request to an unreachable store is dropped."""
+        """Request the store's content every ``TICK_S`` seconds, since requests are lost while it is down."""
         if client.reason and (is_refusal(client.reason) or loop.now() >= since + quiet_s):
             wait.failed(client.reason)
         client.ask(1, s.Read(linearizable=True))

@@ -16,7 +16,7 @@ POLL_S: Final = 0.05
 
 
 def trained_last(driver: Driver) -> bool:
-    """Return whether ``driver`` leads the first of the replicas that trained the last committed step."""
+    """Return whether ``driver`` is the leader of the first contributor to the last committed step."""
     leader = driver.rank.leader
     head = None if leader is None else leader.session.client.head
     contributors = () if head is None else head.end.contributors
@@ -24,7 +24,7 @@ def trained_last(driver: Driver) -> bool:
 
 
 def is_last_to_leave(driver: Driver, patience_s: float) -> bool:
-    """Return whether ``driver``, whose script has left its loop early, is the job's main rank.
+    """Return whether this rank should export the model, after its script has left the training loop early.
 
     It is not if the other replicas train on, because one of them will have a newer state. So this waits until
     they commit a step or have left their loops too. It waits for as long as one of them pauses, and then for
@@ -41,8 +41,8 @@ def is_last_to_leave(driver: Driver, patience_s: float) -> bool:
 
 
 def _look(driver: Driver) -> tuple[bool, list[Record | None]]:
-    """Return the result of ``trained_last``, and the record of each other replica that may still train. An
-    absent replica has None in place of its record."""
+    """Return whether this rank leads the last committed step's first contributor, and the record of each
+    other replica that may still train (None for an absent replica)."""
     found: Future[tuple[bool, list[Record | None]]] = Future()
 
     def look() -> None:

@@ -1,4 +1,4 @@
-"""Lets a script end its whole job, with the order that ``fthsdp tell stop`` gives."""
+"""Lets a script stop all replicas of its job, in the same way as the command ``fthsdp tell stop``."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from ftruntime.stores.query import Connect, Unreachable
 
 
 def order_stop(driver: Driver) -> Head | None:
-    """Make the step that the job is training now its last, and wait until the store has that order.
+    """Ask the job to stop after its current step, and wait until the store has recorded the request.
 
-    Returns the head with the order, or None if the job ends by that step anyway. Raises Unreachable if the
-    store does not answer within ``timeouts.round``.
+    Returns the updated head, or None if the job ends by that step anyway. Raises Unreachable if the store
+    does not answer within ``timeouts.round``.
     """
     settings = driver.settings
     at = Connect(str(settings.store), driver.config.job, settings.token)
@@ -30,8 +30,8 @@ def order_stop(driver: Driver) -> Head | None:
 
 
 def _stop_once(head: Head) -> Head:
-    """Return ``head`` with an order to stop after the current step. Raises ConfigError if the job ends by
-    then anyway, as it does when another replica has given the order first."""
+    """Return ``head`` changed so that the job stops after the current step. Raises ConfigError if the job
+    ends by then anyway, as when another replica has requested the stop first."""
     if 0 < head.until <= head.end.step + 1:
         raise ConfigError("the job ends by then anyway")
     return steering.stop(head, head.end.step + 1)
