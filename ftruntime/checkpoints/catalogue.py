@@ -1,7 +1,7 @@
 """The layout of the checkpoint folder, and the functions that write, find and verify checkpoints.
 
-A checkpoint is valid once the head has listed it. It is then sealed, and deleted when it is obsolete
-(``rotation.py``).
+A checkpoint is valid once the head has listed it. It then gets a marker file, its *seal*, and is deleted when
+it is obsolete (``rotation.py``).
 
     checkpoints/JOB/step-40-1f2e3d4c/            written under another name, and renamed when complete
                                      sums-RANK.json  the checkpoint's name, and checksums of a rank's files
@@ -95,7 +95,7 @@ class Seal(Manifest, frozen=True, forbid_unknown_fields=True):
 
     name:      under which the checkpoint was written, which tells it from a copy
     job:       the id of the job that wrote it
-    files:     the checksum of rank 0's ``Sums``, to which those of the other ranks must fit
+    files:     the checksum of rank 0's checksum file, which names the same checkpoint as those of all ranks
     settings:  the description of its run (``runs.Run``), if there is one
     skips:     the samples that the job had been told to skip
     """
@@ -123,7 +123,7 @@ class Pointer(msgspec.Struct, frozen=True):
 
 
 class Format(msgspec.Struct, frozen=True):
-    """The format of a checkpoint. ``indexes`` is the number of its ranks if each has an index of its own."""
+    """Holds a checkpoint's format version. ``indexes`` counts its per-rank index files, if it has any."""
 
     format: int = FORMAT
     indexes: int = 0
@@ -138,7 +138,7 @@ class Format(msgspec.Struct, frozen=True):
 
 
 def folder_of(checkpoints: Path, root: Lineage) -> Path:
-    """Return the folder below ``checkpoints`` that belongs to the job with the lineage root ``root``."""
+    """Return the job's subfolder of ``checkpoints``, named after ``root``, its initial state's lineage."""
     return checkpoints / root[:12]
 
 
@@ -265,8 +265,8 @@ def publish(draft: Path, final: Path) -> None:
 def delete(path: Path) -> None:
     """Delete the checkpoint at ``path``. Files that a job does not write are kept, along with their folder.
 
-    The seal goes first, so that a half-deleted checkpoint is never taken as valid. The file that shows whose
-    checkpoint it is goes last. Another replica may be deleting it too. Raises OSError.
+    The marker that makes it valid is deleted first, so that a half-deleted checkpoint is never used. The file
+    that identifies its job is deleted last. Another replica may be deleting it too. Raises OSError.
     """
     with contextlib.suppress(FileNotFoundError):
         names = {file.name for file in path.iterdir()}
@@ -301,8 +301,9 @@ def files_of(path: Path) -> Path:
 
 
 def recorded(path: Path) -> list[Path]:
-    """Return the valid (sealed) checkpoints: ``path`` itself if it is one, or else those up to two levels
-    below it that no operator has withdrawn. Copies count only if there are no originals. Raises OSError."""
+    """Return ``path`` if it is a checkpoint marked as valid, or else all such checkpoints up to two levels
+    below it that no operator has withdrawn. Copied or renamed checkpoints are returned only if there are no
+    others. Raises OSError."""
     if (path / RECORDED).exists():
         return [path]
     sealed = [one for one in below(path, 2) if holds(one, RECORDED)]
@@ -369,8 +370,8 @@ def newest(path: Path, era: Callable[[Path], tuple[int, ...]] = lambda checkpoin
 
 
 def _step_of(checkpoint: Path) -> Step:
-    """Return the step of ``checkpoint``, from its name if the seal is damaged. Raises BadCheckpoint if its
-    format is too new, since an older checkpoint must not be chosen in its place."""
+    """Return the step of ``checkpoint``, from its name if its manifest is damaged. Raises BadCheckpoint if
+    its format is too new, since an older checkpoint must not be chosen in its place."""
     check_format(checkpoint)
     try:
         return manifest(checkpoint).step
@@ -527,7 +528,7 @@ def checksum_of(content: bytes, like: str = FAST) -> str:
 
 
 def checksum_of_files(path: Path) -> str:
-    """Hash rank 0's checksum file, for the checkpoint's ``Seal``. Raises OSError and BadCheckpoint."""
+    """Return the hash of rank 0's checksum file, or "" without one. Raises OSError and BadCheckpoint."""
     try:
         return checksum_of((files_of(path) / sums_of(0)).read_bytes())
     except FileNotFoundError:  # raw states have their checksums in themselves
@@ -535,7 +536,7 @@ def checksum_of_files(path: Path) -> str:
 
 
 def read_seal(path: Path) -> Seal:
-    """Read and verify the seal of the checkpoint at ``path``. Raises BadCheckpoint."""
+    """Read and verify ``recorded.json``, which marks checkpoint ``path`` as valid. Raises BadCheckpoint."""
     file = path / RECORDED
     try:
         check_format(path)

@@ -1,4 +1,4 @@
-"""Writes and reads notes: small JSON files that hold one value beside the number of their format."""
+"""Writes and reads *notes*: small JSON files that hold one value, a format version and a checksum."""
 
 from __future__ import annotations
 

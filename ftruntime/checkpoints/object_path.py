@@ -37,7 +37,7 @@ class Stat(NamedTuple):
 
 @dataclass(frozen=True, order=True)
 class ObjectPath:
-    """An object, or the prefix of some objects. It has no ``__fspath__``, so it never names a local file."""
+    """Names an object or prefix in an object store. It lacks ``__fspath__``, so it opens no local file."""
 
     url: str
 

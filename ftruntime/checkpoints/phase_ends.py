@@ -20,9 +20,10 @@ END: Final = "phase-end.json"
 
 
 class PhaseEnd(msgspec.Struct, frozen=True):
-    """The last state of a phase: the ``checkpoint`` in the folder ``run``, which has ``step`` updates.
+    """Identifies the final checkpoint of a phase, the part of a script that one Trainer runs. The checkpoint
+    is named ``checkpoint``, lies in the folder ``run``, and contains ``step`` updates.
 
-    ranks:  of a replica that wrote it
+    ranks:  the number of ranks in the replica that wrote it
     main:   the replica that has the phase's main rank
     """
 
@@ -34,20 +35,22 @@ class PhaseEnd(msgspec.Struct, frozen=True):
 
 
 def earlier_ends(folder: Path) -> tuple[PhaseEnd, ...]:
-    """Return the ends of the phases before that of the run in ``folder``. Raises OSError and ConfigError."""
+    """Return the final checkpoint of each Trainer that the script ran before the run in ``folder``. Raises
+    OSError and ConfigError."""
     return read_note(folder / EARLIER, tuple[PhaseEnd, ...]) or ()
 
 
 def write_earlier_ends(folder: Path, ends: tuple[PhaseEnd, ...]) -> None:
-    """Store the ``ends`` of all earlier phases in the ``folder`` of a run. Raises OSError."""
+    """Record ``ends``, the last checkpoints of a script's earlier Trainers, in ``folder``. Raises OSError."""
     write_note(folder / EARLIER, ends)
 
 
 def own_end(folder: Path) -> PhaseEnd | None:
-    """Return where the run in ``folder`` has ended its phase, or None. Raises OSError and ConfigError."""
+    """Return the final checkpoint of the run in ``folder`` if the script has moved on to its next Trainer, or
+    else None. Raises OSError and ConfigError."""
     return read_note(folder / END, PhaseEnd)
 
 
 def write_end(folder: Path, end: PhaseEnd) -> None:
-    """Record in the ``folder`` of a run that its phase has ended at ``end``. Raises OSError."""
+    """Record ``end`` as the final checkpoint of the Trainer whose run is in ``folder``. Raises OSError."""
     write_note(folder / END, end)

@@ -42,7 +42,7 @@ NAME_OR_DRAFT: Final = re.compile(rf"{NAME.pattern}(\.(part|by)-\d+-\d+)?")
 
 
 def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
-    """Seal the ``listed`` checkpoints of the head (at most ``kept``), and delete those it can never list.
+    """Mark the checkpoints that the head has ``listed`` as valid, and delete obsolete ones in ``folder``.
 
     Nothing is deleted until ``kept`` checkpoints are listed, and then only those older than all of them. That
     protects the newest one and any that is still being written. Two kinds do not count towards ``kept``:

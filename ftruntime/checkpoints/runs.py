@@ -1,5 +1,5 @@
-"""Describes the runs of a job beside their checkpoints, so that the folder needs nothing else
-(docs/resume.md).
+"""Stores the settings of each run of a job beside its checkpoints, so that the job can resume from that
+folder alone (docs/resume.md).
 
 A run is a stretch of training with one shape and one set of optimizer settings. It has its own lineage root,
 and therefore its own folder of checkpoints. When a job continues with other settings, a new run begins with
@@ -55,12 +55,12 @@ NOTED_REPLICAS: Final = (0, 1)  # two show whether a script always makes the sam
 class Run(msgspec.Struct, frozen=True):
     """The settings of one run.
 
-    script:      what the script decides beside ``config``, such as rates, as text by name. It is None for a
+    script:      the script's other settings, such as learning rates, as text by name. It is None for a
                  run of a release that did not record this
     number:      how many runs came before this one in the same folder
     began_with:  the name of the other job's checkpoint with which the job's first run began, if any
     model:       release 0.2's digest of the state's names, shapes and types; now ``program`` has them
-    feed:        the constants with which the data is dealt (``FeedState``). With these and ``program``, a
+    feed:        the constants that divide the data up (``FeedState``). With these and ``program``, a
                  process can join the run without reading its initial state
     job_id:      tells the job from others in the same folder; "" for a run of a release that had no ids
     program:     the code, data, tensors and initial weights; None for a run of a release that did not
@@ -90,8 +90,8 @@ def write_run(folder: Path, digest: str, run: Run) -> None:
 
 
 def read_run(folder: Path, digest: str = "*") -> Run | None:
-    """Return the description in ``folder`` that has ``digest``, by default the one written last, or None if
-    there is none. Raises BadCheckpoint if it is damaged, and ConfigError if its format is too new."""
+    """Read the run settings in ``folder`` that have ``digest``, by default the newest. Return None if there
+    are none. Raises BadCheckpoint if the file is damaged, and ConfigError if its format is too new."""
     file = folder
     try:
         files = sorted(folder.glob(f"settings-{digest}.json"), key=lambda path: path.stat().st_mtime)
@@ -113,7 +113,7 @@ def read_run(folder: Path, digest: str = "*") -> Run | None:
 
 
 def run_of(checkpoint: Path) -> Run | None:
-    """Return the description of the run that wrote ``checkpoint``. It is read from the checkpoint's seal, or
+    """Return the settings of the run that wrote ``checkpoint``. They are read from the checkpoint itself, or
     else from the run's folder. Raises BadCheckpoint and ConfigError."""
     with contextlib.suppress(BadCheckpoint):  # reported if the checkpoint is used
         if settings := read_seal(checkpoint).settings:
@@ -122,7 +122,7 @@ def run_of(checkpoint: Path) -> Run | None:
 
 
 def has_runs(checkpoints: Path) -> bool:
-    """Whether ``checkpoints`` holds the description of a run, or may do so and cannot be read."""
+    """Return True if the folder ``checkpoints`` holds any run's settings file, or if it cannot be read."""
     try:
         return within(JOIN_S, lambda: any(checkpoints.glob("*/settings-*.json")))
     except OSError:
@@ -140,7 +140,7 @@ def note_weights(folder: Path, replica: int, program: Program) -> None:
 
 
 def noted_weights(folder: Path) -> dict[int, Program]:
-    """Return what ``note_weights`` has stored, by replica. Raises ConfigError."""
+    """Return the seeds and initial weights' digests stored in ``folder``, by replica. Raises ConfigError."""
     try:
         notes = {one: read_note(folder / f"weights-{one}.json", Program) for one in NOTED_REPLICAS}
     except OSError as error:
@@ -149,12 +149,12 @@ def noted_weights(folder: Path) -> dict[int, Program]:
 
 
 def write_skips(folder: Path, skips: Iterable[SampleRange]) -> None:
-    """Add ``skips`` to those in a run's ``folder``. Raises OSError and ConfigError."""
+    """Add ``skips`` to the run's stored list of sample ranges to skip. Raises OSError and ConfigError."""
     write_note(folder / SKIPS, merged((*read_skips(folder), *skips)))
 
 
 def read_skips(folder: Path) -> tuple[SampleRange, ...]:
-    """Return the skips in a run's ``folder``. Raises OSError and ConfigError."""
+    """Return the sample ranges that the run in ``folder`` must skip. Raises OSError and ConfigError."""
     return read_note(folder / SKIPS, tuple[SampleRange, ...]) or ()
 
 
@@ -165,8 +165,8 @@ def origin_at(step: int, ledger: Ledger, skips: Iterable[SampleRange]) -> Origin
 
 
 def origin_of(checkpoint: Path) -> Origin:
-    """Return the origin of a run that continues from a recorded checkpoint or from a run's initial state.
-    Raises BadCheckpoint and ConfigError."""
+    """Return the step, ledger and samples to skip for a run that resumes from ``checkpoint``, which may also
+    be a run's initial state. Raises BadCheckpoint and ConfigError."""
     run = run_of(checkpoint)
     if checkpoint.name == INITIAL and run is not None:
         start = Seal(*msgspec.structs.astuple(beginning(run.config)))
@@ -215,8 +215,8 @@ def _has_origin(initial: Path) -> bool:
 
 
 def era(checkpoint: Path) -> tuple[int, int]:
-    """Return the numbers of the phase and the run of ``checkpoint``. Checkpoints are sorted by these first,
-    and only then by step, because a later run may have lower steps."""
+    """Return a sort key for ``checkpoint``: the index of the script's Trainer that wrote it, and the number
+    of its run. This key takes priority over the step, because a later run may have lower steps."""
     run = run_of(checkpoint)
     return len(earlier_ends(checkpoint.parent)), (0 if run is None else run.number)
 
