@@ -1,6 +1,7 @@
 """Tests that a newly started replica computes the same gradients as another before it trains (design 3.13).
 
-While the job trains, the *witness* is the contributor whose results new lives compare with their own.
+A replica that passes is *admitted*. While the job trains, new replicas compare their gradients with those of
+one contributor, the *witness*. Otherwise all replicas that hold the state compute the same samples.
 
     the job       the life          what its leader does
     ------------  ----------------  -----------------------------------------------------------------------
@@ -12,8 +13,8 @@ While the job trains, the *witness* is the contributor whose results new lives c
     does not      holds the base    If a holder is not admitted, its ranks compute the common samples twice.
                                     The next plan admits those that agree with the reference (``vetting.py``).
 
-A script that disagrees with itself has no results to compare, so its description alone admits a life. That
-is also so if its results depend on the replica. Once two replicas have agreed, they are known not to.
+If a script's gradients are not reproducible, or depend on the replica, only its code, arguments and settings
+are compared. Once two replicas have agreed, gradients are known not to depend on the replica.
 """
 
 from __future__ import annotations
@@ -64,8 +65,9 @@ SUSPECTS: Final = (
 
 
 class Trial(NamedTuple):
-    """Tracks a test computation that the ranks run for admission: its ``order``, whether all holders of the
-    state run it, and the ``results`` of its passes so far."""
+    """Tracks a gradient computation that tests a new replica. ``order`` is the command sent to the ranks,
+    ``is_common`` says whether all up-to-date replicas run it, and ``results`` has one entry for each finished
+    pass."""
 
     order: Prove
     is_common: bool
@@ -112,7 +114,8 @@ class Admission:
         return other
 
     def see(self, head: Head, me: MemberId, members: Members, out: list[Effect]) -> None:
-        """Update this life's admission from the head and the records. It may be admitted, or made to exit."""
+        """Decide from the head and the records whether this new replica may train, must wait, or must
+        exit."""
         if self.proof is None or head.status is not Status.RUNNING:
             return
         if self.proof.admitted:
@@ -137,8 +140,8 @@ class Admission:
             self.proof = replace(self.proof, standard=settled or self.proof.standard)
 
     def _admit_as_founder(self, head: Head, me: MemberId, members: Members, out: list[Effect]) -> None:
-        """Mark this replica as admitted, because a plan has made it a contributor. It adopts the other
-        contributors' ``Standard`` (how closely results repeat), or derives one as the planner does."""
+        """Mark this replica as allowed to train, because a plan has made it a contributor. It copies the
+        other contributors' tolerance for comparing gradients, or derives it as the planner does."""
         assert self.proof is not None
         plan = head.plan
         records = [record for record in members.live_records(head) if record.member in plan.contributors]
@@ -153,8 +156,8 @@ class Admission:
         self._admit(standard)
 
     def _listen(self, head: Head, own: Record, records: list[Record], out: list[Effect]) -> None:
-        """Compare this replica's test result with that of the witness, a training replica. If no comparable
-        result will come, admit or refuse this replica by comparing the descriptions of the two scripts."""
+        """Compare this new replica's test gradients with those of a training replica. If none are comparable,
+        compare the two scripts' code and settings instead, and then either admit this replica or exit."""
         contributors = [record for record in records if record.member in head.plan.contributors]
         witness = witness_of(self._config, head.plan, contributors)
         theirs = Proof() if witness is None or witness.proof is None else witness.proof
@@ -187,8 +190,8 @@ class Admission:
             del self._heard[next(iter(self._heard))]
 
     def _leave_if_job_waits(self, head: Head, own: Record, members: Members, out: list[Effect]) -> None:
-        """Exit if this replica's test result differs from the reference result, and fewer than
-        ``min_replicas`` agree with the reference. No step can then run, so there will be no second test."""
+        """Exit if this new replica's test gradients differ from the reference replica's, and fewer than
+        ``min_replicas`` match the reference. No step can then run, so there will be no second test."""
         founding = members.founding(self._config, head, head.plan.base)
         claim = founding.claims.get(own.member)
         more_may_come = head.round == 1 and len(founding.claims) < self._config.replicas
@@ -212,7 +215,7 @@ class Admission:
         self._heard = {}
 
     def order(self, head: Head, members: Members, held: Lineage) -> Prove | None:
-        """Return the test computation that the idle ranks should run on their state ``held``, or None."""
+        """Return a command for the ranks to compute test gradients on the state ``held``, if one is due."""
         is_going = head.status is Status.RUNNING and not head.finished
         if self.proof is None or self._trial is not None or not is_going:
             return None
@@ -239,8 +242,8 @@ class Admission:
         return Prove(ranges, 2) if is_wanted else None
 
     def _own_order(self, head: Head, held: Lineage) -> Prove | None:
-        """Return an order to recompute the witness replica's samples on the state ``held``, or None if it is
-        not due. The samples come from the witness's published result or from the open round's plan."""
+        """Return a command to recompute a training replica's samples on the state ``held``, or None if no
+        test is due. The samples come from that replica's record or from the open round's plan."""
         assert self.proof is not None
         plan = head.plan
         if self._own is not None and self._own.result.step + 1 >= plan.base.step:
@@ -258,15 +261,15 @@ class Admission:
         return Prove(ranges, passes, with_state=doubts, early=claim is None and not doubts)
 
     def awaits_witness(self, head: Head, held: Lineage) -> bool:
-        """Whether to postpone updating the state ``held`` until another round commits. This replica's
-        admission test needs the witness replica's result for that state, which may not have arrived yet."""
+        """Whether this new replica should delay updating its state ``held`` until another round commits. It
+        must compare gradients on that state with a training replica's, which may not be published yet."""
         if self.proof is None or self.proof.admitted or self._trial is not None or held == self._tried:
             return False
         trains = head.status is Status.RUNNING and head.plan.kind is Kind.TRAIN
         return trains and len(head.chain) > 1 and head.chain[-2].lineage == held
 
     def attests(self, head: Head, me: MemberId, members: Members) -> Attest:
-        """Return which result of this round to publish for joining replicas: none, a microbatch or all."""
+        """Return which gradients joining replicas need for comparison: none, a microbatch's or a step's."""
         if self.proof is None or not head.plan.catchers or self.proof.standard.is_erratic:
             return Attest.NOTHING
         catchers = [members.record(catcher.member) for catcher in head.plan.catchers]
@@ -280,12 +283,12 @@ class Admission:
         return Attest.STEP if wants_all else Attest.MICROBATCH
 
     def attested(self, result: Result) -> None:
-        """Put a training ``result`` into ``proof``, so that joining replicas can compare theirs with it."""
+        """Store ``result``, a fingerprint of training gradients, for joining replicas to compare with."""
         if self.proof is not None:
             self.proof = replace(self.proof, result=result)
 
     def computed(self, result: Result, own: Record | None, out: list[Effect]) -> None:
-        """Store the result of one pass of the ``Trial``. After the last pass, publish or compare it."""
+        """Store one test pass's gradient fingerprint. After the last pass, publish or compare it."""
         trial = self._trial
         assert trial is not None and self.proof is not None
         results = (*trial.results, result)
@@ -304,7 +307,7 @@ class Admission:
             self._compare(out)
 
     def _compare(self, out: list[Effect]) -> None:
-        """Judge this life's result, once the witness's result for the same state has arrived."""
+        """Compare this replica's test gradients with a training replica's, once both are available."""
         own = self._own
         theirs = None if own is None else self._heard.get(own.result.lineage)
         if own is None or theirs is None:
@@ -317,8 +320,9 @@ class Admission:
             self._tried = ""
 
     def _judge(self, own: Claim, theirs: Claim, out: list[Effect]) -> None:
-        """Admit this life if its results agree with the witness's, and refuse it at the second disagreement.
-        The first may be the witness's fault, or arise because a step does more than run its microbatches."""
+        """Admit this replica if its gradients match a training replica's, and exit at the second mismatch.
+        The first may be the other replica's fault, or arise because a step does more than run its
+        microbatches."""
         assert self.proof is not None
         reason = objection(own, theirs)
         known = theirs.standard if theirs.standard.noise else own.standard

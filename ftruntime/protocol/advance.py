@@ -32,7 +32,7 @@ class Next(msgspec.Struct, frozen=True):
 
 class Settled(msgspec.Struct, frozen=True):
     """Says that the round has already ended with the outcome ``fate``. A leader that tries to end the round
-    too late gets this answer, never a refusal (!)."""
+    too late gets this answer, never an error (!)."""
 
     fate: Fate
 
@@ -124,7 +124,7 @@ def _ready_and_level(member: MemberId, plan: Plan, members: Members) -> bool:
 
 
 def _accusers_among(unhappy: Iterable[MemberId], members: Members) -> list[MemberId]:
-    """Return the members of ``unhappy`` that blame a peer. They are penalised when the round commits."""
+    """Return those no-voters in ``unhappy`` that blame a peer. They are penalised if the round commits."""
     found = []
     for member in unhappy:
         record = members.record(member)
@@ -167,7 +167,8 @@ def _recorded(head: Head, members: Members, lineage: str) -> set[MemberId]:
 def _left_out(
     config: JobConfig, head: Head, members: Members
 ) -> tuple[tuple[Penalty, ...], tuple[Quarrel, ...]]:
-    """Return the new penalties and quarrels (pairs that could not talk) after the open round has failed.
+    """Decide which replicas to exclude after the open round has failed. Return the updated penalties, and the
+    *quarrels*: the pairs of replicas that could not communicate.
 
     A quarrel with a stalled replica is no evidence against the other replica, and is dropped. Other quarrels
     last until a commit, even if their cause is over. So if they leave too few replicas to train, all are
@@ -275,12 +276,12 @@ def _open(
 
 
 def _trim(config: JobConfig, head: Head, members: Members, chain: tuple[Commit, ...]) -> tuple[Commit, ...]:
-    """Return ``chain`` without the commits that nobody can need, and those before the last ``chain_limit``.
+    """Shorten ``chain`` by removing commits that no replica needs, or that are over ``chain_limit`` steps
+    old.
 
-    The genesis and recorded checkpoints stay, however old. A rollback may go back to what any current
-    member holds or fetches, leased or not, and a catcher walks on from there, so all later commits stay too.
-    ``chain_limit`` is at least twice the catch-up window: a member that falls off the chain is out of every
-    fetch and every open round.
+    The initial state and checkpointed commits always stay. So do all commits from the oldest state that a
+    current member holds or fetches, even without a lease, because a rollback or catch-up may start there.
+    ``chain_limit`` is at least twice the catch-up window, so no fetch or open round needs an older commit.
     """
     oldest = chain[-1].step - config.chain_limit + 1
     records = [record for record in members.records if head.current(record.member)]
@@ -295,7 +296,7 @@ def _trim(config: JobConfig, head: Head, members: Members, chain: tuple[Commit, 
 
 
 def _steps_in_use(head: Head, records: list[Record], chain: tuple[Commit, ...]) -> list[int]:
-    """Return the steps that members may hold or fetch, or save for an operator.
+    """Return the steps whose states replicas may still hold, be fetching, or be saving for an operator.
 
     Healthy contributors do not update their records, so a record may be of any age. A member that has
     contributed to a commit since it wrote its record holds at least the base of that commit.

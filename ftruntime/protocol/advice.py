@@ -1,4 +1,4 @@
-"""When to close an unfinished round, to commit a finished one, or to look for a way out of ``recovering``.
+"""Decides when a leader should close an unfinished round, or delay the commit of a finished one.
 
 These are heuristics: safety never depends on when a round ends or which leader ends it (design 3.2).
 """
@@ -56,8 +56,8 @@ def should_close(
 
 
 def _nobody_can_finish(head: Head, members: Members) -> bool:
-    """Whether a contributor voted no or is gone, and all others have voted or are gone. A replica whose
-    leader hangs keeps its lease but never votes, so it counts as gone if the others blame it (!)."""
+    """Whether the open round is bound to fail: a contributor voted no or is gone, and no other vote is
+    awaited. A replica whose leader hangs keeps its lease, so it counts as gone if the others blame it (!)."""
     plan = head.plan
     out = [m for m in plan.contributors if not members.live(head, m) or members.said_no(m, head.round)]
     if not out:

@@ -5,8 +5,8 @@
     elastic    ``samples_per_step`` per contributor  the step is smaller; its streams wait
     constant   those of a step with all replicas     the others share its microbatches
 
-A retry of a constant batch only appends to the ranges of a survivor, so its gradients stay valid.
-Either way a shrunk replica gets fewer samples, so that it takes no longer than the others.
+When a step with a constant batch is retried, survivors keep their samples, so their gradients stay valid. In
+both modes a replica that has lost GPUs gets fewer samples, so that it takes no longer than the others.
 """
 
 from __future__ import annotations
@@ -96,14 +96,15 @@ def microbatch_counts(
 def sample_costs(
     slowdowns: Mapping[Replica, float], layouts: Mapping[Replica, ShrunkLayout]
 ) -> dict[Replica, float]:
-    """Return the time of a sample for each slow or shrunk replica, relative to a whole and healthy one."""
+    """Return the time per sample of each replica that is slow or lacks GPUs, relative to a healthy one."""
     return {**slowdowns, **{r: slowdowns.get(r, 1.0) / layout.speed for r, layout in layouts.items()}}
 
 
 def stretch(
     config: JobConfig, dealt: Mapping[Replica, Ranges], layouts: Mapping[Replica, ShrunkLayout]
 ) -> float:
-    """Return how long the slowest replica needs for its samples, in usual steps. Timeouts grow as much."""
+    """Return the slowest replica's time for its ``dealt`` samples, as a multiple (at least 1) of a normal
+    step's time. Timeouts are scaled by this factor."""
     costs = sample_costs({}, layouts)
     longest = max((sample_count(ranges) * costs.get(r, 1.0) for r, ranges in dealt.items()), default=0.0)
     return max(1.0, longest / config.samples_per_step)
@@ -130,7 +131,7 @@ def _unfinished_first(config: JobConfig, ledger: Ledger, own: dict[Replica, Rang
 
 
 def _undealt(step: Iterable[Ranges], dealt: Iterable[Ranges]) -> list[SampleRange]:
-    """Return the samples of ``step`` that nobody was dealt, as a stack with the first range on top."""
+    """Return the sample ranges of ``step`` that are not in ``dealt``, as a stack with the first on top."""
     taken: dict[int, list[SampleRange]] = {}
     for part in sorted(r for ranges in dealt for r in ranges):
         taken.setdefault(part.stream, []).append(part)

@@ -95,7 +95,7 @@ def has_penalty(head: Head, member: MemberId) -> bool:
 def is_stalled(penalty: Penalty, record: Record | None) -> bool:
     """Whether the member is still computing a round for which it was blamed.
 
-    Only its record shows that: like a recovered member, it has a responsive leader and still drops rounds.
+    Only its record shows that, because its leader stays responsive, just like that of a recovered member.
     """
     return record is not None and 0 < record.stalled < penalty.until
 

@@ -1,4 +1,4 @@
-"""A rank's place in the tree of its replica: orders are passed on down it, answers are gathered up it."""
+"""Connects a rank to its replica's tree of ranks: the leader's commands go down, and replies come up."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Branch:
         self._voters = (self.position, *children)
 
     def _relay(self, message: m.Message, out: list[Effect]) -> None:
-        """Send an order to the children. Call it first, so that no subtree waits for this rank's own work."""
+        """Forward the leader's command to the child ranks. Call this first, so that they need not wait."""
         replica = self.me.replica
         for child in self._children:
             out.append(Send((replica, child), message))
@@ -92,7 +92,8 @@ class Branch:
     def _cast_seal(
         self, voter: Position, round: Round, complete: bool, scalars: m.Scalars, out: list[Effect]
     ) -> None:
-        """Count an answer to ``Seal``. The subtree answers "incomplete" once any rank lacks a bucket."""
+        """Count a rank's report of whether it has all summed gradients of a round that is being aborted. Tell
+        the parent rank once the whole subtree has them, or as soon as one rank does not."""
         if self._children:
             ballot = self._ballots.setdefault(("seal", round), Ballot(self._voters))
             news = ballot.cast(voter, complete, scalars, None)
@@ -102,7 +103,7 @@ class Branch:
         self._tell(m.Sealed(round, complete, scalars), out)
 
     def _answer(self, topic: str, key: int, voter: Position, message: m.Message, out: list[Effect]) -> None:
-        """Count one answer, and pass ``message`` on when it was the last one of the subtree."""
+        """Count a rank's reply, and send ``message`` to the parent once the whole subtree has replied."""
         if self._children:
             call = self._calls.setdefault((topic, key), RollCall(self._voters))
             call.stalled |= isinstance(message, m.Done) and message.stalled

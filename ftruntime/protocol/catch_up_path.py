@@ -61,7 +61,7 @@ class CatchUpPath:
         self.target, self.staged = None, False
 
     def vote(self, round: Round, yes: bool, scalars: Scalars) -> None:
-        """Mark a held round as complete if ``yes``, and else as broken. Later votes change nothing."""
+        """Record whether all ranks received the summed gradients of ``round``. Only the first vote counts."""
         held = self.rounds.get(round)
         if held is None or held.holding is not Holding.RECEIVING:
             return
@@ -79,7 +79,7 @@ class CatchUpPath:
         return held is not None and held.holding is Holding.COMPLETE
 
     def incomplete(self, head: Head) -> int:
-        """Count the held rounds, committed or open, of which some rank lacks sums."""
+        """Count the buffered rounds, committed or open, for which some rank lacks summed gradients."""
         lacking = (entry for entry in self.rounds.values() if entry.holding is not Holding.COMPLETE)
         return sum(head.fate_of(entry.plan) is not Fate.CLOSED for entry in lacking)
 
@@ -90,7 +90,7 @@ class CatchUpPath:
         return self.target.lineage if self.target is not None else held
 
     def gap(self, head: Head, held: Lineage) -> str:
-        """Return why this path cannot reach the end of the chain, or "" if it does or still may."""
+        """Return why the buffered gradients cannot lead to the newest state, or "" if they still can."""
         lineage = self.start(held)
         links = [c.lineage for c in head.chain]
         if lineage not in links:
@@ -123,7 +123,7 @@ class CatchUpPath:
         return None
 
     def useless(self, head: Head, held_step: int) -> Round | None:
-        """Return a held round that is closed, broken or already in the state, and so can be dropped."""
+        """Return a buffered round to discard, as it is closed, lost chunks or is already applied; or None."""
         if self.target is not None:  # a state that a rollback has cut off contains none of the new rounds
             held_step = min(held_step, self.target.step)
         for round, entry in self.rounds.items():
@@ -134,6 +134,6 @@ class CatchUpPath:
         return None
 
     def oldest_settled(self, head: Head) -> Round | None:
-        """Return the oldest held round that the head shows as committed or closed, or None."""
+        """Return the oldest round with buffered gradients that is committed or closed, or None."""
         settled = [r for r, e in self.rounds.items() if head.fate_of(e.plan) is not Fate.OPEN]
         return min(settled) if settled else None

@@ -97,7 +97,8 @@ class StoreClient:
         return number in self._calls
 
     def renumber(self, unawaited: Collection[str]) -> tuple[int, ...]:
-        """Abandon the calls whose purpose is in ``unawaited``, and number new calls from the last one left.
+        """Forget the store calls whose purpose is in ``unawaited``, and reset the counters as far as
+        possible, so that equivalent clients compare equal.
 
         Returns the numbers of the remaining calls. Call numbers are only compared for equality.
         """

@@ -127,7 +127,7 @@ class Comparison:
         return _due(plan, 1 if self._strict and plan.base.step in FIRST_STEPS else self._every)
 
     def blocks_yes(self, plan: Plan) -> bool:
-        """Whether the comparison forbids a yes vote on ``plan``: it is unfinished, or has found a fault."""
+        """Whether this rank must not vote yes, as the checksum comparison is pending or found a fault."""
         return self.round == plan.round and self.verdict not in (Verdict.ALIKE, Verdict.UNDECIDED)
 
     @property
@@ -192,7 +192,7 @@ class Comparison:
             self._send_if_whole(plan, out)
 
     def recomputed(self, lineage: Lineage, sums: bytes, out: list[Effect]) -> None:
-        """Store the checksums of the common microbatch's gradients: ``WIDTH`` bytes for each bucket."""
+        """Store this rank's gradient checksums for the test microbatch: ``WIDTH`` bytes for each bucket."""
         plan = self._plan
         if plan is not None and plan.base.lineage == lineage:
             self._gradient_sums = sums
@@ -297,8 +297,8 @@ class Comparison:
                 )
 
     def _split(self, plan: Plan, states: dict[MemberId, bytes]) -> None:
-        """Set the verdict SPLIT if ``states`` differ. Gradients do not count, since they also differ where
-        kernels are not deterministic."""
+        """Stop the job (verdict SPLIT) if the replicas' state checksums, ``states``, differ. Gradients are
+        not compared here, since they also differ where kernels are not deterministic."""
         other = next((member for member in states if states[member] != states[self._me]), None)
         if other is not None:
             ranks = " and ".join(self._rank(member) for member in sorted((self._me, other)))

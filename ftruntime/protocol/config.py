@@ -103,7 +103,8 @@ class Ftar(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     wire_dtype: Literal["same", "bfloat16"] = "same"
 
     def shape(self, members: int) -> Geometry:
-        """Return the chunks of a round in a ring of ``members``, or of one if ``sums`` is not "ring"."""
+        """Return how gradients are chunked in a ring of ``members``. An external all-reduce is treated as a
+        ring with one member."""
         return geometry(self.buckets, members if self.sums == "ring" else 1, self.chunk_bytes, self.slots)
 
 

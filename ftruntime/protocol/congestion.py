@@ -1,9 +1,9 @@
 """Congestion window of one link: additive increase, multiplicative decrease (design 3.4).
 
-The window is how many chunks a rank has on the way to its right neighbour, at most the C slots.
-Links of a far tier are shared by many (as published, 1:2.8 across zones and again across buildings),
-so they start lower and open more slowly. A Window is a value: a ring replaces the one it has, and the
-next round goes on with the window that the last one ended with.
+The window is the number of chunks that a rank may have in flight to its right neighbour, at most one per
+slot. Long-distance links are oversubscribed (as published, 1:2.8 across zones and again across buildings), so
+their windows start smaller and grow more slowly. A ``Window`` is immutable, and each round starts with the
+last round's final window.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Window(msgspec.Struct, frozen=True, array_like=True, gc=False):
     credit: int = 0
 
     def acked(self, chunks: int) -> Window:
-        """Return the window after ``chunks`` more acks. Every ``size`` acks add the tier's ``GAIN``."""
+        """Return the window after ``chunks`` more acks. It grows by ``GAIN`` for each full window of acks."""
         size, credit = self.size, self.credit + chunks
         while size < self.limit and credit >= size:
             credit -= size

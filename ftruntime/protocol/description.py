@@ -101,7 +101,7 @@ class _Described(msgspec.Struct):
 
 
 class Differences(NamedTuple):
-    """Names how the description of a life differs from that of another.
+    """Lists how the scripts, data and environments of two replicas differ.
 
     conflicts:     differences in layout or data, with which no life may join, whatever it computes
     samples:       differences in data that the script makes; a conflict unless results depend on the replica
@@ -123,7 +123,7 @@ class Differences(NamedTuple):
 
 @lru_cache(maxsize=256)
 def compared(own: bytes, theirs: bytes) -> Differences:
-    """Compare the descriptions of two replicas. Entries that only one description has are ignored."""
+    """Return how two replicas' packed script settings differ. Entries that only one has are ignored."""
     here = _decoded(own)
     there = _decoded(theirs)
     program = here.program
@@ -146,7 +146,7 @@ def _without_own_options(program: Program) -> Program:
 
 
 def part_name(description: bytes, part: int) -> str:
-    """Return " in NAME" for the tensors in part number ``part`` of a gradient's sketch, or "" if unknown."""
+    """Return " in NAME", naming the tensors in group ``part`` of a gradient fingerprint; "" if unknown."""
     names = (_decoded(description).program or Program()).parts
     return f" in {names[part]}" if part < len(names) else ""
 

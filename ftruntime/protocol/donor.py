@@ -1,4 +1,4 @@
-"""The donor's side of a fetch: frozen copies of states, and which catchers may read them.
+"""Serves snapshots (*frozen* copies) of a rank's state to replicas that catch up.
 
 A donor copies the state that its plan names to host before anything changes it, so that every
 range of one fetch comes from one (step, lineage) however long the fetch takes (design 3.5).
@@ -61,12 +61,12 @@ class Donor:
 
     @property
     def frozen(self) -> tuple[Lineage, ...]:
-        """Lineages of the frozen copies, oldest first."""
+        """The lineages of the state snapshots that this rank keeps for catchers, oldest first."""
         return self._frozen
 
     @property
     def waiting(self) -> int:
-        """The number of requests that came before their plan, and wait for it."""
+        """The number of catchers' requests that are queued until this rank gets the plan that allows them."""
         return len(self._waiting)
 
     def clone(self) -> Donor:
@@ -78,9 +78,9 @@ class Donor:
     def plan(self, wanted: Wanted, held: Target | None, out: list[Effect]) -> None:
         """Follow a new plan: copy the state ``held`` if it is ``wanted``, and free the copies that are not.
 
-        Call it before any other effect of the plan, with the state that this rank holds then (None
-        without one): Freeze must come before whatever changes the state (!) (design 3.5). A wanted
-        state that is neither held nor frozen is simply not here.
+        Call it before any other effect of the plan, because the copy must be made before the state changes
+        (!) (design 3.5). ``held`` is this rank's current state, or None. Requests for a state that is neither
+        held nor already copied are rejected.
         """
         self._wanted = {lineage: frozenset(members) for lineage, members in wanted.items()}
         # Released first, so that never more than max_frozen copies exist.
@@ -92,7 +92,7 @@ class Donor:
             self._answer(source, request, out)
 
     def request(self, source: Address, message: RangeRequest, out: list[Effect]) -> None:
-        """Answer a catcher's request for a range, or keep it for the next plan (see the module's table)."""
+        """Answer a catcher's request for a part of the state, or queue it if a later plan may allow it."""
         if self._early(source, message) and self._room_for(message):
             self._waiting[message] = source
         else:

@@ -59,7 +59,8 @@ class PostTap(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class StoreTap(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Store the summed chunk ``index``, which a tap has just delivered, with the held sums of ``round``."""
+    """Tells a catcher's driver to buffer chunk ``index`` of the summed gradients of ``round``, just
+    received."""
 
     round: Round
     index: int
@@ -120,8 +121,8 @@ class Measure(Effect, frozen=True, array_like=True, tag=True, gc=False):
 class Apply(Effect, frozen=True, array_like=True, tag=True, gc=False):
     """Run the optimizer with the reduced gradients of ``plan.round``. Answered by Applied.
 
-    The buffers of the round are free afterwards; with ``keep`` the ring still serves a neighbour from
-    them, and Drop follows.
+    The round's buffers are freed afterwards. With ``keep`` they stay until a later ``Drop``, because a ring
+    neighbour still needs chunks from them.
     """
 
     plan: Plan
@@ -136,7 +137,8 @@ class Drop(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class KeepSums(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Keep the sums of ``round`` after the next Apply, until FreeSums, since PostTap may still need them."""
+    """Tells the driver to keep the summed gradients of ``round`` after the optimizer step, until
+    ``FreeSums``, because a catcher may still need them."""
 
     round: Round
 
@@ -159,7 +161,8 @@ class Release(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class SendRange(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Send range ``index`` of the frozen copy of ``lineage``, with its checksum, as RangeData."""
+    """Tells the driver to send part ``index`` of its snapshot of ``lineage``, with a checksum, to a
+    catcher."""
 
     to: Address
     lineage: Lineage
@@ -191,7 +194,7 @@ class Restore(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class InstallStaged(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Make the staged state the state of this rank. Answered by Applied with round -1."""
+    """Tells the driver to replace this rank's state with the fetched one, and to answer ``Applied(-1)``."""
 
     step: Step
     lineage: Lineage
@@ -256,7 +259,7 @@ class StoreCall(Effect, frozen=True, array_like=True, tag=True):
 class Exit(Effect, frozen=True, array_like=True, tag=True, gc=False):
     """End this process. Without ``restart`` it must not start again: it was fenced, or the job stops.
 
-    overdue:  a rank took longer than ``timeouts.round`` for an order, as long work in the script does
+    overdue:  a rank took longer than ``timeouts.round`` for a leader's command, as when the script is busy
     suspect:  the replica's results differ from those of the others, and its host may be the cause
     """
 

@@ -75,7 +75,7 @@ class Ending:
             self._wait(config, out)
 
     def see(self, head: Head, config: JobConfig, out: list[Effect]) -> None:
-        """Start lingering when the head is finished; resume work if the job is extended or rolls back."""
+        """Start waiting for peers once the last step is committed; resume after an extension or rollback."""
         # A leader may miss all heads between two ends of the job.
         if self.state is EndingState.LINGERING and not (head.finished and head.end == self.last):
             self._move(EndingState.WORKING)

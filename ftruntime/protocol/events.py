@@ -61,9 +61,9 @@ class Computed(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Summed(Event, frozen=True, array_like=True, tag=True):
-    """The external sum of ``round`` has ended (``external_sum.py``).
+    """Reports the end of the all-reduce of ``round``, when it runs outside the protocol, as with NCCL.
 
-    whole:   all sums are here
+    whole:   whether this rank has all summed gradients
     report:  why sums are missing here or unconfirmed at another member; None on success
     """
 
@@ -107,13 +107,13 @@ class LocalError(Event, frozen=True, array_like=True, tag=True):
 
 
 class Applied(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """The device has completed the Apply of ``round``, or an InstallStaged if ``round`` is -1."""
+    """Reports that the optimizer step of ``round`` is done, or for -1, that a fetched state is installed."""
 
     round: Round
 
 
 class Measured(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """The answer to Measure: scalars of this rank's reduced shard, in the job's fixed order.
+    """Reports statistics of this rank's summed gradients, such as the squared norm, in a fixed order.
 
     spoilt: this rank's own gradient is at least one cause of scalars that are infinite or NaN
     """
@@ -146,7 +146,7 @@ class Recomputed(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Sketched(Event, frozen=True, array_like=True, tag=True):
-    """Gives a leader its replica's gradient fingerprint: from a Try if ``tried``, else from a Launch."""
+    """Gives a leader its replica's gradient fingerprint: from a test if ``tried``, else from training."""
 
     result: Result
     tried: bool

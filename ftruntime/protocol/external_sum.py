@@ -13,8 +13,8 @@ and reports its result once (``Summed``).
     LEAVING   all sums are here, elsewhere perhaps         COMPLETE  answers the same
     LEAVING   a sum is missing                             FAILED    answers: a bucket is missing (final)
 
-A seal is answered only after the all-reduce has ended (!). Until then another member may still learn that all
-sums are here, and rely on it.
+To *seal* a round is to begin aborting it. The rank answers only after the all-reduce has ended (!), because
+until then another member may still learn that this rank has all summed gradients, and rely on that.
 """
 
 from __future__ import annotations
@@ -76,7 +76,8 @@ class ExternalSum:
             out.append(Abort(self._round))
 
     def summed(self, whole: bool, report: ErrorReport | None) -> None:
-        """Note the all-reduce's end, with its error in ``report``. ``whole`` says that all sums are here."""
+        """Record that the all-reduce has ended. ``whole`` says whether this rank has all summed gradients,
+        and ``report`` is the error, if any."""
         assert whole or report is not None, "who lacks a sum says why"
         self.failure = report
         self._move(

@@ -164,7 +164,7 @@ class Fetch:
     # -- events -----------------------------------------------------------------------------
 
     def start(self, now: float, out: list[Effect]) -> None:
-        """Ask for the first ranges."""
+        """Start the fetch by requesting the first parts of the shard from the donors."""
         self._settle(now, out)
 
     def data(self, message: RangeData, now: float, out: list[Effect]) -> None:
@@ -183,7 +183,7 @@ class Fetch:
         self._settle(now, out)
 
     def not_here(self, message: NotHere, now: float, out: list[Effect]) -> None:
-        """Stop asking a donor that has no frozen copy, until a plan names it again."""
+        """Stop asking a donor that has no snapshot of the wanted state, until a plan names it again."""
         source = self._sender(message)
         if source is not None:
             source.here = False
@@ -200,8 +200,8 @@ class Fetch:
     def donors_changed(self, donors: tuple[MemberId, ...], now: float, out: list[Effect]) -> None:
         """Go on with the ``donors`` that a new plan names for the same target. What has arrived is kept.
 
-        A donor that the plan names again is assumed to have its copy. Strikes are kept unless no donor would
-        be usable: a bad donor is better than none, and checksums catch corrupt data.
+        A donor that is named again is assumed to have the state. Donors' failure counts are reset only if no
+        donor would be usable otherwise: a bad donor is better than none, and checksums catch corrupt data.
         """
         assert self._me not in donors, "a catcher is not its own donor"
         if not self._running():
@@ -219,9 +219,10 @@ class Fetch:
         self._settle(now, out)
 
     def timer(self, tag: int, now: float, out: list[Effect]) -> None:
-        """Move late ranges to another donor. If there is none, keep waiting: links do not drop messages.
+        """Request overdue parts of the shard from another donor. Without one, keep waiting, because links do
+        not drop messages.
 
-        A donor gets one strike per timeout, however many of its ranges are late.
+        Each timeout counts as one failure of a donor, however many of its parts are overdue.
         """
         if tag != self.tag:
             return
@@ -236,7 +237,7 @@ class Fetch:
         self._settle(now, out)
 
     def cancel(self, out: list[Effect]) -> None:
-        """Throw away what was staged."""
+        """Cancel the fetch, and discard the parts of the shard that have arrived."""
         if self.state is not FetchState.CANCELLED:
             self._move(FetchState.CANCELLED)
             out.append(Unstage(self.target.lineage))
@@ -281,7 +282,7 @@ class Fetch:
             source.asked[index] = now + self._range_timeout
 
     def _settle(self, now: float, out: list[Effect]) -> None:
-        """Update after an event: become COMPLETE or STARVED, or refill every donor's window."""
+        """Mark the fetch as complete or as having no usable donor, or else request more of the shard."""
         if not self._running():
             return
         if self.fetched == self._ranges:

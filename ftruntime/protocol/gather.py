@@ -1,4 +1,4 @@
-"""Aggregation of a subtree's replies. Answers are given once; votes may change.
+"""Combines the replies and votes of a subtree of ranks. A reply is final, but a vote may change.
 
 Only ranks with children keep any of this; a leaf answers for itself alone.
 """
@@ -21,7 +21,7 @@ def fold(parts: list[Scalars]) -> Scalars:
 
 
 class Ballot:
-    """The votes (or answers to a seal) of a subtree on one round.
+    """Collects the yes or no votes on one round from a rank and its children in the replica's tree.
 
     ``cast`` returns what to pass on: True with scalars when all of the subtree says yes, False at
     the first no, None when there is nothing new to say. A later yes overwrites a no.
@@ -57,8 +57,8 @@ class Ballot:
 
 
 class RollCall:
-    """Tracks which ranks of a subtree have answered an order, and whether any of them is ``stalled``: still
-    computing a round that was dropped."""
+    """Tracks which ranks of a subtree have replied to a leader's command, and whether any of them is
+    ``stalled``: still computing a round that was aborted."""
 
     __slots__ = ("_missing", "stalled")
 

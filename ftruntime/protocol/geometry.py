@@ -33,7 +33,8 @@ ALIGNMENT: Final = 16
 
 
 class Piece(NamedTuple):
-    """Chunks ``chunk`` .. ``chunk + per_step - 1`` of every partition of ``bucket``.
+    """Describes a slice of ``bucket`` that the ring reduces as a unit: ``per_step`` chunks of each member's
+    partition, starting at ``chunk``.
 
     first:     number of its first chunk on every link
     finished:  index of its first finished chunk, in the order of finishing

@@ -34,7 +34,7 @@ class Fate(enum.IntEnum):
 
 
 class Commit(msgspec.Struct, frozen=True, array_like=True):
-    """One link of the chain: the state after ``round``, and its contributors."""
+    """Describes one committed step: the state that ``round`` produced, and the replicas that trained it."""
 
     step: Step
     lineage: Lineage
@@ -73,7 +73,7 @@ class Penalty(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def failed(self) -> Round:
-        """The round for which the member got its last strike (``blame.punish``)."""
+        """The last round for whose failure this member was blamed (``blame.punish``)."""
         return self.until - (1 << self.strikes)
 
 
@@ -110,7 +110,7 @@ class SaveRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Steering(msgspec.Struct, frozen=True, array_like=True):
-    """The standing orders of an operator (``steering.py``).
+    """Holds the operator's commands that are in force, as part of the head (``steering.py``).
 
     skips:  samples that no plan may contain, as sorted ranges that do not touch
     save:   the latest request for a checkpoint
@@ -139,7 +139,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
                 came back older and was written to since) is detected; None where a job keeps none
     quarrels:   which pairs could not talk in rounds of this step; a commit ends them (``blame.py``)
     skipped:    consecutive commits whose gradients were not finite, so that the update was left out
-    steering:   the standing orders of an operator
+    steering:   the operator's commands that are in force
     """
 
     version: int
@@ -193,7 +193,8 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def known(self) -> tuple[int, int]:
-        """The (epoch, version) of this head, not counting a version that only set ``Status.LOST`` (!)."""
+        """The (epoch, version) that says how up to date this head is. A write that only marked the head as
+        lost adds no information, so it is not counted (!)."""
         return self.epoch, self.version - (self.status is Status.LOST)
 
     def current(self, member: MemberId) -> bool:

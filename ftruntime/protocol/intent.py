@@ -1,4 +1,4 @@
-"""A change that a leader requests, and the head that results from it.
+"""Defines an *intent*, a change that a leader wants to make to the head, and computes the resulting head.
 
 An intent is evaluated against the newest head that the leader has seen, again after every failed
 compare-and-set, and always with the same round. A lost answer or a lost race therefore yields that round's

@@ -1,4 +1,5 @@
-"""Saves the newest state before its last holders exit: at the end of the job, or after a notice (design 3.7).
+"""Saves the newest state before the last replicas that hold it exit, because the job ends or is preempted
+(design 3.7).
 
 One holder writes at a time: the one that has failed least often, and of those the first. Each holder counts
 its failures in its record, so the turn passes on when a writer fails or dies. The holders give up when every
@@ -52,7 +53,7 @@ class LastSave:
             out.append(SetTimer("save", self.failures, pause_s))
 
     def writer(self, head: Head, members: Members, me: MemberId, attempts: int) -> MemberId | None:
-        """Return the holder that is to save the end of the chain, or None if it is saved or all gave up."""
+        """Return the replica that should save the newest state, or None if it is saved or all gave up."""
         if head.stored(head.end.lineage):
             return None
         holders = holders_of(head, members)

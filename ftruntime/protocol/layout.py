@@ -18,7 +18,7 @@ class Spot(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """Lists the bytes of each chunk that one member sends, receives and finishes, by the chunk's number."""
+    """Lists the byte range of each chunk that a ring member sends, receives, and has fully summed."""
 
     sent: list[Spot]
     received: list[Spot]
@@ -27,7 +27,7 @@ class Layout(NamedTuple):
 
 @lru_cache(maxsize=64)
 def layout(geometry: Geometry, index: int) -> Layout:
-    """Return the bytes of each chunk at ring member ``index``. ``geometry`` must be the shared object."""
+    """Return the byte ranges of the chunks of ring member ``index``, cached by ``geometry``'s identity."""
     sent, received, finished = [], [], []
     for number in range(geometry.total):
         bucket, _, step, chunk = geometry.locate(number)

@@ -131,8 +131,9 @@ class Orders:
 
     @property
     def heeds_a_yes(self) -> bool:
-        """Whether a yes vote could make the leader issue an order at once, because the outcome of a round
-        that the ranks run or buffer is already known. Drivers that run some ranks ahead of others use it."""
+        """Whether the leader may react at once to a yes vote from its ranks. That is the case if no command
+        is pending and the head already shows the outcome of a round that they run or buffer. A driver checks
+        this before it lets some ranks run ahead of others."""
         head = self.session.client.head
         if head is None or self._order is not None:
             return False

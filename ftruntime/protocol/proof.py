@@ -97,11 +97,12 @@ class Standard(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True):
-    """Says in a replica's record whether it is admitted, and which result others may compare with theirs.
+    """Holds a replica's status in the admission test, which checks that a newly started replica computes the
+    same gradients as the others. It is published in the replica's record.
 
-    admitted:  whether this life may contribute
-    result:    its newest result that others may compare with theirs
-    standard:  the job's ``Standard`` once it is admitted, and before that the one that it has measured
+    admitted:  whether the replica has passed the test, and so may train
+    result:    a fingerprint of its latest gradients, for other replicas to compare with their own
+    standard:  how much gradients vary between repeats: its own measurement, or the job's once admitted
     doubts:    whether its script was edited or it has disagreed once, so that it must compare whole steps
     """
 
