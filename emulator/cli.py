@@ -1,4 +1,4 @@
-"""Kept for scripts: the command line is ``fthsdp.cli``."""
+"""A compatibility alias for ``fthsdp.cli``, which implements the command line."""
 
 from fthsdp.cli import main
 

@@ -378,7 +378,7 @@ class Emulation:
     # -- services for processes --------------------------------------------------------------------
 
     def reach(self, process: ProcessState, to: Address, message: m.Message, arrival: float) -> None:
-        """Deliver a message from ``process`` to a rank of its replica."""
+        """Deliver ``message`` from ``process`` to rank ``to`` of the same replica at time ``arrival``."""
         if self.folds is not None:
             self.folds.deliver(process, to, message, arrival)
             return
@@ -439,7 +439,7 @@ class Emulation:
     # -- log entries about processes ---------------------------------------------------------------
 
     def log_crash(self, process: ProcessState, cause: str, now: float) -> None:
-        """Log that a process has crashed, unless it has not registered and so has no incarnation."""
+        """Log a process's crash. Nothing is logged if it had not yet registered with the store."""
         (replica, position), incarnation = process.address, process.member.incarnation
         if incarnation:
             self.log(["crash", now, replica, incarnation, position, cause])

@@ -274,7 +274,7 @@ class EmulatedStore:
         self._restart(down_s)
 
     def restart_older(self, heads: int, down_s: float) -> None:
-        """As ``restart_empty``, but with the state before the last ``heads`` changes of the head.
+        """Restart the store, which takes ``down_s``, from a backup without the last ``heads`` head updates.
 
         Raises ValueError when the store keeps no backup as old as that.
         """

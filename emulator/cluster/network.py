@@ -1,13 +1,13 @@
 """The network model: the placement of ranks, and the arrival time of each message.
 
-Place. Each replica lies in one building, which the launcher's rule chooses; its ranks fill hosts, racks
-and zones in order of position, after those of earlier replicas of the same building.
+Each replica is placed in one building, as the real launcher would do; its ranks fill hosts, racks and zones
+in order of position, after those of earlier replicas of the same building.
 
-Time. Latency and bandwidth follow from the nearest thing that two ranks share: rack, zone, building,
-or nothing but the region (published: 1x/7x/15x/30x; 1:2.8 across zones, and again across buildings).
-Between replicas a message occupies the sender's NIC, so one that is sent later arrives later: links
-are FIFO. Inside a replica only the tree's short messages travel, on a network of their own: they
-wait for nothing, and their size does not matter.
+Latency depends on whether two ranks share a rack, a zone, a building or only the region (1x, 7x, 15x and 30x,
+as published). Bandwidth falls by a factor of 2.8 across zones, and again across buildings. Between replicas a
+message occupies the sender's NIC, so one that is sent later arrives later: links are FIFO. Inside a replica
+only short control messages travel, on a network of their own: they wait for nothing, and their size does not
+matter.
 
 Everything is a function of what the sender sent and of the faults, so each worker can work it out
 for its own ranks. Faults are in ``link_faults.py``, and cost nothing while there is none.
@@ -163,7 +163,7 @@ class Network:
             self.faulty = False
 
     def touched(self, source: Address, now: float) -> bool:
-        """Whether a fault may matter to what ``source`` sends at ``now``."""
+        """Return whether a link fault may affect a message that ``source`` sends at ``now``."""
         return self.faulty and self._faults.may_hit(source, now)
 
     def touched_positions(self) -> frozenset[Position] | None:

@@ -1,7 +1,7 @@
-"""A corpus that needs no download: small documents out of faker, in several scripts (design 3.6).
+"""Generates small synthetic documents in several languages with faker, so no download is needed (design 3.6).
 
-Each is a function of (seed, stream, index) and of the installed version of faker: not of the process,
-the order of calls, or the hash seed.
+A document depends only on (seed, stream, index) and on the installed version of faker. It does not depend on
+the process, the order of calls, or Python's hash seed.
 """
 
 from __future__ import annotations

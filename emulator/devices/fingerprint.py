@@ -320,7 +320,7 @@ class FingerprintDevice:
                 self.host.give(self._grad_bytes)
 
     def warm_up(self, now: float) -> float:
-        """Run a throw-away step, and return when it is done."""
+        """Run a warm-up step whose result is discarded, and return its completion time."""
         return self.compute.enqueue(now, self.shared.compute.config.first_step_s * self.slow)
 
     # -- FTAR --------------------------------------------------------------------------------------
@@ -356,7 +356,7 @@ class FingerprintDevice:
         return self._kept_sums[round] if round in self._kept_sums else self._rounds.get(round)
 
     def keep_sums(self, round: Round) -> None:
-        """Keep the buffer of ``round`` after its update, until ``free_sums``."""
+        """Keep the summed gradients of ``round`` after the optimizer step, until ``free_sums`` is called."""
         self._kept_sums[round] = self._rounds[round]
 
     def free_sums(self, round: Round) -> None:
@@ -399,7 +399,7 @@ class FingerprintDevice:
         return self.compute.enqueue(now, self.shared.compute.config.apply_s * self.slow)
 
     def drop(self, round: Round) -> None:
-        """Free the buffer of ``round``, if there is one; the local gradients stay, if retained."""
+        """Free the all-reduce buffer of ``round``, if any. Local gradients that are kept for a retry stay."""
         if self._rounds.pop(round, None) is not None:
             self.hbm.give(self._grad_bytes)
         if self.shared.retention == "none" and not self._computing:

@@ -1,4 +1,4 @@
-"""Memory of a mock GPU and of its share of the host: limits, and errors that carry the numbers.
+"""Tracks an emulated rank's GPU and host memory, and raises OutOfMemory when a limit is exceeded.
 
 Memory is counted when a whole buffer is allocated or freed, a few times a step, and never for each chunk. All
 ranks of a job have the same sizes (``hardware.MemoryConfig``), so a rank keeps only a GPU and a host total.

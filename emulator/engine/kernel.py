@@ -408,12 +408,12 @@ class Kernel:
 
     @property
     def _next_near(self) -> float:
-        """Time of the next event that may affect lanes immediately."""
+        """The time of the next global event that can affect a ring without delay, or infinity."""
         return self._times[0] if self._times else math.inf
 
     @property
     def next_outside(self) -> float:
-        """Time of the next event outside lanes; infinity when there is none."""
+        """The time of the next event that is not in a ring's own queue, or infinity if there is none."""
         far = self._far_times[0] if self._far_times else math.inf
         return min(self._next_near, self.next_vote, far)
 

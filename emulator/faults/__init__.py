@@ -1,1 +1,1 @@
-"""What each kind of fault does to an emulated job, by topic as in ``faultinject.vocabulary``."""
+"""Handlers that apply each kind of fault to an emulated job, grouped as in ``faultinject.vocabulary``."""

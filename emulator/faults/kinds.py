@@ -1,4 +1,4 @@
-"""What every kind of fault does in the emulator: one function a kind, in the files of this folder."""
+"""Maps each kind of fault to the function that injects it into an emulated job."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Injects faults of data in transit or at rest: chunks, ranges, donors, checkpoints, samples."""
+"""Injects faults into gradient chunks, state transfers, donors, checkpoints and data loading."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Messages between the hub of a job and the hosts of its ranks.
+"""Messages between a job's coordinator (the hub) and the emulated hosts that run its ranks.
 
-The hub has the consensus store, the launchers and the faults that wait for a phase; hosts have the processes.
-Every message has a latency, which workers need in order to run ahead of each other. It also applies within
-one process, so that the trace does not depend on the number of workers.
+The hub runs the consensus store and the launchers, and triggers faults that are scheduled for a phase of a
+step. Every message has a latency, which lets parallel workers run ahead of each other. The latency also
+applies within one process, so that the trace does not depend on the number of workers.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The hub: the parts of a job that exist once, however many workers run its ranks.
 
-It has the consensus store, the launchers and the faults that wait for a phase. It logs job-wide events and
-decides when the run is over. Leaders report their phase to it, and it sends commands to the hosts
-(``commands.py``).
+It has the consensus store, the launchers and the faults that are scheduled for a phase of a step. It logs
+job-wide events and decides when the run is over. Leaders report their phase to it, and it sends commands to
+the hosts (``commands.py``).
 """
 
 from __future__ import annotations
@@ -181,12 +181,12 @@ class Hub:
             self._phase(leader, Phase.BACKWARD, now)
 
     def reducing(self, leader: AnyLeader, round: int, now: float) -> None:
-        """Note that a leader has all its gradients, so that only FTAR is left."""
+        """Record that a leader's backward pass has ended, so that only the all-reduce remains."""
         self._spans.follow(leader.address[0], "compute", "ftar", now, round=round)
         self._phase(leader, Phase.FTAR, now)
 
     def reduced(self, leader: AnyLeader, round: int, now: float) -> None:
-        """Note that a leader has the sums of all buckets, so that its vote begins."""
+        """Record that a leader's all-reduce has ended, so that the vote on committing the round begins."""
         self._spans.follow(leader.address[0], "ftar", "vote", now, round=round)
         self._phase(leader, Phase.VOTE, now)
 
@@ -207,7 +207,8 @@ class Hub:
         self._spans.begin(replica, "restart", now)
 
     def all_down(self, now: float) -> None:
-        """Note that no replica runs or will run again. With the setting ``agreed_end``, this ends the run."""
+        """Record that no replica runs or will run again. This ends the run if replicas are configured to stop
+        by themselves at the last step (``agreed_end``)."""
         if self.settings.agreed_end:
             self.over = min(self.over, now + 2 * COMMAND_S)
             self.kernel.end_by(self.over)

@@ -84,7 +84,7 @@ class OperatedLauncher(Launcher):
             self.end(life[0], "it did not leave in time", now)
 
     def give_up(self, replica: Replica) -> None:
-        """Start no further life of ``replica``."""
+        """Stop restarting ``replica``."""
         self.supervisor.retire(replica)
         if not self.runs(replica):
             self.states[replica] = "down"

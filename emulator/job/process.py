@@ -107,7 +107,8 @@ class Process(ProcessState):
         self.handle(event, now)
 
     def on_clock(self, event: e.TimerFired, now: float) -> None:
-        """Pass a ring's chunk timer to the protocol, or drop it if its round is over, as it usually is."""
+        """Pass a chunk timeout to the protocol, or drop it if its round has ended, which is the
+        usual case."""
         if event.tag in self.rank.member.shares:
             self.handle(event, now)
 

@@ -50,7 +50,8 @@ class RingLink(NamedTuple):
 class RingBuffers:
     """Holds one rank's slots for a round, and a copy of the fields of its ``RingLink``.
 
-    take, produce:  the device's methods that add to a received chunk, and that make a first one
+    take, produce:  the device's methods that add to a received chunk, and that create one from the local
+                    gradient
     incoming:       receive slots: a chunk that comes before its slot is free overwrites what is there
     slots:          what each send slot holds, for a chunk that is sent again
     slow:           whether chunks take the slow path, ``Process._deliver_chunk``

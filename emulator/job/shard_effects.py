@@ -1,4 +1,4 @@
-"""Effects on a rank's shard: restore, install, checksum and save."""
+"""Carries out the protocol's requests to restore, install, checksum and save a rank's shard."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_p
 
 
 class Output(NamedTuple):
-    """A tensor that comes out of a module."""
+    """Describes one output tensor of a module."""
 
     shape: torch.Size
     stride: tuple[int, ...]

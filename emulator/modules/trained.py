@@ -1,4 +1,4 @@
-"""The small parameters of a mocked model, as a model that ``ftruntime.train`` can train."""
+"""Wraps the small stand-ins for a mocked model's parameters in a model that the Trainer can train."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .model import Mocked, mock_modules, mocked
 
 
 class Trained(nn.Module):
-    """Holds the small parameters of a mocked model, grouped in the same buckets, for the Trainer."""
+    """Presents the small stand-ins for a mocked model's parameters to the Trainer, in the same buckets."""
 
     def __init__(self, model: Mocked) -> None:
         super().__init__()

@@ -59,7 +59,7 @@ class Leader:
 
 
 class HubSide(Side):
-    """The hub's links to its workers.
+    """Manages the connections from a real-time run's coordinating process (the hub) to its workers.
 
     start:     starts a worker, given its number, its replicas, and the clock's reading at virtual time 0
     final_states:  a row for each leader, once the workers have been shut down

@@ -1,1 +1,1 @@
-"""``fthsdp run``: a training program on mock GPUs, in forked processes, under faults (docs/rehearse.md)."""
+"""Implements ``fthsdp run``, which runs a training script on mock GPUs with faults (docs/rehearse.md)."""

@@ -1,8 +1,8 @@
 """Lets the runtime's FTAR back end run on mock GPUs (docs/rehearse.md).
 
 The communicator, the polling loop, the flags, the slots and nixl's one-sided writes are those of a real job.
-Two things below them differ. A thread does the kernel's work, from the same queue and flags. And nixl is
-told that the slots are host memory, which the memory of a mock GPU is.
+There are two differences. A CPU thread replaces the GPU kernel, and uses the same queue and flags. And the
+slots are registered with nixl as host memory, since that is what backs a mock GPU.
 """
 
 from __future__ import annotations

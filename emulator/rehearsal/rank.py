@@ -1,4 +1,4 @@
-"""The hook of a rehearsal (``ftruntime.launch.hook``): it gives mock GPUs to ranks and to their children.
+"""The start-up hook (``ftruntime.launch.hook``) that installs mock GPUs in ranks and their subprocesses.
 
 A child process imports this module while it is still importing torch, perhaps on behalf of the ``Trainer``.
 So the runtime's modules that need torch are imported late.

@@ -42,7 +42,7 @@ class Usage(msgspec.Struct, tag=True):
 
 
 class RealPart(msgspec.Struct, tag=True):
-    """A part of the runtime that ran as it would on a cluster."""
+    """Reports a component of the runtime that was not mocked, and so ran as it would on a cluster."""
 
     part: str
 

@@ -155,7 +155,7 @@ def substitutes(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[Substit
 
 
 def parts(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
-    """Yield the lines that list each part as real or substituted."""
+    """Yield the summary lines that say which components ran for real and which were mocked."""
     if reports:
         yield f"real: {', '.join(real_parts(rehearsal, reports))}"
         yield from (f"substituted: {each.part}: {each.instead}" for each in substitutes(rehearsal, reports))

@@ -1,6 +1,7 @@
 """Checks before a run that the limit of open files is high enough.
 
-Afterwards is too late: gloo accepts connections in a thread of its own, and ends the process when it can not.
+The error cannot be caught later: gloo accepts connections in its own thread, and aborts the process if that
+fails.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """trace.perfetto.json: the run as tracks that Perfetto (ui.perfetto.dev) or chrome://tracing draw.
 
 Written in the Chrome trace-event format, as a stream: spans and instants go to disk as they come, in any
-order. A replica is a process, so that its track opens and closes as one; what it does at the same time
-goes to different lanes in it, for slices of one lane must not overlap. Times are virtual, in microseconds.
-Source: "Trace Event Format", the JSON object form with complete (X), instant (i) and metadata (M) events.
+order. Each replica is shown as a process, so that its rows collapse together. Its concurrent spans go to
+different rows, because spans in one row must not overlap. Times are virtual, in microseconds. Source: "Trace
+Event Format", the JSON object form with complete (X), instant (i) and metadata (M) events.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class TraceWriter:
         self._put({**event, "dur": max(0.0, _us(end) - _us(start)), "args": dict(args or {})})
 
     def instant(self, replica: int, name: str, time: float, args: Mapping[str, Any]) -> None:
-        """Write that ``name`` happened at ``time``. ``replica`` is JOB for what belongs to none."""
+        """Write an instant event ``name`` at ``time``. For a job-wide event, ``replica`` is ``JOB``."""
         event = {"ph": "i", "name": name, **_track(replica, 0), "ts": _us(time), "s": "p"}
         self._put({**event, "args": dict(args)})
 

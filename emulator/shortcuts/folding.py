@@ -63,7 +63,7 @@ class Folds:
         self._repeated = dict(seats)
 
     def begin(self) -> None:
-        """Choose the first representatives. Call it before any process is started."""
+        """Choose one position to run for each group of identical ones. Call it before any process starts."""
         self._sit(0, self._positions(0), [])
 
     def meta(self) -> dict[str, object]:

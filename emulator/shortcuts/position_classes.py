@@ -96,7 +96,7 @@ class Seating:
 
     @cached_property
     def sizes(self) -> list[int]:
-        """The class size of each representative, in the order of ``positions``."""
+        """How many positions each emulated position represents, in the order of ``positions``."""
         return [self.counts[position] for position in self.positions]
 
     def alone(self, position: Position) -> bool:

@@ -1,7 +1,6 @@
 """Worker 0's management of the other workers: start, rendezvous and shutdown.
 
-Whatever ends a run, no process stays behind: the others end by themselves when they lose worker 0, and are
-ended when they do not.
+No process outlives a run. The other workers exit when they lose worker 0, and are killed if they do not.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Ports for processes that are yet to be started."""
+"""Finds a free port for a server that has not started yet."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which worker runs which positions in virtual time.
+"""Assigns the positions of a job's ranks to the emulator's worker processes.
 
 A worker has the same positions of all replicas, so that rings, taps and fetches stay inside it; only messages
 in a replica's tree cross between workers. Whole subtrees go to one worker, so that few edges of the tree are
