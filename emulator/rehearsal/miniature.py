@@ -1,8 +1,9 @@
 """A small stand-in that replicas exchange when a model is too large for mock GPUs to store its values.
 
 The Trainer still collects gradients and runs the optimizer at full size. The driver sums, applies, transfers,
-saves and checks only a few numbers for each bucket, whose gradients are derived from the step's samples.
-Summed metrics and non-tensor state, such as a scheduler's, are exchanged unchanged.
+saves and checks only a few numbers for each bucket, whose gradients are derived from the step's samples. The
+other values that replicas sum (``Totals``) and non-tensor state, such as a scheduler's, are exchanged
+unchanged.
 """
 
 from __future__ import annotations
