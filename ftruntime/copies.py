@@ -47,7 +47,8 @@ _handles: list[Any] = []
 
 
 def refuse_copies() -> None:
-    """In a launch of several replicas, watch this rank's optimizers until the script creates its job."""
+    """If several replicas were launched, install optimizer hooks that stop a script which trains without
+    joining the job, since each replica would then train an independent copy of the model."""
     if os.environ.get("FTHSDP_REPLICAS", "1") != "1":
         when_imported("torch.optim.optimizer", _watch_steps)
 
@@ -63,8 +64,9 @@ def _watch_steps() -> None:
 
 
 class FirstStep:
-    """A hook before optimizer steps. It raises SystemExit at the first step that trains, unless the script's
-    source has one of ``JOINERS``. A step from one of ``STOCK_LOOPS`` is always refused."""
+    """An optimizer pre-step hook that raises SystemExit if a script trains without joining the job. It only
+    warns if the source has a name such as ``Trainer`` (``JOINERS``), by which the script may join later. A
+    step from the unadapted trainer of torchtitan or transformers always raises."""
 
     _may_join = False
 
@@ -102,7 +104,8 @@ def _callers() -> Iterator[str]:
 
 
 def _joiners_in_script() -> set[str]:
-    """Return the names in ``JOINERS`` that the main module uses, or that another module imports or uses."""
+    """Return the API names that join a job (``JOINERS``, such as ``Trainer``) which the main module uses, or
+    which another module imports or uses."""
     found = set()
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] not in NOT_THE_SCRIPTS and isinstance(module, ModuleType):
@@ -125,7 +128,8 @@ def _source(module: ModuleType) -> str:
 
 
 def joiners_in(tree: ast.AST, imports_count: bool) -> set[str]:
-    """Return the ``JOINERS`` that ``tree`` imports from fthsdp and, unless ``imports_count``, also uses."""
+    """Return the API names that join a job, such as ``Trainer``, which ``tree`` imports from fthsdp and uses.
+    With ``imports_count``, an unused import is enough."""
     nodes = list(ast.walk(tree))
     imported: dict[str, str] = {}  # by its name in the tree, each thing's own name
     for node in nodes:

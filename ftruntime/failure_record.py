@@ -54,7 +54,7 @@ def write_failure(record: FailureRecord) -> None:
 
 
 def withdraw_failure() -> None:
-    """Take back the record of a hang that has ended by itself."""
+    """Delete this rank's failure file, because the hang that it reported has ended by itself."""
     if path := os.environ.get(VARIABLE):
         take_failure(Path(path))
 

@@ -1,10 +1,10 @@
-"""Version numbers of stored formats, and messages that refuse a format that is too new.
+"""Checks the format version of stored files, and builds the error messages for a version that is too new.
 
 A file without a number has format 1, because the first release numbered few of its files. A change to a
 file's meaning needs a higher number, and lower numbers must stay readable. A new kind of entry in a journal
-needs none: every release refuses a kind that it does not know, by name. JSON has the number under a key.
-From format 2 on, a block log begins with ``header(number)``, which the first release reads as a block of
-impossible length.
+needs none: every release refuses a kind that it does not know, by name. JSON has the number under a key. From
+format 2 on, a binary log of length-prefixed blocks begins with ``header(number)``, which the first release
+reads as a block of impossible length.
 """
 
 from __future__ import annotations
@@ -45,12 +45,12 @@ def refusal_of_json(content: bytes, known: int, key: str = "format") -> str:
 
 
 def header(number: int) -> bytes:
-    """Return the bytes with which a block log of format ``number`` begins."""
+    """Return the first bytes of a binary log file, which give its format version ``number``."""
     return _HEADER.pack(MARK, number)
 
 
 def refusal_of_blocks(start: bytes, known: int) -> str:
-    """Return why the format of the block log that begins with ``start`` cannot be read, or "" if it can."""
+    """Check the format version in ``start``, a binary log's first bytes. Return an error message, or ""."""
     if len(start) < HEADER_BYTES or not start.startswith(MARK):
         return ""
     return refusal(_HEADER.unpack_from(start)[1], known)

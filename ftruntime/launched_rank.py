@@ -1,4 +1,4 @@
-"""What a launcher adds to the process of each rank before its script runs.
+"""Sets up a launched rank's process before the training script runs.
 
 This module imports neither torch nor numpy, because a script may set variables before it does.
 """

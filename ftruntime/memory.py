@@ -2,7 +2,7 @@
 
 A block returns to the pool when its last view is gone, including views in queued frames and in other threads.
 So memory is never overwritten while it is read. In particular, a chunk of an abandoned round cannot change
-while it is being sent (!).
+while it is being sent.
 """
 
 from __future__ import annotations
@@ -87,8 +87,8 @@ class Pool:
             self._idle = {size: len(blocks) for size, blocks in list(self._free.items())}
 
     def retire(self, view: Bytes) -> None:
-        """Unmap the block of a ``retirable`` view when its last view is gone, and do not hand it out again.
-        Anything that still refers to the block's pages, such as a socket, then sees them unchanged."""
+        """Unmap the block behind the ``retirable`` ``view`` once its last view is gone, instead of reusing
+        it. Anything that still refers to the block's pages, such as a socket, then sees them unchanged."""
         give_back = _give_back_of(view)
         if give_back is not None and (detached := give_back.detach()) is not None:
             with self._lock:
@@ -104,7 +104,7 @@ class Pool:
 
 
 def retirable(view: Bytes) -> bool:
-    """Whether ``view`` lies in a pool's block that is mapped by itself, as ``Pool.retire`` requires."""
+    """Return whether ``view`` is in a pool block with its own memory mapping, as ``Pool.retire`` needs."""
     return _give_back_of(view) is not None
 
 
@@ -117,7 +117,7 @@ def _give_back_of(view: Bytes) -> weakref.finalize[Any, Any] | None:
 
 def _fresh(size: int) -> Block:
     """Allocate a block of ``size`` bytes. A large one is mapped, so that the thread that writes it faults its
-    pages in. A bytearray is zeroed under the GIL, which takes most of a second for a gigabyte (!)."""
+    pages in. A bytearray is zeroed under the GIL, which takes most of a second for a gigabyte."""
     return bytearray(size) if size < MAPPED else mapped(size)
 
 

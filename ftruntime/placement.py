@@ -29,10 +29,10 @@ class Host(NamedTuple):
 
 
 def place_replica(seats: Sequence[Host | None], free: Sequence[Host]) -> list[Host | None]:
-    """Return the host for each seat of a replica's next life, or None where no host is left.
+    """Choose the hosts for a replica's next start, in rank order, with None where no host is left.
 
     seats:  the hosts of its last life in the order of their ranks; one that is not in ``free`` has left
-    free:   all hosts that it can have, also its own. Among equals the earlier one is taken
+    free:   all available hosts, including the replica's own. Ties go to the earlier host
     """
     seated = {host.name for host in seats if host is not None}
     usable = _least_flawed(free, len(seats), seated)
@@ -74,12 +74,12 @@ def lay_out(replicas: int, buildings: int) -> tuple[int, ...]:
 
 
 def is_scattered(hosts: Iterable[Host | None]) -> bool:
-    """Return whether the hosts stand in different places."""
+    """Return whether the hosts differ in their network location, such as their rack or building."""
     return len({host.place for host in hosts if host is not None}) > 1
 
 
 def _least_flawed(free: Sequence[Host], count: int, seated: set[str]) -> list[Host]:
-    """Return all hosts without a flaw, and as many others as it takes to have ``count``."""
+    """Return all healthy hosts in ``free``, plus the least faulty others if needed to reach ``count``."""
     ranked = sorted(free, key=lambda host: (host.flaw, host.flaw > 0 and host.name not in seated))
     return ranked[: max(count, sum(not host.flaw for host in free))]
 
@@ -93,7 +93,8 @@ def _by_domain(hosts: Iterable[Host]) -> dict[Place, deque[Host]]:
 
 
 def _smallest_domain(hosts: list[Host], count: int, seated: set[str]) -> Sequence[Host]:
-    """Return the hosts of the smallest domain with at least ``count`` hosts, or all if there is none."""
+    """Return the hosts of the smallest network domain (rack, building ...) that has at least ``count`` hosts,
+    or all ``hosts`` if no domain has that many."""
     domains = _by_domain(hosts)
 
     def merit(place: Place) -> tuple[int, int, int]:

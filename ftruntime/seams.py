@@ -30,7 +30,7 @@ Ranges = tuple[SampleRange, ...]
 
 
 class Corpus(NamedTuple):
-    """The data of a rank's sample ranges: a 64-bit digest of the tokens, and the tokens on demand."""
+    """Holds the tokens of a rank's samples, as a 64-bit digest and a function that returns their bytes."""
 
     digest: int
     tokens: Callable[[], bytes]
@@ -77,7 +77,8 @@ class Device(Protocol):
         """Return a 64-bit hash of the state, which is equal exactly when the states are."""
 
     def can_reuse(self, ranges: Ranges) -> bool:
-        """Whether gradients of ``ranges`` on the current state are retained."""
+        """Return whether gradients of the sample ``ranges``, computed on the current state, are still
+        kept."""
 
     def launch(self, ranges: Ranges, corpus: Corpus, reuse: bool, now: float) -> Launched:
         """Allocate memory, and start the forward and backward pass on the samples in ``ranges``."""
@@ -100,7 +101,8 @@ class Device(Protocol):
         """Allocate and return the buffer in which a learner gets the sums from ring member ``index``."""
 
     def measure(self, round: Round) -> tuple[float, ...]:
-        """Return the scalars, such as the squared norm of the sums, that go with the vote on ``round``."""
+        """Return the statistics, such as the summed gradient's squared norm, that the rank sends with its
+        vote on whether to commit ``round``."""
 
     def apply(
         self,
@@ -111,7 +113,7 @@ class Device(Protocol):
         scalars: Sequence[float],
         now: float,
     ) -> float:
-        """Run the optimizer step from the sums of ``round``, and return the time at which it ends."""
+        """Run the optimizer step on the summed gradients of ``round``, and return its end time."""
 
     def drop(self, round: Round) -> None:
         """Free the buffer of ``round``, if there is one."""
@@ -120,13 +122,14 @@ class Device(Protocol):
         """Allocate host memory and copy the state there. Returns the time at which the copy is complete."""
 
     def release(self, lineage: Lineage) -> None:
-        """Free a frozen copy, if there is one."""
+        """Free the host copy of the state ``lineage`` that ``freeze`` made, if there is one."""
 
     def range_data(self, lineage: Lineage, index: int) -> Any:
-        """Return range ``index`` of a frozen copy with its checksum, or None if there is no such copy."""
+        """Return piece ``index`` of the state's host copy (``freeze``) with its checksum, or None if the copy
+        does not exist."""
 
     def intact(self, index: int, data: Any) -> bool:
-        """Whether a received range matches its checksum."""
+        """Return whether a piece of state received from a donor matches its checksum."""
 
     def stage(self, lineage: Lineage, index: int, data: Any) -> None:
         """Allocate memory for a range of a fetched state that has arrived, and keep it for ``install``."""
@@ -138,7 +141,7 @@ class Device(Protocol):
         """Allocate memory for a whole ``state`` from a checkpoint, and keep it for ``install``."""
 
     def install(self, step: Step, lineage: Lineage, now: float) -> float:
-        """Replace the current state with the staged one."""
+        """Replace the training state with the one that was fetched from donors or read from a checkpoint."""
 
     def snapshot(self) -> Any:
         """Return the current state, to be written to a checkpoint."""
@@ -182,9 +185,10 @@ class Summing(NamedTuple):
 
 
 class Failure(Exception):
-    """This rank cannot complete a round. ``report`` has the error class, the reason and the accused replicas.
+    """Raised when this rank cannot complete an all-reduce. ``report`` has the error class, the reason and the
+    replicas that it blames.
 
-    whole:  this rank has all sums nonetheless, and another member may rely on that (!)
+    whole:  whether this rank has the complete result anyway. Another member may rely on this copy
     """
 
     def __init__(self, report: ErrorReport) -> None:
@@ -208,8 +212,9 @@ class AllReduce(Protocol):
         """Register the connection details of ``peer``. Raises Failure if they are unusable."""
 
     def all_reduce(self, wanted: Summing) -> None:
-        """Sum the gradients of all members. Returns once this rank and a second member have all sums (!).
-        Raises Failure, after which the next round may begin."""
+        """Sum the gradients of all ring members. Return only once this rank and at least one other member
+        hold the complete result, so that it survives the loss of either. Raises Failure, after which the next
+        round may begin."""
 
     def close(self) -> None:
         """Release all resources."""

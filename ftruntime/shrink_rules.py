@@ -1,4 +1,5 @@
-"""How a replica may shrink: its ``Trainer`` writes that down, and its launcher reads it (docs/shrink.md)."""
+"""Stores the rules by which a replica may continue on fewer GPUs. The ``Trainer`` writes them to a file, and
+the launcher reads them (docs/shrink.md)."""
 
 from __future__ import annotations
 

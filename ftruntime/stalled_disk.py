@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class DiskCalls:
-    """Makes calls to one disk in order, on other threads.
+    """Runs the file operations of one disk in order on other threads, so a stall cannot block the caller.
 
     The caller waits for each only briefly, and not at all while an earlier one is overdue. Both methods then
     raise TimeoutError, which callers treat like a full disk.
