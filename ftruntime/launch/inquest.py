@@ -27,7 +27,7 @@ SELF_INFLICTED = (-signal.SIGABRT, -signal.SIGSEGV)
 
 
 class Inquest:
-    """Examines the newest life of each replica. Its arguments are those of ``Launcher``."""
+    """Diagnoses why a replica's processes have failed. Its arguments are those of ``Launcher``."""
 
     def __init__(
         self,
@@ -59,8 +59,8 @@ class Inquest:
     def life_end(
         self, replica: Replica, failed: Statuses, lost: Statuses, head: Head | None, joined: bool
     ) -> LifeEnd:
-        """Build the ``LifeEnd`` of a failed replica from the exit of one of its ``failed`` ranks. Prefer a
-        rank that has ``lost`` its GPU, then one that crashed, then one that asked to be restarted."""
+        """Summarise why a replica failed, from the exit of one of its ``failed`` ranks. Prefer a rank that
+        has ``lost`` its GPU, then one that crashed, then one that asked to be restarted."""
         position, status = min((lost or failed).items(), key=lambda found: found[1] == AGAIN)
         error = self._error(replica, position)
         reason = f"rank {position} {describe_exit(status)}"
@@ -102,7 +102,8 @@ class Inquest:
 
 
 def _may_repeat(status: int, joined: bool, job_is_over: bool) -> bool:
-    """Return whether an exit ``status`` without a failure record is the script's doing, and so may recur.
+    """Return whether a rank's exit ``status`` suggests a bug in the script, which a restart may hit again.
+    This is used for ranks that wrote no failure record.
 
     A signal does not count while the job trains, since it may come from the hardware. After the last step it
     can count, or a library that crashes at Python's shutdown would have the replica restarted for ever.

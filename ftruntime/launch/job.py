@@ -303,8 +303,8 @@ class LaunchedJob:
         return [replica for replica in replicas if self._launcher.state(replica) is ProcessState.AWAY]
 
     def _absent(self) -> list[Replica]:
-        """Return the replicas that were given up or, with ``min_replicas``, lack hosts. The others must not
-        wait for them at the job's start, rollback or end."""
+        """Return the replicas that will not be restarted or, with ``min_replicas``, lack hosts. The others
+        must not wait for them at the job's start, rollback or end."""
         absent = self._given_up()
         if self._pool is not None and self._options.min_replicas:  # only then is it usual to lack hosts
             absent += sorted(self._pool.without_hosts)
@@ -366,7 +366,7 @@ class LaunchedJob:
             self._pool.finish(0 if self._succeeded() else 1, self._loop.stop)
 
     def _failures(self) -> list[str]:
-        """Say why replicas were given up, in one line for all that share a reason."""
+        """Describe why the launcher stopped restarting replicas, in one line for each distinct reason."""
         if self._states() == {ProcessState.DONE} and self._never_joined():
             page = "docs/train.md in fthsdp's sources"
             return [f"warning: the script made no fthsdp.Trainer, so replicas shared nothing ({page})"]
@@ -402,7 +402,8 @@ class LaunchedJob:
 
 
 def _reach_checkpoints(options: Options) -> Path:
-    """Choose and test the checkpoint location. A mount gets a deadline here; object stores have their own."""
+    """Choose the checkpoint location, test it and return it. Raises ConfigError if a file system does not
+    answer in time; object stores have their own timeouts."""
     choose = partial(choose_checkpoints, options.folder, options.checkpoints, options.command)
     place = location(options.checkpoints) if options.checkpoints else checkpoints_of(options.folder)
     if is_url(place):

@@ -192,7 +192,7 @@ class Launcher:
         return int(path.read_text()) if path.exists() else 0
 
     def _count(self, replica: _Replica) -> None:
-        """Record the life on disk before it begins, so that no two lives get one number."""
+        """Write the replica's start count to disk before it starts, so that no two lives share a number."""
         lives = replica.life + 1
 
         def write() -> None:
@@ -272,7 +272,8 @@ class Launcher:
         self._loop.after(RETRY_S, lambda: self._start(replica) if replica.life == life else None)
 
     def revive(self, number: Replica) -> str:
-        """Start a replica that was given up, and forget its failures. Returns "", or why that is refused."""
+        """Restart a replica that the launcher had abandoned, and reset its failure counts. Return "" on
+        success, or else the reason why it cannot be restarted."""
         replica = self._replicas.get(number)
         if replica is None:
             return f"the job has no replica {number}"
@@ -307,7 +308,7 @@ class Launcher:
         replica.running.add(position)
 
     def _grow(self, loss: GpuLoss) -> None:
-        """Tell a shrunk replica to restart if it can have more ranks now."""
+        """Tell a replica that runs on fewer GPUs to restart, if more are available now."""
         self._loop.after(GROW_S, partial(self._grow, loss))
         supervisor = self._supervisor
         for number, replica in self._replicas.items():
@@ -349,7 +350,8 @@ class Launcher:
             self._ended(replica)
 
     def _ended(self, replica: _Replica) -> None:
-        """Fail the life if a rank has exited with an error, and wind it up once all its ranks are gone."""
+        """Handle the exits of a replica's ranks: kill the rest if one has failed, and clean up once all have
+        exited."""
         failed = {p: status for p, x in replica.processes.items() if (status := x.poll())}
         if failed and replica.state is ProcessState.RUNNING:
             replica.failed = failed
@@ -358,7 +360,7 @@ class Launcher:
             self._leave(replica)
 
     def _diagnose(self, replica: _Replica) -> LifeEnd:
-        """Log the crashes among the ranks that have failed, and describe the most telling failure."""
+        """Log the crashes of the replica's ranks, and return a ``LifeEnd`` that says why it failed."""
         number = replica.number
         incarnation = self.incarnation(number)
         for position, status in replica.failed.items():
@@ -372,7 +374,8 @@ class Launcher:
         return end
 
     def _fail(self, replica: _Replica, end: LifeEnd) -> None:
-        """End the present life by killing what is left of it. ``_leave`` follows when all of it is gone."""
+        """Report the replica's failure to the supervisor, and kill its remaining processes. ``_leave`` runs
+        once they have all exited."""
         for number in self._replicas:  # the verdict also depends on whether the others have joined
             if self.incarnation(number):
                 self._supervisor.registered(number)
@@ -427,7 +430,8 @@ class Launcher:
         self._state_changed(replica)
 
     def _charge(self, replica: _Replica, verdict: Verdict) -> Verdict:
-        """Blame a host for a failed life, and return ``verdict`` with the best reason that is known now."""
+        """Record a replica's failure against the hosts that caused it. Return the restart decision
+        ``verdict``, with a more precise reason if the diagnosis found one."""
         number = replica.number
         incarnation = self.incarnation(number)
         found = self._inquest.charge(number, replica.processes, replica.failed, joined=bool(incarnation))
@@ -480,7 +484,8 @@ class Launcher:
             self._client.publish(spares_report(*spares))
 
     def give_notice(self) -> None:
-        """Ask every replica to save its state if no other has it, and to exit. ``close`` kills the rest."""
+        """Send SIGTERM to all ranks, so that each replica exits, after saving its state if no other has it.
+        ``close`` kills the processes that remain."""
         self.noticed = True
         for replica in self._replicas.values():
             for process in replica.processes.values():
@@ -521,7 +526,7 @@ class Launcher:
                 self._replicas[number].leaves = True
 
     def _follow_orders(self, before: Head, head: Head) -> None:
-        """Act on the operator's new orders in ``head`` to stop the job or revive replicas."""
+        """Carry out new operator commands in ``head``: stop the job, or restart abandoned replicas."""
         if head.steering.goal is not None and head.until != before.until:
             say(f"the job was told to stop after step {head.until}")
         if head.steering.revive is not None and head.steering.revive != before.steering.revive:
@@ -551,7 +556,8 @@ class Launcher:
             replica.hang_timer = self._loop.after(self._hang_s, partial(self._frozen, replica, replica.life))
 
     def _end_late_lives(self) -> None:
-        """Kill the lives that hang before they join. Without the store it is not known who has joined."""
+        """Kill the replicas that have missed their deadline for joining the job. Do nothing while the store
+        is unreachable, because only it knows which have joined."""
         self._loop.after(self._deadlines.interval_s, self._end_late_lives)
         for number in self._deadlines.awaited() if self._client.up and not self.noticed else ():
             if reason := self._deadlines.look(number, self._hosts.computes(number)):

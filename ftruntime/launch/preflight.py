@@ -79,8 +79,8 @@ def leaders_answer(store: Where, token: bytes, job: str) -> bool:
 
 
 def refuse_second(store: Where, token: bytes, job: str, only: Replica | None = None) -> None:
-    """Raise ConfigError if leaders of the job, or of replica ``only``, keep answering, because new lives
-    would fence those healthy replicas. An unreachable store is no error."""
+    """Raise ConfigError if the job, or its replica ``only``, is already running, which shows in leaders that
+    keep answering. A second launch would evict those healthy replicas. An unreachable store is no error."""
     deadline = time.monotonic() + LEAVING_S
     while found := _LeaderSearch(store, token, job, only).found:
         if time.monotonic() >= deadline:

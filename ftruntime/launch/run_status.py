@@ -38,8 +38,8 @@ class RunStatus:
         self._connection()
 
     def read(self) -> dict[str, Any]:
-        """Return the status now. It has "problem" if the store did not answer. Raises Unreachable if there
-        are no files to read instead."""
+        """Return the job's current status. If the store does not answer, read the run's files instead and add
+        the key "problem". Raises Unreachable if there are no such files."""
         try:
             at = self._connection()
             if at is None:
@@ -105,8 +105,8 @@ def _notice_silence(found: dict[str, Any]) -> None:
 
 
 def _how_it_ended(view: View, reports: Iterable[Report]) -> str:
-    """Return "stopped" for a job that has saved its state on a notice, "ended" for one whose script has left
-    its loop and exited well, and otherwise "dead"."""
+    """Classify a job that no longer runs: "stopped" if it saved its state when asked to terminate, "ended" if
+    all its replicas exited successfully, and otherwise "dead"."""
     head = view.head
     if head is None:
         return DEAD

@@ -1,10 +1,10 @@
 """Records each host's failures and exclusion in the run's folder, so that they outlive nodes and launchers.
 
-    excluded by  when                                  until it is admitted, or
+    excluded by  when                                  until an operator readmits it, or
     -----------  ------------------------------------  -----------------------------------------
     hardware     a rank reports a broken GPU           its check has failed, and then passes
     failures     a replica keeps failing only there    ``fthsdp node`` is started there again
-    check        its check command fails               that passes
+    check        its check command fails               the check passes
     operator     ``fthsdp tell`` says so
 
 Each host with a failure has one file. The launcher and ``fthsdp tell`` both write them.
@@ -42,7 +42,7 @@ RETURNS: Final = {
 
 
 class HostRecord(msgspec.Struct, frozen=True):
-    """The failures that were charged to one host, and whether it is used.
+    """Records the failures blamed on one host, and whether the host is excluded from the job.
 
     node:       the name of the ``fthsdp node`` process that ran on the host when the record last changed
     failed_at:  the Unix time of the last failure, which ``cause`` describes
@@ -64,8 +64,8 @@ CLEAN: Final = HostRecord()
 
 
 class HostRecords:
-    """The records of the run in ``folder``, as they were at the last ``refresh``. A launcher must go on when
-    the disk is full or stalls, so only ``write`` raises errors or waits for long."""
+    """Reads, caches and writes each host's failure history in the run's ``folder``; ``refresh`` reloads it. A
+    launcher must survive a full or stalled disk, so only ``write`` raises errors or waits for long."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder / FOLDER
@@ -83,13 +83,14 @@ class HostRecords:
             self._take(RUN_FOLDER.unless_stalled(partial(self._read_changed, *hosts)))
 
     def write(self, host: str, **changes: object) -> None:
-        """Change the record of ``host`` for an operator, and wait until it is stored. Raises OSError."""
+        """Apply an operator's ``changes`` to a host's record, and wait for the write. Raises OSError."""
         self._take(self._read_changed(host))
         self.all[host] = replace(self[host], **changes)
         self._store(host, self.all[host])
 
     def note(self, host: str, **changes: object) -> None:
-        """Change the record of ``host`` for a launcher. A full or stalled disk only prints a warning."""
+        """Apply the launcher's ``changes`` to a host's record. A full or stalled disk only gives a
+        warning."""
         self.refresh(host)
         self.all[host] = replace(self[host], **changes)
         try:
@@ -98,7 +99,7 @@ class HostRecords:
             say(f"the record of host {host} may end with this launcher: {error}")
 
     def failed(self, host: str, node: str, cause: str, suspect: bool) -> None:
-        """Count a failure against ``host``. A ``suspect`` mark stays until the host is admitted again."""
+        """Count a failure against ``host``. A ``suspect`` host is chosen last until it is readmitted."""
         self.refresh(host)
         before = self[host]
         self.note(

@@ -108,8 +108,8 @@ class Node:
         self._heartbeat()
 
     def give_notice(self, insists: bool = False) -> None:
-        """Send SIGTERM to the ranks so that their replica leaves the job in good order, then exit. If the
-        sender of the signal ``insists``, exit at once."""
+        """Send SIGTERM to the ranks so that their replica leaves the job gracefully, then exit. With
+        ``insists``, as after a second Ctrl-C, exit at once."""
         if insists or not self._alive:
             self._loop.stop()
             return
@@ -221,8 +221,8 @@ class Node:
         self._signal(order)
 
     def _take_assignment(self) -> None:
-        """Run the host's health check, and start the ranks of the launcher's newest order. That order may
-        have changed while this call was pending."""
+        """Run the host's health check, and start the ranks that the launcher has most recently assigned to
+        it. The assignment may have changed while this call was pending."""
         order = self._order
         if order is None or order.assignment == self._assignment or self._alive:
             return

@@ -45,7 +45,8 @@ class Assignment(msgspec.Struct, frozen=True):
 
 
 class RankExit(msgspec.Struct, frozen=True):
-    """A rank's exit status, last error, failure record and note on a slow start (``blame.RankEnd``)."""
+    """Tells the launcher how a rank ended: its exit status, last printed error and failure record, and what
+    it was doing if its start was slow (``blame.RankEnd``)."""
 
     position: Position
     status: int

@@ -2,10 +2,10 @@
 
     event                                 reaction
     ------------------------------------  -------------------------------------------------------------
-    a failure is charged to a rank        its host's record notes it, and its seat goes to a spare
+    a failure is blamed on a rank         it is recorded against the host, which a spare replaces
     a rank fails while a node is gone     the ranks of that node count as the first to fail
-    a host is excluded                    it gets no ranks, and a replica that runs there gets a notice
-    a node is given notice                all ranks of its replica get the notice
+    a host is excluded                    it gets no ranks, and a replica that runs there gets SIGTERM
+    a node receives SIGTERM               all ranks of its replica get SIGTERM
     killed ranks do not end               they count as gone, and their node is not used until they are
     a node is silent                      its ranks count as gone if a spare was reachable all the while:
                                           a launcher that is itself cut off must not restart the job
@@ -230,7 +230,8 @@ class NodePool:
         return self._part(replica, position).node
 
     def charge(self, replica: Replica, charge: Charge, reason: str) -> None:
-        """Record a failure against the hosts of ``charge``, so that spares replace them in the next life."""
+        """Record a failure against the hosts that ``charge`` blames, so spares replace them at the
+        restart."""
         parts = {self._part(replica, position): position for position in charge.positions}
         # One broken link is reported at both of its ends, so several hosts are only suspects.
         is_proved = charge.cause == "hardware" and len(parts) == 1
@@ -274,7 +275,7 @@ class NodePool:
     # -- assignments ---------------------------------------------------------------------------
 
     def _assign(self, replica: Replica, life: int, lowest: Position) -> None:
-        """Order the reserved nodes to run a life. The node of its ``lowest`` rank serves the TCPStore."""
+        """Tell the reserved nodes to start ``replica``. The node of rank ``lowest`` serves the TCPStore."""
         nodes = {index: self._nodes[seat.name] for index, seat in enumerate(self._reserved) if seat}
         self._reserved = []
         count = self._job.local_ranks
@@ -295,7 +296,7 @@ class NodePool:
         ]
 
     def _choose(self, replica: Replica, lost: frozenset[str]) -> list[Host | None]:
-        """Return the node for each part of the next life of ``replica``, or None where none is left.
+        """Choose the nodes for the next start of ``replica``, in rank order, with None where none is left.
 
         Nodes with lost GPUs are the last choice, and suspect hosts the last but one. Among equal nodes, the
         hosts on which a rank failed most recently come last.
@@ -541,7 +542,8 @@ class NodePool:
 
 
 def _gpu(node: str, index: int) -> str:
-    """Return the name of a node's GPU. A restarted node has a new name, so its GPUs count as repaired."""
+    """Return an identifier for GPU ``index`` of ``node``. It changes when the node's agent is restarted, so
+    GPUs that were recorded as lost then count as repaired."""
     return f"{node.replace('/', '-')}-gpu{index}"
 
 

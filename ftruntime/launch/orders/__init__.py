@@ -1,1 +1,1 @@
-"""Carries an operator's orders to a job."""
+"""Delivers an operator's commands (``fthsdp tell``), such as save, stop or roll back, to a job."""

@@ -33,7 +33,7 @@ class EarlierStop:
         loop.soon(self._read)
 
     def when_lifted(self, then: Callable[[], object]) -> None:
-        """Call ``then`` once the store has shown that no earlier stop is in force."""
+        """Call ``then`` once the store confirms that no stop command from an earlier launch is in force."""
         if self._is_lifted:
             then()
         else:

@@ -1,4 +1,5 @@
-"""Writes an operator's order into a job's head, through the store's server or else through its folder."""
+"""Writes an operator's command into a job's head: through the store's server or, if that is not running,
+directly into the store's files."""
 
 from __future__ import annotations
 
@@ -89,7 +90,8 @@ def current_head(at: Connect, folder: Path | None) -> tuple[Head, bool]:
 
 
 def change_head(at: Connect, folder: Path | None, order: Order) -> tuple[Head, bool]:
-    """Give ``order`` to the job, whose run is in ``folder`` if that is known.
+    """Apply the operator command ``order`` to the job's head. If the store's server is not running, edit the
+    store's files in the run's ``folder``, if that is given.
 
     Returns the new head, and whether the store is being served. Raises ConfigError, Unreachable and OSError.
     """

@@ -84,7 +84,8 @@ class Teller:
         self._loop.after(0.0 if self._wanted else SETTLED_S, self._stop_if_answered)
 
     def _record_reply(self, leader: RankEndpoint, refusal: str) -> None:
-        """Record a leader's first reply. A leader that leaves then disconnects, which is not a refusal."""
+        """Record a leader's first reply: "" if it accepted the request, or else why not. Later calls are
+        ignored, so that the disconnect of a leader that was told to leave does not count as a rejection."""
         if self._asked[leader.replica] is leader:
             self.answers.setdefault(leader.replica, refusal)
         self._stop_if_answered()

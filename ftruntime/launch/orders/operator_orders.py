@@ -1,4 +1,4 @@
-"""Carries out the orders of ``fthsdp tell`` that go through the head: checks each, writes it, and reports."""
+"""Implements the ``fthsdp tell`` commands that change the head: validates, writes and reports each one."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ REVIVE_S: Final = 10.0  # time for the launcher to act
 
 
 class OrderFailed(Exception):
-    """An order was valid, but the job cannot carry it out. The message says why."""
+    """Raised when an operator's command is valid but the job cannot carry it out. The message says why."""
 
 
 class Operator:
-    """Gives orders to the job whose store is ``at``, and prints what comes of each.
+    """Sends operator commands, such as save, to the job whose store is ``at``, and prints each outcome.
 
     The job's files are found in ``folder``, or else through the ``variables`` that its ranks have. Every
     method raises ConfigError, Unreachable, OrderFailed and OSError.
@@ -155,7 +155,8 @@ class Operator:
         return head
 
     def _give_and_withdraw(self, order: Order) -> Head:
-        """Give ``order``, and mark the checkpoints that it drops, so that no job continues from them."""
+        """Apply the operator command ``order`` to the head, and return the new head. Mark the checkpoints
+        that it removes as withdrawn, so that no job resumes from them."""
         before: tuple[Checkpoint, ...] = ()
 
         def noting(head: Head) -> Head:
@@ -194,7 +195,7 @@ class Operator:
             raise OrderFailed(f"the job is not running, so it cannot {what}")
 
     def _statuses(self, awaited: str) -> Iterator[dict[str, Any]]:
-        """Yield the job's status again and again, and say from time to time what is awaited."""
+        """Poll and yield the job's status for ever, with a periodic message "waiting for ``awaited``"."""
         remind_at = time.monotonic() + REMIND_S
         while True:
             found = look(self._at)

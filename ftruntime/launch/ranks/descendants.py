@@ -1,7 +1,8 @@
 """Finds and ends the processes that ranks have started, because a dead rank's child would keep its GPU.
 
 A child may change its parent, its session and its environment, so none of these identifies it. But it
-inherits its limits, and Linux does not enforce RLIMIT_LOCKS, so a random number there marks a family.
+inherits its limits, and Linux does not enforce RLIMIT_LOCKS, so a random number there tags a replica's
+processes.
 
 This file is also the program of the janitor, which ends all marked processes when the launcher is killed. So
 it imports only the standard library.
@@ -59,7 +60,8 @@ def janitor_command(first_mark: int) -> list[str]:
 
 
 def _janitor(parent: int, first_mark: int) -> None:
-    """Wait until ``parent`` has ended, and kill every process with one of its marks."""
+    """Wait until the process ``parent`` has ended, then kill the ranks that it has tagged with ``mark``, and
+    their descendants."""
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # schedulers signal all processes
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGHUP)
     while os.getppid() == parent:

@@ -1,4 +1,4 @@
-"""Owns all processes of the lives on this machine, from each rank to its last descendant."""
+"""Tracks the rank processes on this machine and all their descendants, so that none is left running."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ WORKING_SHARE: Final = 0.05  # of one core; the background threads of a waiting 
 
 
 class Families:
-    """Keeps track of one family for each replica: its ranks here, and whatever they have started."""
+    """Tracks and cleans up each replica's processes on this host: its ranks and all their descendants."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
@@ -35,7 +35,7 @@ class Families:
         self._janitor: subprocess.Popen[bytes] | None = None
 
     def add(self, replica: Replica, pid: int) -> None:
-        """Take charge of a rank that has just been started."""
+        """Start tracking the new rank process ``pid``, and its future descendants, as part of ``replica``."""
         descendants.mark(pid, self._first_mark + replica)
         self._sessions[replica].add(pid)
         self._last_look[replica] = self._loop.now(), {}
@@ -45,7 +45,7 @@ class Families:
                 self._janitor = subprocess.Popen(command, start_new_session=True)
 
     def computes(self, replica: Replica) -> bool:
-        """Return whether any process of ``replica`` has done more than wait since the last call."""
+        """Return whether any process of ``replica`` has used significant CPU time since the last call."""
         if replica not in self._sessions:
             return False
         then, before = self._last_look[replica]
@@ -80,7 +80,7 @@ class Families:
         look(POLL_S)
 
     def close(self) -> None:
-        """End all families. Their ranks should be gone already."""
+        """End the leftover processes of all replicas. The ranks themselves should have exited already."""
         began = time.monotonic()
         while left := [pid for replica in self._sessions for pid in self._find(replica)]:
             waited_s = time.monotonic() - began

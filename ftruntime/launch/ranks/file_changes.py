@@ -41,7 +41,7 @@ class FileChanges:
         _libc.inotify_rm_watch(self._descriptor, number)
 
     def arm(self) -> None:
-        """Discard the changes so far, and wait for the next."""
+        """Discard pending inotify events, and have the loop call ``changed`` at the next write to a file."""
         with contextlib.suppress(BlockingIOError):
             while os.read(self._descriptor, EVENTS_BYTES):
                 pass

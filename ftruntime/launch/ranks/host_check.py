@@ -61,7 +61,7 @@ class HostCheck:
         ThisMachine(self._loop).watch(process, lambda: self._ended(process, output, timer))
 
     def close(self) -> None:
-        """Kill the present run. It is not awaited, because it may hang in a driver."""
+        """Kill the running health check, without waiting for it, since it may hang in a device driver."""
         if self._process is not None:
             with contextlib.suppress(OSError):
                 os.killpg(self._process.pid, signal.SIGKILL)

@@ -169,7 +169,7 @@ class LocalRanks:
         return self._errors.last(rank_name(replica, position))
 
     def take_failure(self, replica: Replica, position: Position) -> FailureRecord | None:
-        """Return the record that a rank which has exited left of its failure, if any, and delete its file."""
+        """Read and delete the failure record that an exited rank wrote. Return None if it wrote none."""
         path = self._failure_files.get((replica, position))
         return None if path is None else take_failure(path)
 

@@ -16,7 +16,7 @@ from ftruntime.wire import Endpoint, Loop
 class MeetingPoint:
     """Serves the TCPStore for one life of one replica, at a free port of ``address``. Raises OSError.
 
-    It admits descendants of this process, and those of nodes that prove ``token``.
+    Only descendants of this process, or of a node agent that authenticates with ``token``, may connect.
     """
 
     def __init__(self, loop: Loop, address: str, token: bytes = b"") -> None:

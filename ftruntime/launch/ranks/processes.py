@@ -99,10 +99,10 @@ class ThisMachine:
         return ""
 
     def charge(self, replica: Replica, charge: Charge, reason: str) -> None:
-        """Do nothing: this machine is the only one."""
+        """Record no failure against a host, because a single machine has no spare to replace it."""
 
     def exclude(self, node: str, reason: str) -> None:
-        """Do nothing: this machine is the only one."""
+        """Exclude no node, because a single machine has no spare to replace it."""
 
     def nodes_of(self, replica: Replica) -> list[str]:
         return []

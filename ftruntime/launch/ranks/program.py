@@ -62,8 +62,8 @@ def library_of(statement: str) -> str:
 
 
 class LibraryImports:
-    """Finds the library imports of ``command`` and of its own modules, without running any of them. Installed
-    packages are searched only for changes of the environment, outside their functions.
+    """Finds, without running any code, which library imports of the script ``command`` and its own modules a
+    fork server can preload. In installed packages it looks only for module-level changes of the environment.
 
     statements:  the imports of ``libraries`` that may be run ahead of the program, in its order
     complete:    whether the program was searched to its end, so that later imports may be run ahead too
@@ -88,7 +88,8 @@ class LibraryImports:
         self.statements = list(dict.fromkeys(self._at_top + (self._in_functions if self.complete else [])))
 
     def _search_file(self, file: str, package: str, found: list[str] | None) -> None:
-        """Add the imports of libraries in ``file`` to ``found``, which is None for an installed package."""
+        """Scan ``file`` for environment changes, and append its library imports to ``found``. For a file of
+        an installed package, ``found`` is None and no imports are collected."""
         if file in self._seen or not self.complete:
             return
         self._seen.add(file)
@@ -129,8 +130,8 @@ class LibraryImports:
                 found.append(statement)
 
     def _is_library(self, name: str) -> bool:
-        """Return whether ``name`` is a library to import ahead, and is not hidden by a module of the
-        program's own, beside it or on PYTHONPATH."""
+        """Return whether ``name`` is one of the libraries to preload, and is not shadowed by a module beside
+        the script or on PYTHONPATH."""
         if name in ALWAYS_LIBRARIES or name not in LIBRARIES or name not in self._libraries:
             return name in self._libraries
         listed = os.environ.get("PYTHONPATH", "").split(os.pathsep)
@@ -138,7 +139,7 @@ class LibraryImports:
         return not any((f / name / "__init__.py").exists() or (f / f"{name}.py").exists() for f in folders)
 
     def _search_module(self, name: str, found: list[str] | None, is_program: bool = False) -> None:
-        """Search the module ``name`` and the packages that contain it."""
+        """Scan the module ``name`` and its parent packages for library imports and environment changes."""
         top = name.partition(".")[0]
         for spec in () if top in sys.stdlib_module_names else _specs(name, [str(self._home), *sys.path]):
             file = spec.origin or ""
@@ -183,7 +184,7 @@ def _in_source_order(tree: ast.AST) -> Iterator[tuple[ast.AST, bool]]:
 
 
 def _changes_environment(node: ast.AST) -> bool:
-    """Whether ``node`` changes something that an import may read."""
+    """Return whether the AST ``node`` changes state that imports may read, such as ``os.environ``."""
     key: ast.expr | None = None
     if isinstance(node, ast.Subscript | ast.Attribute | ast.Name) and not isinstance(node.ctx, ast.Load):
         key = node.slice if isinstance(node, ast.Subscript) else None

@@ -1,4 +1,4 @@
-"""Turns the signals with which users, terminals and schedulers end a job into a notice (docs/launch.md)."""
+"""Turns termination signals from users, terminals and schedulers into a graceful stop (docs/launch.md)."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ INTERRUPTS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
 def on_notice(loop: Loop, act: Callable[[bool], object]) -> None:
-    """Call ``act(insists)`` on the loop at each such signal.
+    """Install handlers that call ``act(insists)`` on ``loop`` at each termination signal, such as SIGTERM.
 
-    Only a second interrupt insists. A closing terminal sends SIGHUP twice, and a scheduler's SIGTERM may
-    follow its warning, and neither must cut the save short. Under ``nohup``, SIGHUP stays ignored.
+    ``insists`` asks for an immediate exit, and is true only from the second interrupt (Ctrl-C) on. A closing
+    terminal sends SIGHUP twice, and a scheduler's SIGTERM may follow its warning, and neither must cut the
+    save short. Under ``nohup``, SIGHUP stays ignored.
     """
     interrupts = 0
 

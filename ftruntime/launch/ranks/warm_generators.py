@@ -52,7 +52,8 @@ def noting_generators() -> Iterator[None]:
 
 
 def reseed() -> None:
-    """Seed the noted generators and the global ones anew. Python's global one does so itself in a fork."""
+    """Reseed, after a fork, the global random generators of numpy and torch, and those that
+    ``noting_generators`` recorded. Python's global generator reseeds itself."""
     for generator in _unseeded.values():
         if isinstance(generator, random.Random):
             generator.seed()

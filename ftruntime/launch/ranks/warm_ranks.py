@@ -46,7 +46,8 @@ class Origin(Protocol):
         """Start a process that runs ``warm_server.main`` for the client at ``descriptor``. Raises OSError."""
 
     def adapt(self, environment: dict[str, str]) -> dict[str, str]:
-        """Return a rank's ``environment`` with any changes that this origin needs, before the rank starts."""
+        """Return a rank's ``environment``, adjusted as needed for the fork servers that this object
+        starts."""
 
 
 class WarmRanks:
@@ -75,8 +76,8 @@ class WarmRanks:
         self._obstacle = ""  # the last one that was reported
 
     def prepare(self, variables: dict[str, str], ranks: int, then: Callable[[], object]) -> None:
-        """Call ``then`` on the loop once ranks can start. ``variables`` are those that all ranks of the job
-        have, and a replica has ``ranks``."""
+        """Get the fork server ready, and call ``then`` on the loop once ranks can start. ``variables`` is the
+        environment that all ranks share, and ``ranks`` is the number of ranks in a replica."""
         if self._instead is not None:
             then()
             return
@@ -86,7 +87,7 @@ class WarmRanks:
             self._loop.soon(lambda: self._refresh(variables))
 
     def start(self, command: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Process:
-        """Start one rank. This is a ``StartRank``. Raises OSError."""
+        """Start and return the process of one rank, from the fork server if possible. Raises OSError."""
         if self.origin is not None:
             environment = self.origin.adapt(environment)
         if self._server is not None and self._timer is None:
@@ -100,7 +101,7 @@ class WarmRanks:
         return (self._instead or start_python)(command, environment, stderr)
 
     def close(self) -> None:
-        """End the warm process. The ranks are not its children, so they run on."""
+        """End the fork server. The ranks are not its children, so they keep running."""
         self._end_server()
         if self._importer.is_alive():  # a process that exits in the middle of that import aborts
             self._importer.join(CHECK_S)
@@ -135,7 +136,7 @@ class WarmRanks:
             self._importer.start()
 
     def _wanted(self) -> list[str]:
-        """Return the import statements for the warm process; none if ranks must be new processes."""
+        """Return the import statements for the fork server to preload, or [] if ranks cannot be forked."""
         command = self._command
         is_plain = bool(command) and (
             (command[0] == "-m" and len(command) > 1) or not command[0].startswith("-")

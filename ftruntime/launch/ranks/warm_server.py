@@ -57,7 +57,8 @@ class Refusal(NamedTuple):
 
 
 def main() -> None:
-    """Serve the client at the descriptor in the first argument. Only forks return, when their script ends."""
+    """Run the fork server on the file descriptor in ``sys.argv[1]``: preload libraries, then fork ranks on
+    request. Only the forked children return, when their script ends."""
     connection = Connection(int(sys.argv[1]))
     client = os.getppid()
     command, statements = connection.recv()

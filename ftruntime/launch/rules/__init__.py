@@ -1,1 +1,1 @@
-"""Decides when a replica is restarted or given up, and whom its failure is charged to."""
+"""Decides whether and when a failed replica is restarted, and which ranks and hosts are to blame."""

@@ -32,8 +32,8 @@ Cause = Literal["hardware", "hang", "wrong bits", "crash"]
 
 
 class RankEnd(NamedTuple):
-    """What a rank has left on ``host``: its last printed error, its record of the failure, and its last note
-    of a long start (``observe/start_watch.py``)."""
+    """Holds the evidence about a rank that has exited on ``host``: its last printed error, its failure
+    record, and what it was last doing if its start was slow (``observe/start_watch.py``)."""
 
     error: str = ""
     record: FailureRecord | None = None
@@ -42,8 +42,8 @@ class RankEnd(NamedTuple):
 
 
 class Charge(NamedTuple):
-    """Names the ``positions`` that caused a failure. ``reason`` describes the failure, and is "" if the exit
-    of the first rank that failed describes it well."""
+    """Names the ranks (``positions``) blamed for a replica's failure. ``reason`` describes the failure, and
+    is "" if the exit of the first failed rank already explains it."""
 
     positions: tuple[Position, ...] = ()
     cause: Cause = "crash"
@@ -81,7 +81,8 @@ def charge(ends: Mapping[Position, RankEnd], failed: Mapping[Position, int]) -> 
 
 
 def _holdup_of_start(ends: Mapping[Position, RankEnd], failed: Mapping[Position, int]) -> Holdup | None:
-    """Find the ranks that held up a life which never joined, by the rules for a hang in a step."""
+    """Find the ranks that made a replica hang during start-up, or return None. It applies the analysis for a
+    hung training step to the activity that each rank wrote to a file while starting."""
     notes = {p: msgspec.structs.replace(end.start, position=p) for p, end in ends.items() if end.start}
     waiting = {position for position, note in notes.items() if note.waits}
     # A rank whose wait times out exits with an error, or NCCL aborts it. Any other failure is its own.

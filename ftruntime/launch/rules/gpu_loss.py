@@ -4,7 +4,7 @@
     -----------------------------------------  ------------------------------------------------------
     a rank is killed, or its GPU has an error  the GPU gets a file in ``lost-gpus``
     a life starts                              on spares if there are any; else without the lost GPUs
-    the model has no layout for the rest       it starts whole; if it joins, those GPUs count as repaired
+    the model has no layout for the rest       all ranks start; if they join, the GPUs count as repaired
     two shrunk lives in a row fail             the same (``supervisor.py`` counts them)
     a file is deleted, or a node joins         a replica that can have more ranks is told to grow
 
@@ -122,7 +122,7 @@ class GpuLoss:
         return missing
 
     def can_grow(self, replica: Replica, missing: int, veto: str = "") -> bool:
-        """Whether the next life of ``replica`` would lack fewer ranks than the ``missing`` it lacks now."""
+        """Return whether a restart would give ``replica`` more ranks. It now lacks ``missing`` of them."""
         try:
             return len(self._left_out(self._unusable(replica), veto)) < missing
         except ValueError:

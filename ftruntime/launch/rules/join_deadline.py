@@ -27,9 +27,9 @@ LATER_WORK: Final = 3
 
 
 class JoinDeadlines:
-    """Times the lives that have yet to join. Call ``look`` for each of them every ``interval_s``.
+    """Detects replicas that take too long to join the job. Call ``look`` for each every ``interval_s``.
 
-    Time is counted in looks, so it stands still while the launcher is suspended or cannot reach the store.
+    Time is counted in those calls, so it stops while the launcher is suspended or cannot reach the store.
     """
 
     def __init__(self, hang_s: float) -> None:
@@ -56,7 +56,8 @@ class JoinDeadlines:
         self._looks.pop(replica, None)
 
     def look(self, replica: Replica, computes: bool) -> str:
-        """Return why the life is to be ended, or "" if it has more time."""
+        """Advance the start-up timer of ``replica``. Return why it must be killed, or "" if it has more time.
+        ``computes`` says whether it has used the CPU since the last call."""
         self._looks[replica] += 1
         self._idle[replica] = 0 if computes else self._idle[replica] + 1
         patience = LOOKS << min(self._missed[replica], MOST_DOUBLINGS)

@@ -37,7 +37,7 @@ class RepeatedErrors:
         self.fatal = ""
 
     def failed(self, replica: Replica, record: FailureRecord | None) -> str:
-        """Count a failure. Returns why ``replica`` is given up, or "" if it is to be restarted."""
+        """Count a failure. Return why ``replica`` must not be restarted again, or "" to restart it."""
         if record is None or record.step != FIRST_STEP:
             self.forget(replica, only=FIRST_STEP)
         if record is None or not self._tries:

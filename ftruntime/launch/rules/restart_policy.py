@@ -23,7 +23,7 @@ class RestartPolicy:
         self.proved = False
 
     def failed(self, reason: str, at_once: bool) -> str:
-        """Count a failure. Returns why the process is given up, or "" if it is to be restarted."""
+        """Count a failure. Return why the process must not be restarted again, or "" to restart it."""
         self.immediate = self.immediate + 1 if at_once and not self.proved else 0
         if not 0 < self._tries <= self.immediate:
             return ""

@@ -146,7 +146,7 @@ class Supervisor:
     # -- starting ------------------------------------------------------------------------------
 
     def started(self, number: Replica, now: float, missing: tuple[Position, ...] = ()) -> None:
-        """Record that a life begins, without processes at the positions ``missing``."""
+        """Record that replica ``number`` is starting, without processes at the positions ``missing``."""
         replica = self[number]
         replica.move(ProcessState.RUNNING)
         replica.verdict = FINISHED
@@ -226,14 +226,15 @@ class Supervisor:
         )
 
     def gone(self, number: Replica) -> Verdict:
-        """Record that all processes of the present life have ended, and return the verdict on it."""
+        """Record that all processes of replica ``number`` have ended, and return the restart decision."""
         replica = self[number]
         replica.move(replica.verdict.state)
         replica.growing = False
         return replica.verdict
 
     def next_rest_s(self, number: Replica, now: float, warm_up_s: float = 0.0) -> float:
-        """Return the delay before a resting replica starts again, and count its last life for later delays.
+        """Return the seconds to wait before restarting replica ``number``, and update its backoff. The delay
+        grows after short lives; ``warm_up_s`` is subtracted from the length of the last one.
 
         ``warm_up_s`` of that life do not count as time in which it worked.
         """
@@ -246,7 +247,7 @@ class Supervisor:
         return min(backoff.longest_s, backoff.first_s * 2.0**exponent if short else backoff.rest_s)
 
     def closed(self) -> None:
-        """Mark all replicas that have processes as away, because the launcher kills them and ends."""
+        """Set all replicas with processes to AWAY (no restart), because the launcher kills them and exits."""
         for replica in self._replicas.values():
             if replica.state in ALIVE:
                 replica.move(ProcessState.AWAY)
@@ -254,7 +255,8 @@ class Supervisor:
     # -- operators -----------------------------------------------------------------------------
 
     def retire(self, number: Replica) -> None:
-        """Start no further life of the replica until it is revived. The present one runs on."""
+        """Stop restarting replica ``number`` until ``revive`` is called. Its current processes keep
+        running."""
         replica = self[number]
         replica.retired = True
         if replica.state is ProcessState.RESTING:
@@ -263,7 +265,8 @@ class Supervisor:
             replica.verdict = replica.verdict._replace(state=ProcessState.AWAY)
 
     def revive(self, number: Replica) -> bool:
-        """Let a given-up or retired replica start again. Return whether it went from AWAY to RESTING."""
+        """Allow restarts of an abandoned or retired replica again. Return whether it was stopped (AWAY) and
+        now waits to start (RESTING)."""
         replica = self[number]
         replica.retired = False
         if replica.state is not ProcessState.AWAY:
@@ -307,7 +310,8 @@ class Supervisor:
         return not any(r.growing or r.state is not ProcessState.RUNNING for r in unsettled)
 
     def set_growing(self, number: Replica, growing: bool) -> None:
-        """Record that the replica was told to grow, or that the order did not reach it."""
+        """Set whether the replica was told to restart with more ranks; False if the request did not
+        arrive."""
         self[number].growing = growing
 
 

@@ -1,6 +1,6 @@
 """Loads fthsdp's own packages under private names, and calls the hook (``hook.py``) under such a name.
 
-In a script's process, ``emulator``, ``faultinject`` and ``conformance`` are the script's to use. So ours are
+A user's script may have its own module named ``emulator``, ``faultinject`` or ``conformance``. So ours are
 loaded there as ``_fthsdp.emulator`` and so on, and their import statements are redirected. A script that has
 no such module and imports ours gets the same objects. This file needs only the standard library, because the
 interpreter may be one without fthsdp.
