@@ -67,7 +67,8 @@ def _source_line(frame: FrameType) -> str:
 
 
 class Entry(msgspec.Struct):
-    """A collective in torch's flight recorder. gloo only marks it retired; NCCL marks it completed first."""
+    """Describes a collective in torch's flight recorder. When it finishes, gloo only sets ``retired``,
+    whereas NCCL first sets ``state`` to "completed"."""
 
     process_group: tuple[str, str]  # its name and its description
     collective_seq_id: int

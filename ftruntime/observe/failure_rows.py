@@ -19,7 +19,7 @@ TELLING: Final = ("", "own-fault", "exit")
 
 
 class Sighting(NamedTuple):
-    """One failure as one source has reported it."""
+    """Holds one report of a failure, from a leader or a launcher. Several may describe the same failure."""
 
     failure: ReportedFailure
     source: str
@@ -46,7 +46,8 @@ def failure_rows(reports: Iterable[Report]) -> list[dict[str, Any]]:
 
 
 def _belongs(sighting: Sighting, group: list[Sighting]) -> bool:
-    """Whether ``sighting`` describes the failure of ``group``. A launcher reports each failure only once."""
+    """Return whether the report ``sighting`` describes the same failure as the reports in ``group``. A
+    launcher reports each failure only once."""
     if sighting.source == "launcher" and any(other.source == "launcher" for other in group):
         return False
     within_s = LEASE_S if sighting.failure.kind == "lease-ended" else SAME_S

@@ -1,7 +1,8 @@
 """Decides which ranks hold a replica up, from what each of its ranks is doing (docs/operate.md).
 
-Most ranks of a hung replica only wait, and their lines of Python mislead: a GPU's host runs ahead of it, and
-pipeline stages differ anyway. So the numbers of collectives decide. The first rule that names a rank applies:
+Most ranks of a hung replica only wait, and their stack traces mislead: the CPU runs ahead of the GPU, and
+pipeline stages differ anyway. So the collectives' sequence numbers decide. The first rule that names a rank
+applies:
 
     evidence                                                              the rank
     --------------------------------------------------------------------  ----------------------------------
@@ -61,7 +62,7 @@ class Activity(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Survey(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """What the ranks of a subtree are doing.
+    """Summarises what a subtree of a replica's ranks is doing, so the leader can find the cause of a hang.
 
     late:      one of them has been busy or silent for too long
     unseen:    how many have not been examined, because nothing was late
@@ -90,7 +91,7 @@ class Holdup(msgspec.Struct, frozen=True, array_like=True):
 
 
 def survey_of(rank: Activity, late: bool) -> Survey:
-    """Return a ``Survey`` of the single ``rank``, which is ``late`` if it has been busy for too long."""
+    """Return the activity summary of a single ``rank``, which is ``late`` if it has been busy too long."""
     if not rank.waits:
         return Survey(late, busy=int(bool(rank.doing)), free=(rank,), finished=rank.finished)
     if rank.collective is None:
@@ -99,8 +100,8 @@ def survey_of(rank: Activity, late: bool) -> Survey:
 
 
 def merge(surveys: Collection[Survey], asked: Collection[Group] = ()) -> Survey:
-    """Return one survey for the ranks of all ``surveys``. If there are too many process groups to keep the
-    counts of all, the ``asked`` ones come first."""
+    """Merge the activity summaries of several sets of ranks into one of bounded size. If there are too many
+    process groups to keep the collective counts of all, those in ``asked`` are kept first."""
     waits: Counter[Collective] = Counter()
     finished: dict[Group, int] = {}
     for survey in surveys:
@@ -124,14 +125,16 @@ def merge(surveys: Collection[Survey], asked: Collection[Group] = ()) -> Survey:
 
 
 def groups_of_suspects(survey: Survey) -> tuple[Group, ...]:
-    """Return the suspects' process groups, for which ``holdup`` needs the counts of collectives."""
+    """Return the process groups of the ranks suspected of causing a hang. ``holdup`` needs to know how many
+    collectives each of these groups has finished."""
     groups = {group for rank in survey.free for group in rank.reached}
     groups |= {rank.collective[0] for rank in survey.oldest if rank.collective is not None}
     return tuple(sorted(groups)[:GROUPS])
 
 
 def holdup(survey: Survey, ranks: int) -> Holdup | None:
-    """Return which of a replica's ``ranks`` ranks hold it up, or None while some are yet to be examined."""
+    """Diagnose which ranks cause a replica of ``ranks`` ranks to hang, from the ``survey`` of their activity.
+    Return None while some ranks are yet to be examined."""
     if survey.silent:
         return _naming([(rank, "") for rank in survey.silent])
     if survey.unseen:

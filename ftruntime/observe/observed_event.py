@@ -9,8 +9,8 @@ from ftruntime.protocol.ids import Incarnation, Position, Replica, Round, Step
 
 
 class ObservedEvent(NamedTuple):
-    """Holds one event of a rank at a Unix ``time``. ``more`` has plain values, with fixed keys for each
-    event."""
+    """Holds one monitoring event of a rank, at a Unix ``time``. ``more`` has its details as JSON-compatible
+    values, under keys that are fixed for each kind of event."""
 
     time: float
     event: str

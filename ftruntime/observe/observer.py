@@ -1,8 +1,8 @@
 """Derives monitoring data from one rank's events and effects, without affecting the protocol.
 
 The driver passes every event and effect to the observer, if there is one. Results go to the sinks (log,
-metrics, spans) and, at a leader, into the report that the store keeps for ``fthsdp status``. A leader
-follows the rounds in the store's head, any other rank in the plans and outcomes that come down the tree.
+metrics, spans) and, at a leader, into the report that the store keeps for ``fthsdp status``. A leader follows
+the rounds in the store's head, any other rank in the plans and outcomes that it receives from its leader.
 """
 
 from __future__ import annotations
@@ -56,10 +56,10 @@ NOTICES: Final = {
 
 
 class Observer:
-    """Observes the rank at ``replica``/``position``.
+    """Turns the protocol events of the rank at ``replica``/``position`` into logs, metrics and reports.
 
     me:         returns its current member id
-    ranges:     number of ranges in a whole state
+    ranges:     the number of pieces in which a catcher fetches the state
     now, wall:  the loop's clock and Unix time, in seconds
     failed_at:  the Unix time at which the replica's previous life failed, or 0
 
@@ -276,8 +276,8 @@ class Observer:
         self._planned(head.plan)
 
     def _received(self, event: e.Received) -> None:
-        """Track rounds from the leader's orders. An order to drop does not show that the round is closed: the
-        other replicas may still commit it, which the next plan shows."""
+        """Track the start and commit of rounds from the leader's messages. A message to discard a round is
+        ignored, because the other replicas may still commit that round, which the next plan shows."""
         message, plan = event.message, self._open
         if isinstance(message, m.Begin):
             self._begun(message.plan)

@@ -41,13 +41,13 @@ class ReportedFailure(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True):
-    """The newest report of one source.
+    """Holds the status that a leader, a launcher or the store publishes for ``fthsdp status``.
 
     source:   "leader"; "launcher"; "spares" for a launcher's idle nodes; or "store" for one that refuses
               writes. With ``replica`` it is the key
     time:     Unix seconds at which it was made
     phase:    the replica's protocol phase; from a launcher, the state of the processes
-    staged, ranges:  of the state that is being fetched: ranges received, and their total
+    staged, ranges:  how many pieces of the state a catcher has received, and how many there are
     step_seconds:    the duration of an undisturbed step; 0 while it is unknown
     lost:     seconds by phase of a stall (``stalls.PHASES``)
     slow:     what makes the replica a straggler, while it is one

@@ -96,7 +96,7 @@ def samples_of_steps(folder: Path, head: Head, first: Step, last: Step) -> list[
 
 
 def _lines(folder: Path) -> Iterator[TrainedStep]:
-    """Yield all whole lines. A writer that was killed may have left part of one."""
+    """Yield the entries of all sample logs in ``folder``, skipping lines that a killed writer cut short."""
     for path in folder.glob("samples-*.jsonl*"):
         try:
             with path.open("rb") as file:

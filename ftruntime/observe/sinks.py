@@ -1,4 +1,4 @@
-"""The configured sinks of a process, opened and closed together."""
+"""Opens and closes a process's monitoring outputs together: its log, metrics and trace spans."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Finds a rank that is slow in every step of a job of one replica, where no other replica sets the pace.
+"""Finds a straggler rank in a job of one replica, where there is no other replica to compare with.
 
 All ranks of a replica take equally long for a step. The slow one works for most of that time, while the
-others wait. So each rank samples its training thread, and the busiest ones are reported up the tree.
+others wait. So each rank samples its training thread, and the busiest ones are reported to the leader.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ GAP: Final = 0.4  # between two shares: over four standard deviations of their d
 
 
 class Workload(msgspec.Struct, frozen=True, array_like=True):
-    """Describes how busy a rank is: for ``share`` of a step of ``step_s`` s, mostly at the line ``place``."""
+    """Says which ``share`` of a step of ``step_s`` seconds a rank spends working and not waiting. ``place``
+    is the source line at which it works most."""
 
     position: Position
     host: str
@@ -59,7 +60,8 @@ class WorkloadMeter:
 
 
 def busiest(workloads: Iterable[Workload]) -> tuple[Workload, ...]:
-    """Return the highest workloads, highest first: enough for all ranks of a slow host, and the next one."""
+    """Return the workloads of the busiest ranks, highest first. It keeps enough to cover all ranks of a slow
+    host, plus one to compare them with."""
     return tuple(sorted(workloads, key=lambda one: -one.share)[: SUSPECTS + 1])
 
 

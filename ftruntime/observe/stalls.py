@@ -1,7 +1,7 @@
 """The rule that attributes lost time to the phases of a stall (``docs/emulate.md``).
 
-The time between two commits is a *gap*. Its first part, as long as an undisturbed step, is the step that was
-due; the rest is lost, and belongs to the phase that it falls in. ``StallClock`` applies that live, commit by
+The time between two commits is a *gap*. The duration of one undisturbed step counts as useful. The rest of
+the gap is lost, and is attributed to the phase in which it falls. ``StallClock`` applies that live, commit by
 commit; the emulator applies it to a whole event log (``emulator/results/lost_time.py``).
 """
 
@@ -79,9 +79,9 @@ def _stretches(
 
 
 class StallClock:
-    """Accumulates lost time. Call it in chronological order, with seconds of one clock.
+    """Adds up the training time lost to stalls. Call it in chronological order, with times of one clock.
 
-    lost:     seconds by phase, all gaps together
+    lost:     the total seconds lost in each phase of a stall
     expected: seconds of an undisturbed step, 0 before the first
     """
 

@@ -1,4 +1,4 @@
-"""Notes what a rank is doing while its replica has not joined the job, so that a hang there has a culprit.
+"""Records what a rank is doing during start-up, so that the launcher can tell which rank caused a hang.
 
 Until then ranks have no connections to each other in fthsdp, and the launcher kills a late life without
 warning. So a thread writes the rank's ``Activity`` to a file in advance, beside its failure record, and

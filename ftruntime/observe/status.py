@@ -24,7 +24,7 @@ UP, CATCHING_UP, WAITING, DOWN, ABSENT = "up", "catching up", "waiting", "down",
 
 
 def status(view: View, reports: Iterable[Report]) -> dict[str, Any]:
-    """Return the status as plain values, for JSON and tables. A store without a head has an empty job."""
+    """Return the job's status as a JSON-compatible dict. A store without a head is shown as an empty job."""
     found = {report.key: report for report in reports}
     failures = failure_rows(found.values())
     head = view.head
@@ -64,7 +64,8 @@ def status(view: View, reports: Iterable[Report]) -> dict[str, Any]:
 
 
 def _update(leaders: Iterable[Report]) -> dict[str, Any] | None:
-    """Describe the latest update. JSON has no NaN or infinity, so such a value becomes None."""
+    """Return the step, loss and gradient norm of the latest update. For JSON, NaN and infinity become
+    None."""
     reporting = [report for report in leaders if report.update is not None]
     newest = max(reporting, key=lambda report: (report.round, report.update), default=None)
     if newest is None or newest.update is None:
@@ -99,7 +100,7 @@ def _checkpoints(
 
 
 def _orders(head: Head) -> dict[str, Any]:
-    """Describe the latest rollback, and the orders of an operator that are still in force."""
+    """Describe the latest rollback, and the operator's pending commands to stop or to skip samples."""
     back = head.rollback
     skips = head.steering.skips
     rollback = None
