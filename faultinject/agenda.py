@@ -1,7 +1,7 @@
 """Tells a run which faults of its schedule are due now. Each fault is returned once.
 
-The driver asks by time when its clock moves, and by phase at its hooks; turning a fault into
-what the emulator does is the driver's work.
+The driver queries it whenever the clock advances or a replica enters a phase of a step. The driver itself
+injects the faults.
 """
 
 from __future__ import annotations
@@ -73,15 +73,15 @@ class Agenda:
 
     @property
     def waits_for_points(self) -> bool:
-        """Whether a fault waits for a point."""
+        """Whether any pending fault is triggered by a named place in the protocol (``points.py``)."""
         return any(self._by_point.values())
 
     def waits_at(self, point: str) -> bool:
-        """Whether a fault waits for ``point``."""
+        """Return whether any pending fault is triggered when a rank reaches the injection point ``point``."""
         return bool(self._by_point.get(point))
 
     def waits_for(self, phase: Phase) -> bool:
-        """Whether a fault waits for ``phase``."""
+        """Return whether any pending fault is triggered when a replica enters ``phase`` of a step."""
         return bool(self._by_phase.get(phase))
 
     def pending(self) -> tuple[AnyFault, ...]:

@@ -61,7 +61,8 @@ def fits_budget(faults: Iterable[AnyFault], shape: JobShape) -> bool:
 
 
 def outage_of(fault: AnyFault, faults: Iterable[AnyFault], shape: JobShape) -> Outage | None:
-    """Return which replicas ``fault`` may take out and when, launcher delays included, or None if none."""
+    """Return which replicas ``fault`` may take down, and for which period, including any restart delays among
+    ``faults``. Return None if it takes none down."""
     replicas = _put_out(fault, shape)
     if not replicas:
         return None

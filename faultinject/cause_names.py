@@ -1,6 +1,6 @@
-"""Reads the cause of a recorded failure, as people and tools write it, and decides what the failure does.
+"""Classifies the free-text cause of a logged failure by the effect that the failure has on a job.
 
-The decision never favours the job. A failure takes its host out for repair, unless the user's own table says
+The classification is pessimistic. A failure takes its host out for repair, unless the user's own table says
 otherwise, or every word of its cause is known to describe something milder. Only whole words are compared.
 """
 
@@ -75,15 +75,15 @@ _MILD_EFFECTS: dict[str, Effect] = {
 
 
 class Reading(NamedTuple):
-    """Holds the ``effect`` that a logged failure has on the job, and the ``basis`` of that decision."""
+    """Holds the ``effect`` on the job that is assumed for a logged failure, and the ``basis`` for it."""
 
     effect: Effect
     basis: str
 
 
 def read_cause(text: str, table: Mapping[str, Effect]) -> Reading:
-    """Decide what the cause ``text`` does. The keys of the user's ``table`` may contain ``*``; the first key
-    that matches the whole text counts."""
+    """Classify a logged failure's cause ``text`` by its effect on the job. The keys of the user's ``table``
+    may contain ``*``; the first key that matches the whole text counts."""
     for pattern, effect in table.items():
         if matches(text, pattern):
             return Reading(effect, "failures.trace_causes")

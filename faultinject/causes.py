@@ -1,8 +1,8 @@
 """What interrupts a large job, how often, and what each cause does to a rank.
 
-The percentages are those of 678 interruptions of a job of 32K H100 GPUs (second-hand notes on
-arXiv 2602.00277; eleven causes, 100 % together). What a cause does is this project's reading,
-argued for beside each row: the source counts causes and does not say what the processes saw.
+The percentages are those of 678 interruptions of a job of 32K H100 GPUs (second-hand notes on arXiv
+2602.00277; eleven causes, 100 % together). The effect of each cause is this project's assumption, explained
+beside its row: the source counts causes and does not say what the processes saw.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ def misfit(place: str, name: str, value: Any) -> ScheduleError:
 def typed(raw: dict[str, Any], cls: type[Kind], place: str) -> Kind:
     """Build a fault of class ``cls`` from a complete set of fields. Raises ScheduleError for a wrong type.
 
-    msgspec says where a type is wrong, and the table of fields says what to write there.
+    The message names the wrong field, and describes its valid values from ``fields.py``.
     """
     try:
         return msgspec.convert(raw, cls)
@@ -120,7 +120,7 @@ def _check_groups(fault: Fault, groups: tuple[Group, ...], place: str) -> None:
 
 
 def _check_targets(fault: Fault, place: str, shape: JobShape) -> None:
-    """Every replica, position and host that the fault names must be one of the job's."""
+    """Raise ScheduleError if the fault names a replica, position or host that the job does not have."""
     for name, inner, what, size in (
         ("rank", "position", "positions", shape.ranks_per_replica),
         ("host", "host", "hosts", shape.hosts_per_replica),

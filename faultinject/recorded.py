@@ -1,10 +1,10 @@
-"""Replays a failure log on a job. The job takes hosts of the logged cluster, and time runs as logged.
+"""Replays a real cluster's failure log on an emulated job, by mapping the job's hosts onto the cluster's.
 
 A host that failed again and again in the log does so in the job, and neighbours stay neighbours. A job that
-is smaller than the cluster gets a window of neighbouring hosts. Each time the log begins again, the window
-moves on, so that every failure is played. One more window covers the hosts that fail most, if chance does not
-explain them. A larger job suffers several copies of the log at once, each on hosts of its own and from
-another starting point. An outage of the whole site strikes all copies together.
+is smaller than the cluster is mapped to a *window*, a contiguous range of hosts. Each time the log begins
+again, the window moves on, so that every failure is replayed. One more window covers the hosts that fail
+most, if chance does not explain them. A larger job suffers several copies of the log at once, each on hosts
+of its own and from another starting point. An outage of the whole site strikes all copies together.
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ class HotSpot(NamedTuple):
 
 
 class _Strike(NamedTuple):
-    """Holds a logged failure within a window of hosts. ``place`` is its host's offset there, from 0 to 1."""
+    """Holds a logged failure to replay. ``place`` is its host's relative position, from 0 to 1, in the range
+    of the cluster's hosts that the job occupies."""
 
     seconds: float
     place: float
@@ -94,8 +95,8 @@ def window_seconds(events: Sequence[Event], scale: float) -> float:
 
 @lru_cache(maxsize=8)
 def hot_spot(events: tuple[Event, ...], width: float) -> HotSpot | None:
-    """Return the window of hosts with most failures, or None if chance explains their number. ``width`` is
-    the window's share of the cluster."""
+    """Return the contiguous range of hosts with most failures, or None if chance explains their number.
+    ``width`` is the range's size, as a fraction of the cluster."""
     hosts = sorted(event.host for event in events)
     logged = hosts[-1] + 1
     reach = width * logged * (1 - ROUNDING)
@@ -111,7 +112,8 @@ def hot_spot(events: tuple[Event, ...], width: float) -> HotSpot | None:
 
 
 def strike_seconds(events: Sequence[Event], scale: float) -> list[float]:
-    """Return when the job suffers each failure of the log, within its first ``period_seconds``."""
+    """Return the times in seconds at which failures hit the job during one complete replay of the log.
+    ``scale`` is the job's size, as a multiple of the logged cluster's."""
     return [strike.seconds / _speed(scale) for strike in _in_windows(events, min(1.0, scale))]
 
 
@@ -120,13 +122,14 @@ def _log_seconds(events: Sequence[Event]) -> float:
 
 
 def _speed(scale: float) -> float:
-    """Return the factor by which the log is sped up. It is 1 unless the job needs too many copies of it."""
+    """Return the factor by which the failure log is sped up. A job larger than the logged cluster replays
+    several copies of the log at once, and the factor is 1 unless that would take too many copies."""
     return max(1.0, scale / MOST_COPIES)
 
 
 def _window_starts(events: Sequence[Event], width: float) -> list[float]:
-    """Return where each window of hosts begins, as a share of the cluster. Windows overlap unless ``width``
-    divides the cluster evenly."""
+    """Cover the cluster with contiguous ranges of hosts, and return where each begins. The starts and the
+    size ``width`` are fractions of the cluster. Ranges overlap unless ``width`` divides it evenly."""
     count = math.ceil(1 / width - ROUNDING)
     starts = [window / count for window in range(count)]
     if count > 1 and (hot := hot_spot(tuple(events), width)):
@@ -135,9 +138,10 @@ def _window_starts(events: Sequence[Event], width: float) -> list[float]:
 
 
 def _in_windows(events: Sequence[Event], width: float) -> list[_Strike]:
-    """Play the log once for each window, with the failures of that window's hosts alone.
+    """Split the cluster into contiguous ranges of hosts, and return one timeline of failures: all that were
+    logged in the first range, then all in the second, and so on.
 
-    ``width`` is a window's share of the cluster. The last windows wrap around to the first host.
+    ``width`` is a range's size, as a fraction of the cluster. The last ranges wrap around to the first host.
     """
     logged = max(event.host for event in events) + 1
     log_s = _log_seconds(events)
@@ -202,7 +206,7 @@ def placed(
 
 
 def _split(strikes: list[_Strike], site_wide: set[Event]) -> tuple[list[_Strike], list[_Strike]]:
-    """Split ``strikes`` into local failures, and site-wide ones that hit all copies of the log together."""
+    """Split the failures in ``strikes`` into local ones, and site-wide outages that hit the whole job."""
     local = [strike for strike in strikes if strike.event not in site_wide]
     return local, [strike for strike in strikes if strike.event in site_wide]
 
@@ -235,7 +239,8 @@ def replayed(
 def _turns(
     strikes: Sequence[_Strike], period: float, begin: float, copy: int
 ) -> Iterator[tuple[float, int, _Strike]]:
-    """Repeat ``strikes`` every ``period`` for ever, and yield (seconds since ``begin``, ``copy``, strike)."""
+    """Repeat the failures in ``strikes`` every ``period`` seconds for ever. Yield (seconds since ``begin``,
+    ``copy``, failure), where ``copy`` identifies one of several concurrent replays of the log."""
     turn = math.floor(begin / period)
     first = bisect_left(strikes, begin - turn * period, key=lambda strike: strike.seconds)
     while strikes:

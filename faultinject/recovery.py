@@ -99,6 +99,7 @@ def best_interval(mtbf_seconds: float, checkpoint_seconds: float) -> float:
 
 def published_share(mtbf_seconds: float, recovery_seconds: float, replicas: int) -> float:
     """Return FT-HSDP's effective training time by its published model. In each recovery, all replicas stall
-    for at most ``STALL_S``, and one is missing for the rest of it, as in (8 + 7 x 11/12) / 18."""
+    for at most ``STALL_S``, and one is missing for the rest of it. With 12 replicas, a failure every 18
+    minutes and a recovery of 10, of which 3 are a stall, that gives (8 + 7 x 11/12) / 18."""
     stall = min(STALL_S, recovery_seconds)
     return max(0.0, 1.0 - (stall + (recovery_seconds - stall) / replicas) / mtbf_seconds)

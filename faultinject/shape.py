@@ -22,7 +22,7 @@ BUILDINGS = 12  # that replicas lie in, each whole in one of them, if the job ha
 
 class JobShape(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Lays out ``replicas`` replicas of ``ranks_per_replica`` ranks, 8 to a host and two hosts to a rack, in
-    position order. The launcher's rule deals the replicas to the ``buildings``, in turn.
+    position order. Replicas are assigned to the ``buildings`` round-robin, as by the launcher.
 
     The job trains only with at least ``min_replicas`` replicas, so a recoverable schedule may take out only
     the rest. Raises ScheduleError for sizes that no job has.

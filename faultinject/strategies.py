@@ -33,8 +33,8 @@ def schedules(
 ) -> st.SearchStrategy[Schedule]:
     """Schedules of at most ``max_faults`` faults of these kinds (default: all), valid for ``shape``.
 
-    ``recoverable`` leaves out each fault that would exceed the budget (``budget.py``) together with
-    those before it. Raises ScheduleError for an unknown kind.
+    ``recoverable`` leaves out each fault that would take down too many replicas at once (``budget.py``)
+    together with those before it. Raises ScheduleError for an unknown kind.
     """
     one = faults(shape, kinds=kinds, horizon_seconds=horizon_seconds, max_step=max_step)
     keep = partial(_affordable, shape=shape) if recoverable else tuple

@@ -13,7 +13,8 @@ IN_ONE_REPLICA = ("rank", "host", "rack")
 
 
 class Target(NamedTuple):
-    """Holds the ``name`` and ``value`` of the field that says what a fault hits. No name means the store."""
+    """Says what a fault hits, as the ``name`` and ``value`` of its target field, such as "replica" and 2. A
+    target without a name stands for the consensus store."""
 
     name: str
     value: Any
@@ -35,7 +36,8 @@ class Target(NamedTuple):
         return int(self.value) if self.name == "replica" else None
 
     def ranks(self, shape: JobShape) -> tuple[Rank, ...]:
-        """Return the ranks that are hit. There are none for the store, a position or a partition's groups."""
+        """Return the ranks that the fault hits. The result is empty if its target is the store, a position,
+        or the groups of a network partition."""
         if self.name == "rank":
             return (self.value,)
         if self.name == "link":
@@ -59,7 +61,7 @@ class Target(NamedTuple):
         return frozenset()
 
     def _whole(self, shape: JobShape) -> tuple[int, ...]:
-        """Replicas that are hit as a whole."""
+        """Return the replicas in which all ranks are hit, because the target is a replica or a building."""
         if self.name == "building":
             return shape.replicas_of_building(self.value)
         return (self.value,) if self.name == "replica" else ()

@@ -41,7 +41,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def draw_case(seed: int, number: int) -> Case:
-    """Return the case of this number, which depends only on the number and the seed."""
+    """Return fuzzing case ``number``: a random job and faults that depend only on it and on ``seed``."""
     r = Random(f"fthsdp/fuzz/{seed}/{number}")
     case = _draw_shape_and_faults(r, number)
     faults = with_long_outage(r, case.faults, case.shape, case.job["step_seconds"])
@@ -81,7 +81,7 @@ def _last_onset(faults: tuple[AnyFault, ...], job: dict[str, Any]) -> float:
 
 
 def _draw_job(r: Random) -> dict[str, Any]:
-    """Draw the settings of a small job, which does all that a large one does in a hundredth of the time."""
+    """Draw the settings of a small job. It exercises the same logic as a large one, 100 times faster."""
     replicas = r.choice((2, 2, 3, 3, 4))
     return {
         "replicas": replicas,

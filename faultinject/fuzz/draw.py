@@ -121,7 +121,7 @@ def _onset(r: Random, horizon: float, step_seconds: float) -> dict[str, Any]:
 
 
 def _cluster(r: Random, drawn: list[AnyFault]) -> list[AnyFault]:
-    """Move the onsets of the faults close to that of a random one of them, in time or in steps."""
+    """Pick one of the ``drawn`` faults at random, and move the others close to it, in time or in steps."""
     first = r.choice(drawn)
     return [_near(r, first, fault) for fault in drawn]
 

@@ -1,4 +1,5 @@
-"""Draws cases in which GPUs stay broken, and other faults strike while replicas are shrunk or grow."""
+"""Draws fuzzing cases in which GPUs stay broken, and other faults occur while replicas run on fewer GPUs or
+return to full size."""
 
 from __future__ import annotations
 
@@ -57,7 +58,8 @@ def draw_gpu_losses(r: Random, shape: JobShape, step_seconds: float) -> tuple[An
 
 
 def _aimed(r: Random, fault: AnyFault, repaired_at: float) -> AnyFault:
-    """Move ``fault`` at random to a fault point of shrinking, to just after the repair, or not at all."""
+    """Return ``fault`` with a randomly chosen trigger: a point in the protocol for shrinking a replica, a
+    time just after the GPU's repair, or its original trigger."""
     chance = r.random()
     if chance < 0.4:
         rank = getattr(fault, "rank", None)

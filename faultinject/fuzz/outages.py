@@ -1,4 +1,4 @@
-"""Gives some cases a long outage, with a short fault inside it.
+"""Adds a long outage to some fuzzing cases, with a short fault during that outage.
 
 The outage outlasts the *bound on progress*, the time within which a job that can train must do so. Only such
 an outage exposes a job that waits for its end although it could train.

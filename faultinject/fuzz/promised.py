@@ -1,4 +1,4 @@
-"""Decides whether the protocol promises to survive a case, so that any failure of that case is a bug.
+"""Decides whether the protocol guarantees to survive a fuzzing case, so that a failure there is a bug.
 
 This accepts more than ``budget.fits_budget``, which keeps ``min_replicas`` replicas healthy at every moment.
 Here all replicas may be out for a while. The job must resume when they return, if necessary from its start.

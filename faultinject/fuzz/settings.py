@@ -1,4 +1,4 @@
-"""Draws the settings of ``JobConfig`` that the shape of a case does not fix already.
+"""Draws random values for the ``JobConfig`` settings that a fuzzing case has not set already.
 
 A third of the cases keeps the protocol's defaults, a third has those of a ``Trainer``, and a third has some
 settings at random on top of either. A setting is dropped if it would make the job stop by design.
@@ -81,7 +81,7 @@ STOPS_UNDER: Final = {
 
 
 def draw_settings(r: Random, job: Job, faults: Sequence[AnyFault]) -> Job:
-    """Return ``job`` with further settings, under which it must survive ``faults``."""
+    """Return ``job`` with random protocol settings added, chosen so that it must still survive ``faults``."""
     kind = r.choice(("plain", "trainer", "random"))
     drawn: Job = dict(OF_A_TRAINER) if kind == "trainer" or (kind == "random" and r.random() < 0.5) else {}
     if drawn:

@@ -29,20 +29,20 @@ POLL_S: Final = 0.05
 
 
 class PointedDriver(Driver):
-    """A driver that calls ``reached`` before it acts on a named point. Subclasses override ``reached``."""
+    """A driver that calls ``reached`` at each named fault injection point. Subclasses override that hook."""
 
     def reached(self, name: str) -> None:
-        """Called just before the rank acts on the point ``name``. The base class does nothing."""
+        """Called when the rank reaches the fault injection point ``name``. The base class does nothing."""
 
     def handle(self, event: e.Event) -> None:
-        """Report the point that corresponds to the event, if there is one, and then handle the event."""
+        """Call ``reached`` with the event's fault injection point, if it has one, then handle the event."""
         if name := point_of_event(self.rank, event):
             self.reached(name)
         super().handle(event)
 
     def _carry_out(self, effects: Sequence[f.Effect]) -> None:
-        """Carry out the effects one by one, so that at a point all earlier effects have happened and no later
-        one has."""
+        """Carry out the effects one by one, so that a fault injected at one effect comes after all earlier
+        effects and before all later ones."""
         for effect in effects:
             if name := point_of_effect(self.rank, effect):
                 self.reached(name)
@@ -80,7 +80,7 @@ class StrikingDriver(PointedDriver):
     """A driver that reports fault points to an ``Injector``, and delays or corrupts messages for it."""
 
     def arm(self, injector: Injector) -> None:
-        """Connect this driver's points and messages to ``injector``. Call this before ``start``."""
+        """Let ``injector`` inject faults into this driver and its messages. Call this before ``start``."""
         self.injector = injector
         shape = JobShape(replicas=self.config.replicas, ranks_per_replica=self.config.ranks_per_replica)
         self.network = Network(injector, shape)

@@ -1,8 +1,8 @@
 """What each kind of fault does to a real process.
 
-``EFFECTS`` says what happens at the onset. Some kinds only leave their marker then, and act later: at the
-start of a process (``at_start``), before a step (``steps``), or on a rank's messages and
-its clock (``driver.py``).
+``EFFECTS`` says what happens at the onset. Some kinds only create a marker file then, and act later: at the
+start of a process (``at_start``), before a step (``steps``), or on a rank's messages and its clock
+(``driver.py``).
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ def at_start(i: Injector) -> None:
 
 
 def steps(i: Injector, works: Iterable[T]) -> Iterator[T]:
-    """Yield ``works`` to the training thread, delayed by the active faults of its loader and device."""
+    """Yield each step's work item from ``works``, after the delays of active data loader and GPU faults."""
     took_s = 0.0
     if i.active("other_program") and i.take("other_program"):
         works = _of_other_program(works)
@@ -148,8 +148,8 @@ def bytes_to_spoil(i: Injector, trainee: Any) -> Iterator[Any]:
 
 
 def _of_other_program(works: Iterable[Any]) -> Iterator[Any]:
-    """Yield ``works`` with negated gradients, as if this life ran another program. Raises ConfigError if it
-    is admitted to train with other replicas anyway."""
+    """Yield the steps in ``works`` while negating all gradients, to mimic a replica that runs the wrong
+    script. Raises ConfigError if the job still lets it train with other replicas."""
     from ftruntime.protocol.errors import ConfigError  # needs msgspec, which only a Trainer's Python has
 
     _scale_backward(itertools.repeat(-1.0))

@@ -62,7 +62,8 @@ def struck_file(folder: Path, index: int, part: object = None) -> Path:
 
 
 def acted_file(folder: Path, index: int) -> Path:
-    """Return the file that marks a fault as having had its effect, if that comes after its onset."""
+    """Return the marker file which records that fault ``index`` has affected the job. It is needed for faults
+    that take effect later than they are triggered."""
     return struck_file(folder, index, "acted")
 
 
@@ -95,7 +96,8 @@ class Injector:
     # -- onset ---------------------------------------------------------------------------------
 
     def reached(self, point: str, step: int, operation: int = 0) -> None:
-        """Inject the faults that are due here. All are marked before one of them can end the process."""
+        """Inject the faults that are due at ``point`` of ``step``. All are first recorded as injected,
+        because one of them may end the process."""
         due = self.due(point, step, operation)
         for fault in [fault for index, fault in due if self.claim(index, point, step, self.part(index))]:
             self._effects[fault.kind](self, fault)
@@ -124,7 +126,7 @@ class Injector:
         return None
 
     def claim(self, index: int, point: str, step: int, part: object = None) -> bool:
-        """Mark a fault as struck, and return whether this process was the first to do so."""
+        """Create the file that marks fault ``index`` as injected. Return whether this process was first."""
         try:
             struck_file(self.folder, index, part).touch(exist_ok=False)
         except FileExistsError:
@@ -134,7 +136,7 @@ class Injector:
     # -- faults that last ----------------------------------------------------------------------
 
     def struck(self, kind: str) -> Iterator[tuple[int, Written, float]]:
-        """Yield the faults of a kind that have struck anywhere, with their indices and ages in seconds."""
+        """Yield (index, fault, age in seconds) for each fault of ``kind`` that any process has injected."""
         for index, fault in self.faults.items():
             if fault.kind == kind:
                 with contextlib.suppress(FileNotFoundError):
@@ -165,7 +167,8 @@ class Injector:
         return None
 
     def acted(self, fault: Written) -> None:
-        """Mark one of ``faults`` as having had its effect."""
+        """Record in a marker file that ``fault`` has actually affected the job, and was not just
+        triggered."""
         acted_file(self.folder, self.index_of(fault)).touch()
 
     def index_of(self, fault: Written) -> int:

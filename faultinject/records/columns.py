@@ -51,7 +51,8 @@ def header_names(columns: Columns) -> list[frozenset[str]]:
 
 
 def find_columns(names: Sequence[str], line: int, columns: Columns) -> Places:
-    """Return the positions of the cells for each role. Raises ScheduleError, which lists the columns."""
+    """Return the indices in the header ``names`` of the columns for the time, host, cause and so on. Raises
+    ScheduleError, which lists the columns, if a required one is missing."""
     places = {role: _places(names, role, columns) for role in USUAL}
     missing = [role for role in REQUIRED if not places[role] and getattr(columns, role) != ()]
     if missing or not places["time"]:

@@ -11,7 +11,7 @@ EVERY_HOST = ("all", "*", "all nodes", "all hosts")
 
 
 def hosts_in(cell: str) -> Iterator[str]:
-    """Yield the hosts of a list, or else the cell itself. The caller limits how many it takes."""
+    """Yield each host of a cell like ``gpu[001-064]``, or the cell itself. The caller must cap the count."""
     several = re.search(r"[,;\[]", cell) or _SPACED.fullmatch(cell)
     items = list(_ITEM.finditer(cell)) if several else []
     numbered = all(re.search(r"\d", item[0]) for item in items)  # "n1, top shelf" is one host

@@ -57,7 +57,7 @@ class Event(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CauseCount(msgspec.Struct, frozen=True):
-    """How one cause of the log was read, and how many rows have it."""
+    """Holds one failure cause of a log, the effect that was assigned to it, and its number of rows."""
 
     cause: str
     rows: int

@@ -22,7 +22,7 @@ _END = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class HostFailure:
-    """A row whose times have been read. ``repair_seconds`` is None unless the log says it."""
+    """Holds a failure log's row with its times parsed. ``repair_seconds`` is None if the log omits it."""
 
     seconds: float
     host: str
@@ -47,7 +47,7 @@ class Paired:
 
 
 def paired(rows: Sequence[HostFailure], end_values: Sequence[str]) -> Paired:
-    """Pair the starts and ends among ``rows``, which are sorted by time.
+    """Merge each log row that starts a failure with the row that ends it. ``rows`` are sorted by time.
 
     end_values:  the user's patterns for the state of an end row; without them, usual words are tried
     """

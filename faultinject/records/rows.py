@@ -93,7 +93,7 @@ class RowFilter:
         return table._replace(rows=rows()) if keep or drop else table
 
     def rows(self, rows: Sequence[Row]) -> list[Row]:
-        """Filter a log that is no table, by its columns ``time``, ``host`` and ``cause``."""
+        """Apply the user's filters to a non-tabular log, by the fields ``time``, ``host`` and ``cause``."""
         cells = ((number, row[1:4]) for number, row in enumerate(rows))
         return [rows[number] for number, _ in self.table(Table(["time", "host", "cause"], 0, cells)).rows]
 

@@ -1,7 +1,7 @@
 """Parses a log's column of times. It reads the column as a whole, since one cell does not show its unit.
 
-Dates in most spellings, numbers since 1970 in seconds to nanoseconds, and days as spreadsheets count them.
-A column that could mean two things is refused: only the person who wrote it knows.
+It accepts most date formats, Unix timestamps in seconds to nanoseconds, and spreadsheet serial dates. An
+ambiguous column is an error, because only its author knows what it means.
 """
 
 from __future__ import annotations
@@ -150,7 +150,7 @@ def _as_seconds(value: _Value, factor: float, order: Callable[[_Moment], float])
 
 
 def _one(text: str, line: int) -> float | datetime | _Moment:
-    """Parse one cell. Raises ScheduleError."""
+    """Parse one cell of a log's time column as a number or a date. Raises ScheduleError."""
     if len(text) > 100:
         raise ScheduleError(f"line {line}: time {shown(text)} does not fit; {_ABOUT}")
     try:

@@ -39,7 +39,7 @@ class Fault(
     omit_defaults=True,
     tag_field="kind",
 ):
-    """What every fault has: its onset, and what it is said to come from.
+    """The base class of all faults. It holds the fault's onset (when it is triggered) and its cause.
 
     at: onset in virtual seconds from the start of the job; or else
     step, phase: onset when the target's replica (for a fault without one: any replica) first

@@ -39,7 +39,7 @@ class GpuBroken(Fault, frozen=True, kw_only=True, tag="gpu_broken"):
 
 
 class GpuRepaired(Fault, frozen=True, kw_only=True, tag="gpu_repaired"):
-    """Its broken GPUs work again. Hosts that spares have replaced are not affected."""
+    """The target's broken GPUs work again. Hosts that spares have replaced are not affected."""
 
     replica: int
 

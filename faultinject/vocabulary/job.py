@@ -55,7 +55,7 @@ class ForeignFiles(Fault, frozen=True, kw_only=True, tag="foreign_files"):
 
 
 class KeysExpired(Fault, frozen=True, kw_only=True, tag="keys_expired"):
-    """The object store refuses the job's keys from now on, and their file gets new ones."""
+    """The job's credentials for the object store expire, and new ones are written to their file."""
 
 
 class CheckpointUnreadable(Fault, frozen=True, kw_only=True, tag="checkpoint_unreadable"):

@@ -13,7 +13,7 @@ class LauncherDelay(Fault, frozen=True, kw_only=True, tag="launcher_delay"):
 
 
 class LauncherEarly(Fault, frozen=True, kw_only=True, tag="launcher_early"):
-    """The launcher starts a successor of a healthy replica. The earlier incarnation must be fenced."""
+    """The launcher starts a healthy replica a second time. The earlier incarnation must be fenced."""
 
     replica: int
 

@@ -36,7 +36,7 @@ class Hang(Fault, frozen=True, kw_only=True, tag="hang"):
 
 
 class HangAtStart(Fault, frozen=True, kw_only=True, tag="hang_at_start"):
-    """The process ends, and its successor hangs at start."""
+    """The process ends, and the process that replaces it hangs during start-up."""
 
     rank: Rank
 

@@ -32,7 +32,7 @@ class StoreLostAnswer(Fault, frozen=True, kw_only=True, tag="store_lost_answer")
 
 
 class StoreLeaderChange(Fault, frozen=True, kw_only=True, tag="store_leader_change"):
-    """An election: writes fail, and reads may be stale."""
+    """The consensus store elects a new leader. Meanwhile writes fail, and reads may be stale."""
 
     duration: float
 

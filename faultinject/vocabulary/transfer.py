@@ -19,8 +19,8 @@ class CorruptChunk(Fault, frozen=True, kw_only=True, tag="corrupt_chunk"):
 
 
 class CorruptRange(Fault, frozen=True, kw_only=True, tag="corrupt_range"):
-    """One bit flips in the next ``count`` state ranges served. Their checksums fail, and the catcher asks
-    again, another donor if there is one."""
+    """One bit flips in the next ``count`` pieces of state that a donor sends. Their checksums fail, and the
+    catcher requests them again, from another donor if there is one."""
 
     rank: Rank
     count: int = 1
