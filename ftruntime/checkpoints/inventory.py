@@ -92,7 +92,7 @@ def checkpoints_of(folder: Path) -> Path:
 
 
 def choose_checkpoints(folder: Path, given: str, command: Sequence[str] = ()) -> Path:
-    """Return the place for the checkpoints of the run in ``folder``: ``given``, or else the one used so far.
+    """Return where the run in ``folder`` stores checkpoints: ``given``, or else the location used so far.
 
     It saves a tiny checkpoint there first, so that wrong credentials stop the launch and not the first save.
     Raises ConfigError and OSError.
@@ -166,10 +166,10 @@ def are_separate(place: Path, *jobs: str) -> bool:
 
 
 def other_jobs(folder: Path, place: Path, launch: JobHome | None = None) -> dict[str, JobHome]:
-    """Return, by id, the other jobs that keep checkpoints in ``place``. A job that last ran at the path of
-    ``folder`` on this host, with the same variables, is not among them: the job in ``folder`` continues it,
-    even if the original folder was lost. ``launch`` is this job's home, if that is not noted yet. Raises
-    OSError and ConfigError."""
+    """Return the other jobs that keep checkpoints in ``place``, as a map from job id to launch details. A job
+    that last ran in ``folder`` on this host, with the same environment variables, is left out: this job
+    resumes it, even if the original folder was lost. Pass this job's details as ``launch`` if they are not
+    stored yet. Raises OSError and ConfigError."""
     homes = {file.name[4:-5]: read_note(file, JobHome) for file in place.glob("job-*.json")}
     here = launch or homes.get(read_note(folder / JOB_ID, str) or "") or _home(folder, place)
     if not is_url(place) and _uses(place.parent, place) and (owner := read_note(place.parent / JOB_ID, str)):
@@ -229,8 +229,9 @@ def _uses(folder: Path, place: Path) -> bool:
 
 
 def _claim_place(folder: Path, place: Path) -> None:
-    """Record in ``folder`` its own path. Raises ConfigError if it is a copy of another run's folder that also
-    keeps its checkpoints at ``place``, because each job would delete those of the other."""
+    """Write the path of ``folder`` into a file there, so that copies of it can be detected. Raises
+    ConfigError if ``folder`` is a copy and the original also keeps its checkpoints at ``place``, because each
+    job would delete those of the other."""
     original = Path(read_note(folder / OWNER, str) or folder)
     if original.exists() and not original.samefile(folder) and checkpoints_of(original) == place:
         raise ConfigError(

@@ -4,14 +4,14 @@ The leader is level-triggered: each event updates its view, and ``_reconcile`` t
 the head with the first of these actions that applies:
 
     settle   a round that is not open any more: the ranks apply or drop it (``run.py``)
-    prove    compute what another replica has, to be admitted (``admission.py``)
+    prove    reproduce another replica's gradients, to be allowed to train (``admission.py``)
     walk     catch-up: install what was fetched, apply or drop held rounds (``catch_up_path.py``)
     begin    the plan of the open round
 
 Lost watch events, skipped heads and late answers therefore need no special cases. The ranks get one
-state-changing order at a time, and the next only when every rank has completed it. While the head is
-``recovering``, no round begins. After settle and walk, the record is then a promise: the state cannot change,
-because no action applies until a head of a higher round is read (!).
+state-changing command (*order*) at a time, and the next only when all have completed it. During a rollback no
+round begins, so once earlier rounds are applied or dropped, the state in the replica's record cannot change
+until the leader reads a head of a higher round (!).
 
 A catcher *holds* a round by buffering its sums. To *seal* a round is to begin giving it up: the ranks stop
 accepting chunks, and report whether they have all sums.
@@ -154,7 +154,7 @@ class Leader(Orders):
         self.leave(out)
 
     def pause(self, paused: bool, out: list[Effect]) -> None:
-        """Note that the script pauses or resumes. A pause gives up the round, so that peers do not wait."""
+        """Record that the script pauses or resumes. A pause aborts the round, so that peers do not wait."""
         self._paused, self._excused = paused, not paused and self._order is not None
         if paused and self.run is not None:
             self._round_late(self.run.round, "the script pauses", out)
@@ -178,7 +178,7 @@ class Leader(Orders):
             self.updates.review(self.run.plan, out)
 
     def timer(self, name: str, tag: int, out: list[Effect]) -> None:
-        """Act on the timer ``name`` unless it is obsolete, then move the ranks towards the head."""
+        """Handle the timer ``name`` unless it is obsolete, then send the ranks any command that is due."""
         if not self.awaits(name, tag):
             return
         if name == "store":
@@ -248,7 +248,7 @@ class Leader(Orders):
     # -- events from the ranks -------------------------------------------------------------------
 
     def vote(self, vote: m.Vote, out: list[Effect]) -> None:
-        """Record the ranks' combined vote. A yes completes a contributor's round, and a no seals it."""
+        """Record the ranks' combined vote. A yes makes the round ready to commit; a no starts its abort."""
         run = self.run
         if run is None or run.round != vote.round:
             self._held_vote(vote, out)
@@ -267,7 +267,7 @@ class Leader(Orders):
         self._reconcile(out)
 
     def sealed(self, answer: m.Sealed, out: list[Effect]) -> None:
-        """Keep the sums of a sealed round if ``answer`` says that all ranks have them, and else drop them."""
+        """Finish aborting a round: keep its summed gradients if all ranks have them, and else drop them."""
         run = self.run
         if run is not None and run.round == answer.round and run.state is RunState.SEALING:
             self._after_seal(run, answer, out)
@@ -275,7 +275,7 @@ class Leader(Orders):
         self._reconcile(out)
 
     def done(self, number: int, failure: str, out: list[Effect], stalled: bool = False) -> None:
-        """Handle the answer to order ``number``: all ranks completed it, or a rank failed to save."""
+        """Handle the ranks' reply to command ``number``: all completed it, or a checkpoint write failed."""
         if failure:
             self._unsaved(number, failure, out)
         elif self._saving is not None and self._saving[0] == number:
@@ -320,7 +320,7 @@ class Leader(Orders):
         self._reconcile(out)
 
     def sketched(self, result: Result, tried: bool, out: list[Effect]) -> None:
-        """Give ``Admission`` a gradient's fingerprint, from a test if ``tried`` and else from training."""
+        """Pass a gradient fingerprint to the test of new replicas. ``tried``: it is not from training."""
         if tried:
             self.admission.computed(result, self.session.said, out)
         else:
@@ -423,7 +423,7 @@ class Leader(Orders):
         return bool(head.plan.contributors) and head.plan.catcher(self.session.me) is None
 
     def _review_pace(self, head: Head, out: list[Effect]) -> None:
-        """Evict this replica if it is too slow, once the open round has begun and the last is settled."""
+        """Check whether this replica is a straggler, and evict it if needed, once the round has begun."""
         if self._pacing.meter.pace is not None and self._begun == head.round:
             evict = self._pacing.review(head, self.session.me, self.session.client.members, out)
             if evict is not None:
@@ -453,15 +453,15 @@ class Leader(Orders):
                 self._save()
 
     def _step(self, head: Head, out: list[Effect]) -> bool:
-        """Give the ranks the next order that ``head`` calls for, and return False if there is none now."""
+        """Send the ranks the next command that ``head`` requires. Return False if none is due."""
         if self._settle(head, out) or self._prove(head) or self._walk(head, out):
             return True
         self._save_on_request(head)
         return not self._nobody_stays(head) and self._begin(head, out)
 
     def _prove(self, head: Head) -> bool:
-        """Order the ranks to run the admission test if it is due, and return whether it was due. Later orders
-        need not wait for the result, because a device runs its work in order."""
+        """Tell the ranks to compute the gradients that test a new replica, if due, and return whether they
+        were told. Later commands need not wait for the result, because a device runs its work in order."""
         if self.run is not None or self._paused or not self._prepared:
             return False
         order = self.admission.order(head, self.session.client.members, self.held.lineage)

@@ -1,7 +1,7 @@
 """The ledger: how far each stream of the data has been trained, and who trains what next.
 
-The ledger holds no owners (design 3.1): who trains which samples is a pure, sticky function
-of the ledger and the contributors, so every planner and every replay agrees on it.
+The ledger does not store which replica reads which stream (design 3.1). That is computed from the ledger and
+the contributors alone, so every planner and replay agrees, and replicas mostly keep their streams.
 """
 
 from __future__ import annotations
@@ -59,10 +59,10 @@ def shorten(
     shares: Mapping[Replica, int],
     max_lag: int,
 ) -> dict[Replica, tuple[SampleRange, ...]]:
-    """Return ``assigned``, the result of ``assign``, with the smaller sample counts in ``shares``.
+    """Return the ``assigned`` sample ranges, with each replica in ``shares`` cut to its sample count there.
 
-    A lagging stream would fall further behind with a small share (!). It is exchanged for the leading stream
-    among the larger shares, so the bound on the lag still holds.
+    A lagging data stream would fall further behind at such a replica (!). So the replica swaps it for the
+    most advanced stream of a replica that trains more samples, which keeps the lag bounded.
     """
     streams = {replica: ranges[0].stream for replica, ranges in assigned.items()}
     counts = {replica: shares.get(replica, ranges[0].count) for replica, ranges in assigned.items()}

@@ -1,4 +1,5 @@
-"""A rank in its rounds: it computes, reduces or holds, votes, and applies or drops (design 3.3, 3.4).
+"""Runs a rank's part in each round: it computes and all-reduces gradients, votes, and then applies or
+discards the update (design 3.3, 3.4).
 
 A catcher's rank *holds* a round by buffering its sums, and a rank *serves* an applied round while a neighbour
 lacks its chunks. Each round that it runs, holds or serves is a ``Share`` (``share.py``); ``shard.py`` changes
@@ -33,7 +34,7 @@ MAX_EARLY = 64  # messages buffered for rounds whose plan has not arrived
 
 
 class Member(Voter):
-    """Runs one rank's part in each round: it computes, sums or holds, votes, and applies or drops.
+    """Runs one rank's rounds: it computes or receives gradients, votes, and applies or discards them.
 
     over:    the job has ended, so other ranks of the replica may exit before this one
     stale:   messages that had no effect because they were of another round or incarnation
@@ -63,7 +64,7 @@ class Member(Voter):
     # -- messages ------------------------------------------------------------------------------
 
     def command(self, source: Address, message: m.Message, now: float, out: list[Effect]) -> None:
-        """Relay an order to this rank's subtree, then execute it."""
+        """Forward a leader's command to this rank's children in the tree, then execute it."""
         self._relay(message, out)
         ORDERS[type(message)](self, source, message, now, out)
 
@@ -202,8 +203,8 @@ class Member(Voter):
     def bucket_ready(
         self, round: Round, bucket: int, now: float, out: list[Effect], finite: bool = True
     ) -> None:
-        """Give the gradient of ``bucket`` to the ring. If it is not ``finite`` and the task is ``strict``,
-        vote no instead."""
+        """Start the all-reduce of ``bucket``. If its gradient is not ``finite`` and this round excludes such
+        replicas, vote no instead."""
         share = self.shares.get(round)
         if bucket == len(self._config.ftar.buckets) - 1:
             if share is not None:
@@ -258,7 +259,7 @@ class Member(Voter):
             self._progress(share, out)
 
     def _ring(self, source: Address, message: m.Message, now: float, out: list[Effect]) -> None:
-        """Pass a Join, Probe or Waiting to its round's ring, or keep it until that round begins."""
+        """Pass a neighbour's control message to its round's ring, or buffer it until that round begins."""
         round = message.round  # type: ignore[attr-defined]
         share = self.shares.get(round)
         if share is None or share.ring is None:
@@ -319,8 +320,9 @@ class Member(Voter):
         out.append(Apply(plan, message.scalars, keep=not share.served))
 
     def _has_computed(self, share: Share) -> bool:
-        """Whether all gradients of ``share`` are ready. The ring's count is checked too, because a driver
-        that runs identical rings only once updates nothing else."""
+        """Whether this rank has computed all its gradients for the round of ``share``. The ring's bucket
+        count is checked too, because a driver that emulates identical rings only once updates only that
+        count."""
         buckets = len(self._config.ftar.buckets)
         return share.computed or (share.ring is not None and share.ring.ready == buckets)
 
@@ -354,7 +356,7 @@ class Member(Voter):
             out.append(Exit(message.reason, restart=True))
 
     def _finish(self, source: Address, message: m.Finish, now: float, out: list[Effect]) -> None:
-        """End this rank, since the job has ended. The order was already relayed to its subtree."""
+        """Exit successfully at the end of the job. The child ranks have already been told to do the same."""
         assert self.lineage == message.lineage, "a rank ends well with the last state alone (!)"
         self.over = True
         out.append(Finish(message.step, message.lineage))
@@ -389,7 +391,7 @@ class Member(Voter):
             out.append(Send(source, m.TapEnd(message.round, self.me.incarnation)))
 
     def _retire_taps(self, out: list[Effect]) -> None:
-        """Free the sums of applied rounds once all learners were sent them, or after ``served_rounds``."""
+        """Free the summed gradients kept for catchers, once all are sent or ``served_rounds`` have passed."""
         for round, tap in list(self._taps.items()):
             if tap.drained or self._begun > round + self._config.served_rounds:
                 tap.end(out)

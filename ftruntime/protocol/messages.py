@@ -51,9 +51,9 @@ class Verdict(enum.IntEnum):
 
 
 class Outcome(Message, frozen=True, array_like=True, tag=True):
-    """The outcome of a round: the only message that makes a rank apply or drop (design 3.3).
+    """Tells the ranks to apply or discard a round's gradients. No other message does that (design 3.3).
 
-    ``order`` numbers what a leader asks of its ranks; ``Done`` answers it.
+    ``order`` is the sequence number of this command, which the ranks return in their ``Done`` reply.
     """
 
     order: int
@@ -63,7 +63,7 @@ class Outcome(Message, frozen=True, array_like=True, tag=True):
 
 
 class Seal(Message, frozen=True, array_like=True, tag=True):
-    """Begins to give ``round`` up: the ranks accept and acknowledge no more chunks, and answer Sealed."""
+    """Tells the ranks to abort ``round``: they stop accepting and acknowledging chunks, and reply Sealed."""
 
     round: Round
 
@@ -108,7 +108,8 @@ class RollCall(Message, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Prove(Message, frozen=True, array_like=True, tag=True):
-    """Compute the gradients of ``ranges`` on the state that is held, ``passes`` times, and discard them."""
+    """Tells the ranks to compute the gradients of the samples ``ranges``, ``passes`` times, without applying
+    them. This tests whether a new replica computes the same as the others."""
 
     ranges: tuple[SampleRange, ...]
     passes: int
@@ -150,7 +151,7 @@ class Late(Message, frozen=True, array_like=True, tag=True):
 
 
 class Sealed(Message, frozen=True, array_like=True, tag=True):
-    """A subtree's answer to ``Seal``: does every rank of it have every bucket of the round?"""
+    """Reports whether every rank of a subtree has all summed gradients of a round that is being aborted."""
 
     round: Round
     complete: bool
@@ -158,7 +159,7 @@ class Sealed(Message, frozen=True, array_like=True, tag=True):
 
 
 class Done(Message, frozen=True, array_like=True, tag=True):
-    """A whole subtree has completed ``order``, or ``failure`` says why a rank could not write its shard.
+    """Reports that a subtree of ranks has completed command ``order``, or in ``failure`` why a save failed.
 
     ``stalled``: a rank of the subtree is still computing the gradients of a round that was dropped.
     """
@@ -248,8 +249,8 @@ class Checksums(Message, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class UpdateSettings(Message, frozen=True, array_like=True, tag=True):
-    """Between leaders: the optimizer settings with which ``member``, which has trained since round ``since``,
-    will update the state ``lineage``.
+    """Tells another leader which optimizer settings ``member`` will use to update the state ``lineage``, so
+    that they can be compared. ``since`` is the first round in which ``member`` trained.
 
     result:  the lineage that the plan leads to, if the message travels round that plan's ring
     equal:   how many consecutive leaders in that ring had these settings; 0 in a message to all leaders
@@ -312,7 +313,7 @@ class RangeData(Message, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class NotHere(Message, frozen=True, array_like=True, tag=True, gc=False):
-    """A donor does not hold (or no longer holds) a frozen copy of ``lineage``."""
+    """Tells a catcher that this donor cannot serve a snapshot of the requested state ``lineage``."""
 
     lineage: Lineage
     replica: Replica

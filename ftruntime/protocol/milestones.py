@@ -4,8 +4,9 @@ A milestone is a checkpoint that is never deleted. Its name says so, which lets 
 recognise it without further records. The head lists only the newest milestones, to stay small; older ones
 remain in the storage, where a new job can begin with them.
 
-A state whose update was skipped may have weights that are not finite. Its checkpoint saves the position in
-the data, but displaces no other (!), and is listed only until there is a newer one.
+If an update was skipped for non-finite gradients, the weights may be non-finite too. A checkpoint of such a
+state preserves the position in the data, but never causes another to be deleted (!), and is listed only until
+there is a newer one.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ MILESTONES_LISTED: Final = 16
 
 
 def checkpoint_of(config: JobConfig, head: Head | None, held: Held) -> Checkpoint:
-    """Return the head's entry for a new checkpoint of the state ``held``. Its name shows its kind."""
+    """Return the head's entry for a new checkpoint of the state ``held``. A suffix in its name marks a
+    permanent checkpoint, or one made while updates were being skipped."""
     suffix = ""
     if head is not None:
         is_skipping = head.skipped > head.end.step - held.step >= 0 and config.revision > 1
@@ -42,7 +44,7 @@ def listed(config: JobConfig, checkpoints: Iterable[Checkpoint]) -> tuple[Checkp
 
 
 def _milestone_is_due(config: JobConfig, head: Head, held: Held, is_skipping: bool) -> bool:
-    """Whether an operator or ``milestone_every`` has asked for a milestone that the head does not list yet.
+    """Whether the next checkpoint must be permanent, by an operator's request or by ``milestone_every``.
 
     If the checkpoint of a multiple of ``milestone_every`` fails, the next one therefore takes its place.
     """

@@ -1,4 +1,4 @@
-"""A leader's orders to its ranks: settle a round, catch up to the end of the chain, begin a plan.
+"""Sends a leader's commands (*orders*) to its ranks: to end a round, to catch up, or to begin a round.
 
 The ranks get one state-changing order at a time, and the next only when every rank has carried the last
 one out. Each method takes one step towards what a head shows; ``leader.py`` decides when.
@@ -37,7 +37,7 @@ from .update_check import UpdateCheck
 
 
 class Order(NamedTuple):
-    """A state-changing order that the ranks are carrying out, and the state that it leads to."""
+    """Describes a leader's command that its ranks are executing, and the state that they will then have."""
 
     number: int
     what: str
@@ -46,7 +46,7 @@ class Order(NamedTuple):
 
 
 class Orders:
-    """One replica's state as its leader knows it, and the orders that change it.
+    """Tracks a replica's state for its leader, and sends the ranks the commands that change it.
 
     down:  messages for the ranks; the rank at position 0 relays them
     held:  the state that every rank of the replica has
@@ -169,9 +169,9 @@ class Orders:
         return False
 
     def _complete(self, run: Run, out: list[Effect]) -> None:
-        """Mark the round complete, as all ranks have voted yes. The last contributor commits, since it is the
-        first to know that all update settings are equal. The other leaders commit only as a fallback, because
-        otherwise each of them would send the store a whole head."""
+        """Mark the round as ready to commit, since all ranks have voted yes. The last contributor's leader
+        commits it, as it learns first that all replicas' optimizer settings match. The other leaders wait and
+        commit only as a fallback, which saves each of them from sending a whole head to the store."""
         run.move(RunState.COMPLETE)
         out.append(Note("voted", run.round, "yes"))
         is_next = self.session.me == run.plan.contributors[-1] and not self.updates.blocks(run.plan)
@@ -204,7 +204,7 @@ class Orders:
             run.move(RunState.COMPLETE)
 
     def _lag(self, run: Run, head: Head, out: list[Effect]) -> None:
-        """Wait a limited time for the missing buckets of a committed round, or seal it during a rollback."""
+        """Wait a limited time for a committed round's missing gradients, or abort it during a rollback."""
         if run.state is not RunState.RUNNING:
             return
         if head.status is Status.RECOVERING:
@@ -213,7 +213,8 @@ class Orders:
             self._wait_for(run.round, out)
 
     def _wait_for(self, round: Round, out: list[Effect], at_most: float = math.inf) -> None:
-        """Set the timer that limits the wait for missing chunks of a settled round, or for a catcher."""
+        """Start the timeout for a committed round's missing chunks, or for delaying a commit for a
+        catcher."""
         if round > self._lagging:
             self._lagging = round
             out.append(SetTimer("late", round, min(2 * self._config.timeouts.chunk, at_most)))
@@ -240,7 +241,7 @@ class Orders:
         out.append(SetTimer("silent", run.round, self._config.timeouts.seal))
 
     def _silent(self, round: Round, out: list[Effect]) -> None:
-        """Exit if a rank did not answer the seal. The launcher restarts the replica."""
+        """Exit if a rank has not confirmed the abort of ``round``. The launcher restarts the replica."""
         run = self.run
         if run is not None and run.round == round and run.state is RunState.SEALING:
             out.append(Exit(f"a rank did not answer the seal of round {round}", restart=True))
@@ -261,7 +262,8 @@ class Orders:
     # -- walk ------------------------------------------------------------------------------------
 
     def _walk(self, head: Head, out: list[Effect]) -> bool:
-        """Order the next step of a catch-up, if there is one: install, apply a held round, or drop one."""
+        """Tell the ranks to install a fetched state, or to apply or discard a round's buffered gradients.
+        Return False if no such catch-up action is possible now."""
         way, held = self.way, self.held
         if self.run is not None:
             return False
@@ -285,8 +287,8 @@ class Orders:
         return False
 
     def _of_no_use(self, head: Head, out: list[Effect]) -> Round | None:
-        """Return a held round to drop, or None. If the sums of a committed round are missing, the whole
-        catch-up is abandoned, since it needs a newer snapshot (!)."""
+        """Return a round whose buffered gradients should be discarded, or None. If those of a committed round
+        are missing, abandon the whole catch-up, since it needs a newer snapshot (!)."""
         way = self.way
         gap = way.gap(head, self.held.lineage) if way.target is not None or way.rounds else ""
         if head.status is Status.RECOVERING:
@@ -365,7 +367,7 @@ class Orders:
         self.tap_lag = self.tap_lag.answered(self._config, self._begun, out)
 
     def _note_stall(self, number: int, stalled: bool) -> None:
-        """Record whether a rank is still computing a dropped round, from the answer to order ``number``."""
+        """Record whether a rank still computes an aborted round, as the reply to command ``number`` says."""
         order = self._order
         run = self.run
         if not stalled:
@@ -374,9 +376,9 @@ class Orders:
             self._stalled = run.round
 
     def _limit_stall(self, out: list[Effect]) -> None:
-        """After a roll call, restart a replica that has computed a dropped round for ``timeouts.round`` while
-        the others went on. This is needed only in ``zeros`` mode, where the replica waits outside the ring
-        and gets no order. With a tap, the timeout of its next order restarts it."""
+        """Restart this replica if it has been computing an aborted round for ``timeouts.round`` while the
+        others went on. This is needed only in the catch-up mode ``zeros``, where such a replica gets no
+        commands. In the mode ``tap``, its next command times out and restarts it."""
         head = self.session.client.head
         timeouts = self._config.timeouts
         behind = head is not None and self.held.step < head.end.step
@@ -388,7 +390,8 @@ class Orders:
         self._stalled_rolls += 1
 
     def _carried_out(self, order: Order, out: list[Effect]) -> None:
-        """Note that all ranks have completed ``order``. Only now may the record show the new state (!)."""
+        """Update the replica's state now that all ranks have completed the command ``order``, not before
+        (!)."""
         run, self._excused = self.run, False
         if order.leads_to is not None:
             self.held = order.leads_to
@@ -405,8 +408,8 @@ class Orders:
     def _checkpoint(self, plan: Plan, out: list[Effect]) -> None:
         """Save every ``checkpoint_every`` steps and after the last step. Contributors take turns to write.
 
-        An unfinished checkpoint may be slow or may have a failed shard, so it is abandoned only at its
-        writer's second turn after it. The final state has no later turn and is saved at once.
+        If this replica's previous checkpoint is unfinished, it may just be slow, so the replica skips one
+        turn before abandoning it. The final state has no later turn and is saved at once.
         """
         every, head = self._config.checkpoint_every, self.session.client.head
         last = head is not None and head.until == self.held.step
@@ -424,7 +427,7 @@ class Orders:
         self._save()
 
     def _save(self) -> None:
-        """Have the ranks write the state that they hold."""
+        """Tell the ranks to write a checkpoint of their current state."""
         self._next_order += 1
         self._overdue = False
         checkpoint = checkpoint_of(self._config, self.session.client.head, self.held)
@@ -455,7 +458,7 @@ class Orders:
     # -- begin -------------------------------------------------------------------------------------
 
     def _begin(self, head: Head, out: list[Effect]) -> bool:
-        """Pass the plan of the open round on to the ranks, once the round before is settled here."""
+        """Send the ranks the open round's plan, once they have applied or discarded the previous round."""
         plan = head.plan
         if head.status is not Status.RUNNING or plan.round <= self._begun or self.run is not None:
             return False
@@ -550,7 +553,7 @@ class Orders:
             self._accused = vote.report.accused
 
     def _watch_tap(self, head: Head, steps: int, out: list[Effect], broken: bool = False) -> None:
-        """If this catcher's sums are too many ``steps`` late, log that and ask the contributors to wait."""
+        """Handle summed gradients that reach this catcher ``steps`` late: log it, and ask peers to wait."""
         if self._config.catch_up.mode == "tap":
             self.tap_lag = self.tap_lag.late(self._config, head.round, steps, broken, out)
         if self.tap_lag.state is Lag.CALLING:

@@ -55,7 +55,7 @@ class Catcher(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def holds(self) -> bool:
-        """Whether it receives the round's reduced gradients, through a tap or in the ring."""
+        """Whether this catcher receives the round's summed gradients, by a tap or as a member of the ring."""
         return self.zeros or self.tap is not None
 
 

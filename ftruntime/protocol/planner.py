@@ -46,7 +46,7 @@ class Members(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def has_unproven(self) -> bool:
-        """Whether any replica has yet to pass the admission test. This is a cheap check for a rare case."""
+        """Whether any new replica has yet to show that it computes correct gradients. The check is cheap."""
         return any(record.proof is not None and not record.proof.admitted for record in self.records)
 
     def live_records(self, head: Head) -> list[Record]:
@@ -91,7 +91,7 @@ class Members(msgspec.Struct, frozen=True, dict=True):
         return frozenset(found)
 
     def founding(self, config: JobConfig, head: Head, base: Base) -> Founding:
-        """Return the comparison of test results that decides which live holders of ``base`` may train."""
+        """Return a ``Founding``, which compares replicas' test gradients to decide who may train ``base``."""
         unwell = {p.member for p in head.penalties if not _well(p, head, self)} | self.stalled(head)
         return Founding(config, head, base, self.live_records(head), unwell)
 
@@ -173,8 +173,8 @@ def _kept(
 ) -> dict[Replica, Ranges]:
     """Return the samples whose gradients each contributor has, or is computing, from the last attempt.
 
-    If the same members keep failing with all microbatches of a constant batch, the batch is dealt anew.
-    Otherwise no other member would get any, and nobody could notice which of them is stalled.
+    Return none if the same members keep failing with the whole of a constant batch, so that it is reassigned.
+    Otherwise no other member would get any samples, and nobody could notice which member is stalled.
     """
     last = head.plan
     if (

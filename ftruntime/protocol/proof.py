@@ -1,9 +1,9 @@
-"""Defines what a replica publishes about its computations, and when two of them agree (design 3.13).
+"""Defines the gradient fingerprints that replicas publish, and measures how far two differ (design 3.13).
 
-Equal programs give equal gradients for equal samples on an equal state, apart from rounding. A *sketch* is a
-short linear image of a gradient, so the distance of two sketches estimates that of the gradients. It has a
-*part* for each tensor, or in a large model for a few neighbouring ones, and each part is judged by itself.
-A part's *noise* is the distance between two computations of it by the same process.
+Equal programs give equal gradients for equal samples and state, apart from rounding. A fingerprint, or
+*sketch*, is a short linear projection of a gradient, so the distance between two sketches estimates that
+between the gradients. It has a *part* for each tensor, or for a few in a large model, and parts are compared
+separately. A part's *noise* is the distance between two computations of it by the same process.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ NOISE_GROWTH: Final = 2.5  # how much the noise may grow as gradients shrink; mo
 
 
 class Floors(NamedTuple):
-    """The distances that rounding may cause between two replicas' gradients, in one part of a sketch
-    (benchmarks/training/differences.md).
+    """Holds the tolerances for comparing two replicas' gradients: the relative distances that rounding alone
+    may cause in a tensor (benchmarks/training/differences.md).
 
     same_order:   applies if both replicas add up in the same order
     other_order:  applies if they do not. A script whose own noise is above this is not reproducible
@@ -46,12 +46,12 @@ FEWER_BITS: Final = Floors(1e-2, 1e-1, 5e-1)
 
 
 class Result(msgspec.Struct, frozen=True, array_like=True):
-    """What a replica has computed for ``ranges`` on the state ``lineage`` of ``step``.
+    """Holds a fingerprint of a replica's gradients for the samples ``ranges`` on the state ``lineage``.
 
     whole:   whether ``ranges`` were all samples of its attempt, and not only the first microbatch
     loss:    the mean loss, for messages, if the loop reports a finite one
-    sketch:  the ``packed_sketch``, or empty if the gradient is not finite
-    coarse:  whether it has computed with fewer bits than float32 has; a witness does not check this
+    sketch:  a short linear projection of the gradient, or empty if the gradient is not finite
+    coarse:  whether it has computed with fewer bits than float32 has; only test passes check this
     state:   a checksum of sampled elements of the state, if that was asked for
     tuned:   whether the process may have chosen its kernels by timing them
     """
@@ -68,11 +68,12 @@ class Result(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Standard(msgspec.Struct, frozen=True, array_like=True):
-    """Holds what is known of how closely a script repeats its gradients, at one replica and across them.
+    """Describes how reproducible a script's gradients are. ``noise`` is the relative distance between two
+    computations by one process, for each group of tensors.
 
     coarse:     whether ``noise`` was measured with fewer bits than float32 has
     confirmed:  whether two replicas have agreed, so that results do not depend on the replica
-    varies:     whether replicas with equal descriptions have disagreed, and no majority showed a faulty one
+    varies:     whether replicas with identical scripts have disagreed, and no majority showed a faulty one
     """
 
     noise: Noise = ()
@@ -87,7 +88,7 @@ class Standard(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_steady(self) -> bool:
-        """Whether rounding explains the noise of every part."""
+        """Whether repeated computations of the gradient differ by no more than rounding, in every tensor."""
         return max(self.noise, default=0.0) <= floors(self.coarse).other_order
 
     @property
@@ -125,7 +126,7 @@ def packed_sketch(parts: Iterable[Sequence[float]]) -> tuple[bytes, ...]:
 
 
 def apart(one: Result, other: Result) -> Apart:
-    """Return how far apart two results' gradients are, judging by their sketches.
+    """Estimate the relative distance of two gradients from their fingerprints, overall and per tensor group.
 
     A part's distance is divided by its norm, or by the median norm if that is larger. Some gradients, such as
     that of a bias before a normalisation, are pure rounding error and differ fully between correct replicas.
@@ -167,13 +168,14 @@ def joint_noise(of_job: Noise, own: Noise) -> Noise:
 
 
 def farthest_excess(distances: Sequence[float], floor: float, noise: Noise) -> int | None:
-    """Return the index of the largest distance that ``floor`` and ``noise`` do not explain, or None."""
+    """Return the index of the largest of ``distances`` that exceeds its tolerance, or None. The tolerance is
+    ``floor`` plus a multiple of that entry's run-to-run ``noise``."""
     pairs = enumerate(zip_longest(distances, _evened(noise), fillvalue=0.0))
     unexplained = [part for part, (distance, own) in pairs if distance > floor + NOISE_MARGIN * own]
     return max(unexplained, key=lambda part: distances[part], default=None)
 
 
 def _evened(noise: Noise) -> Noise:
-    """Raise each part's noise to at least the median, since a single measurement may be low by chance."""
+    """Raise each run-to-run ``noise`` value to at least the median, as a measurement may be low by chance."""
     least = usual(noise)
     return tuple(max(part, least) for part in noise)

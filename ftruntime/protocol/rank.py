@@ -79,9 +79,9 @@ class Rank:
         return other
 
     def simplify(self, unawaited: Collection[str]) -> tuple[int, ...]:
-        """Discard state that cannot affect future behaviour, for drivers that compare ranks: the numbers of
-        past rounds, the counters of calls and orders, and store calls for ``unawaited`` purposes, which the
-        driver will not answer. Returns the numbers of the calls that are still pending."""
+        """Normalise this rank so that equivalent ranks compare equal, and return the ids of its pending store
+        calls. It discards what cannot affect behaviour: past round numbers, counters, and store calls whose
+        purpose is in ``unawaited``, which the driver will not answer."""
         return () if self.leader is None else self.leader.simplify(unawaited)
 
     def step(self, event: e.Event, now: float) -> list[Effect]:

@@ -61,7 +61,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     description: the settings of its process (``description.py``); empty in an emulation
     lagging:   its tap is slower than the steps, so commits wait until its ``stance`` is yes (``tap_lag.py``)
     done:      its script has left its loop, so it stays ``paused`` until it exits
-    proof:     whether it is admitted, and its test result (``admission.py``); None if lives are not tested
+    proof:     its status in the gradient test for new replicas (``admission.py``); None if that is off
     """
 
     member: MemberId

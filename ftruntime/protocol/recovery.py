@@ -32,10 +32,10 @@ def recover(
     grace_over: bool,
     until: Step = 0,
 ) -> Advance:
-    """Return the head that ends a rollback, with a plan made from the promises of all live members.
+    """Return the head that ends a rollback, once all live members have reported which state they hold.
 
-    Targets are live states on the chain and recorded checkpoints; the highest step wins, a live
-    one before a stored one. Cutting the chain deletes later checkpoints and is put on record.
+    The job resumes from the newest committed state that a member holds or a checkpoint has, and prefers a
+    member's on a tie. Later commits and checkpoints are removed from the head, which records the rollback.
 
     until: the last step that the process of ``by`` was asked for; 0: none
     """
@@ -64,7 +64,7 @@ def recover(
 
 
 def _waiting_for(config: JobConfig, head: Head, members: Members, grace_over: bool) -> str:
-    """Return why a rollback must still wait for members' promises, or "" if it need not."""
+    """Return why a rollback must still wait for members to report their states, or "" if it need not."""
     leased = sorted(m for m in members.leased if head.current(m))
     for member in leased:
         record = members.record(member)
@@ -77,8 +77,8 @@ def _waiting_for(config: JobConfig, head: Head, members: Members, grace_over: bo
 
 
 def _reachable(config: JobConfig, head: Head, members: Members, promises: list[Record]) -> list[Record]:
-    """Return ``promises`` without those of holders that no peer can reach, once ``catch_up.fruitless`` rounds
-    have made no progress.
+    """Filter the members' records, ``promises``, for a rollback: leave out replicas that hold the newest
+    state but that no peer can reach. This applies only after ``catch_up.fruitless`` rounds without progress.
 
     The remaining members must reach each other, so the most accused is dropped until none is accused.
     """
@@ -119,7 +119,7 @@ def _target(
 
 
 def _cut(head: Head, base: Base, source: str, by: MemberId) -> Head:
-    """Return the running head of the next round, with its chain cut at ``base`` and still the old plan."""
+    """Return the next round's head, rolled back to the state ``base``. The caller must replace its plan."""
     chain = tuple(c for c in head.chain if c.step <= base.step)
     assert chain[-1].lineage == base.lineage, "a rollback target must be on the chain"
     rollback = head.rollback
@@ -164,7 +164,7 @@ def rebuild(config: JobConfig, records: Sequence[Record], stands: Head | None, c
 
     Each record carries the newest head that its member has seen. A replica restarted by its launcher reports
     incarnation 0 and no head: it holds nothing, and its earlier incarnation has certainly exited. The head
-    with the most commits is set to ``recovering``, so that members promise what they hold. With fewer than R
+    with the most commits is set to ``recovering``, so that members report what they hold. With missing
     records, a rebuild needs the operator's confirmation (``confirmed``); if no member has seen a head, it
     then uses the stored one (``stands``). Version and round exceed all that were seen on any branch, so no
     number is reused.

@@ -137,7 +137,7 @@ class Register:
             lost.clear()
 
     def go_back(self, changes: int) -> None:
-        """Lose the last ``changes`` accepted heads, and what was written since.
+        """Revert the store by ``changes`` versions of the head, as if it were restored from a backup.
 
         Raises ValueError when there are not so many backups.
         """

@@ -109,8 +109,8 @@ class Ring(RingTimeouts):
         return self.state is RingState.FINISHED
 
     def image(self) -> tuple[object, ...]:
-        """Return this ring's state without its position. Equal images mean equal future behaviour. The fields
-        are spelled out here and in ``become`` for speed: both run several times per rank and round."""
+        """Return a snapshot of this ring's state, without its position. Rings with equal snapshots behave
+        alike. The fields are listed by hand for speed, as this runs several times per rank and round."""
         return (
             self._ack_at, self._ack_every, self._asked, self._chunk_timeout, self._credit_end,
             self._culprit, self._fill_piece, self._forward_end, self._heard_left, self._highest,
@@ -124,7 +124,7 @@ class Ring(RingTimeouts):
         )  # fmt: skip
 
     def become(self, image: tuple[Any, ...]) -> None:
-        """Take on the state in ``image``, keeping this ring's position."""
+        """Restore this ring's state from the snapshot ``image``, but keep its own position."""
         (
             self._ack_at, self._ack_every, self._asked, self._chunk_timeout, self._credit_end,
             self._culprit, self._fill_piece, self._forward_end, self._heard_left, self._highest,
@@ -260,7 +260,8 @@ class Ring(RingTimeouts):
         return True
 
     def _unexpected_chunk(self, seq: int, now: float, out: list[Effect]) -> bool:
-        """Reject a chunk after a seal or out of order. A duplicate is acknowledged; a gap is a link error."""
+        """Reject a chunk that is out of order, or that arrives after an abort. A duplicate is acknowledged
+        again, and a gap in the sequence is treated as a link error."""
         if seq > self.received and not self.sealed and self.left_up:
             reason = f"sent chunk {seq} where {self.received} was due"
             self.transient(self.left.replica, reason, now, out)

@@ -1,7 +1,8 @@
-"""Slots and credits of one rank's ring, as a handful of integers (design 3.4).
+"""Implements the flow control of one rank's ring all-reduce, with counters of slots and credits (design 3.4).
 
-Two cursors run over the numbers of ``geometry``: ``consumed`` over what the left neighbour sends and
-``filled`` over what goes to the right one. Both move strictly in order:
+Chunks are numbered as in ``geometry.py``: a link has C slots, and a *piece* of a bucket moves p chunks in
+each ring step. ``consumed`` counts the chunks taken from the left neighbour, and ``filled`` those prepared
+for the right one. An *own share* is a chunk of this rank's local gradient. Both counters move in order:
 
 * *give*: an own share (step 0) may be filled once its bucket is ready and a send slot is free;
 * *take*: a received chunk is consumed together with the give that it becomes (number + p), when that give
@@ -156,7 +157,7 @@ class Flow:
     # -- the moves ---------------------------------------------------------------------------
 
     def _flow(self, out: list[Effect]) -> None:
-        """Fill, consume, post and acknowledge all chunks that can move. This is the general, slow path."""
+        """Process, send and acknowledge every chunk that slots and credits allow. This is the slow path."""
         if not self.sealed:
             self._fill_and_take(out)
         self._post_filled(out)
@@ -202,7 +203,7 @@ class Flow:
             self._enter_take_piece()
 
     def _enter_take_piece(self) -> None:
-        """Begin to receive a piece: note which of its chunks are forwarded, and under which numbers."""
+        """Prepare to receive the next slice of a bucket: work out which of its chunks are forwarded."""
         if self._take_piece == len(self.geometry.pieces):
             self._per_step, self._forward_end = 0, self.total
             return
@@ -211,7 +212,7 @@ class Flow:
         self._forward_end = piece.first + (self.geometry.steps - 1) * piece.per_step
 
     def _enter_fill_piece(self) -> None:
-        """Note which chunks of the next piece start at this rank, to be filled once their bucket is ready."""
+        """Work out which chunks of a bucket's next slice this rank sends first, from its local gradient."""
         if self._fill_piece == len(self.geometry.pieces) or self.geometry.members == 1:
             self._own_first = self._own_end = self.total
             return
@@ -249,7 +250,7 @@ class Flow:
     def _ack(self, out: list[Effect]) -> None:
         """Acknowledge the consumed chunks to the left neighbour, if that is allowed.
 
-        A sealed rank acknowledges nothing further. A member that does not contribute withholds its last
+        After an abort nothing is acknowledged. A member that does not contribute withholds its last
         ack until its right neighbour has acknowledged everything (!): so a contributor's yes means that
         another contributor has every chunk, however many catchers lie between.
         """

@@ -1,4 +1,4 @@
-"""Notices that a catcher slows the ring in which it sends zeros (design 3.5).
+"""Detects that a catcher slows the all-reduce, in which it takes part with zero gradients (design 3.5).
 
 Such a catcher cannot fall behind, because every step waits for it. So a contributor compares the steps with
 those before the catcher joined, which works with any all-reduce.
@@ -40,7 +40,8 @@ class RingLag(NamedTuple):
     slow_steps: int = 0
 
     def committed(self, config: JobConfig, plan: Plan, now: float) -> tuple[RingLag, str]:
-        """Time the committed ``plan``. Return the new value, and a warning about slow catchers or ""."""
+        """Time the step that ``plan`` committed. Return the updated tracker, and a warning if catchers slow
+        the ring, or else ""."""
         if self.began_at is None:
             return self, ""
         step = StepTime(now - self.began_at, max(map(sample_count, plan.ranges)), len(plan.contributors))

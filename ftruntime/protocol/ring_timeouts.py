@@ -164,7 +164,7 @@ class RingTimeouts(Flow):
                 self._enter(WaitEvent.PROGRESS)
 
     def _forget(self) -> None:
-        """Discard probes and their answers: progress makes them obsolete."""
+        """Forget the liveness probes exchanged with neighbours, which are obsolete once the ring advances."""
         self._asked = Side.SELF  # the neighbour that was sent a Probe; SELF for none
         self._culprit: Replica | None = None  # the replica named in its answer
         self._left_asks = self._right_asks = False
@@ -173,7 +173,7 @@ class RingTimeouts(Flow):
     # -- wait dependencies -------------------------------------------------------------------
 
     def _waits_for(self) -> Side:
-        """Return the side that blocks this rank's own progress."""
+        """Return whom this rank is waiting for: its left or right ring neighbour, or itself."""
         no_credit = not self.joined and self.filled > 0
         if self.consumed == self.total or no_credit:
             return Side.RIGHT
@@ -295,7 +295,8 @@ class RingTimeouts(Flow):
         return Join(self.round, self.me.replica, self.me.incarnation, self.received)
 
     def _relay(self, out: list[Effect]) -> None:
-        """Relay an updated answer to the neighbour that probed. Answers circle the ring at most once."""
+        """Tell the neighbour that asked which replica now blocks the ring. The number of such relays is
+        limited, so that answers circle the ring at most once."""
         if self._relays == self.geometry.members:
             return
         self._relays += 1

@@ -15,8 +15,8 @@
     RUNNING,
     SEALING
 
-Only the head decides; a time-out, a no, or a lost answer is a report (!). Having dropped, a
-replica is a catcher for this round, whatever the head says afterwards (!).
+To *seal* a round is to begin aborting it. Only the head decides the outcome, never a timeout, a no vote or a
+lost answer (!). A replica that has discarded the gradients must catch up if the round commits anyway (!).
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Run:
     """Tracks a round to which a leader's replica contributes.
 
     report:  the first reason why it may not finish
-    yes:     all ranks have voted yes, which a seal that is under way does not undo
+    yes:     all ranks have voted yes, which an abort that is under way does not undo
     late:    the limited wait for missing chunks, or for a catcher, is over
     waits:   the commit is left to another leader until the ``turn`` timer fires
     """

@@ -144,7 +144,7 @@ class Session:
             self._put(out)
 
     def _decide_on(self, intent: Intent, view: object, out: list[Effect]) -> None:
-        """Evaluate ``intent`` on ``view``, the result of a new read, unless a newer head is known."""
+        """Try the head change ``intent`` on ``view``, a new read of the store, unless that is outdated."""
         self._intent = None
         head = self.client.head
         if isinstance(view, store.View) and view.head is not None and view.head == head:
@@ -199,8 +199,8 @@ class Session:
             self._look(out)
 
     def simplify(self, unawaited: Collection[str]) -> tuple[int, ...]:
-        """Discard state that cannot affect behaviour (see ``Rank.simplify``): drop a deferred intent of a
-        past round, which is never retried, and cap ``lone_polls`` at the count that allows a rebuild."""
+        """Discard state that cannot affect behaviour, so that equivalent sessions compare equal. It drops a
+        deferred head change of a past round, caps the count of polls, and returns the pending calls' ids."""
         head, put_off, t = self.client.head, self._put_off, self._config.timeouts
         self._lone_polls = min(self._lone_polls, math.ceil(t.rollback_grace / t.poll))
         if put_off is not None and head is not None and put_off.round < head.round:
@@ -209,7 +209,7 @@ class Session:
 
     @property
     def put_off(self) -> Intent | None:
-        """The intent that is deferred until the store changes."""
+        """The change to the head that this leader will retry once the store changes, or None."""
         return self._put_off
 
     # -- what the leader asks for -----------------------------------------------------------------
@@ -264,7 +264,7 @@ class Session:
         self.client.ask("put", store.Put(self.said), out)
 
     def _look(self, out: list[Effect]) -> None:
-        """Update the phase from the newest view of the store, and act on it."""
+        """React to the store's latest content: register, handle a lost head, or exit if superseded."""
         if self.phase is Phase.REGISTERING:
             self._register(out)
         elif self.phase is Phase.ACTIVE and self._headless():
@@ -351,8 +351,8 @@ class Session:
             self._cas(changed, out)
 
     def _refuse(self, head: Head, reason: str, out: list[Effect], restart: bool = False) -> None:
-        """Exit because this process does not fit the job, and name the settings that differ. A member that
-        has only just registered has not described them yet, so that may take until the next poll."""
+        """Exit because this process's configuration differs from the job's, and name the differing settings.
+        If no member has published its settings yet, wait for them until the next poll."""
         members = self.client.members
         theirs = [record for record in members.records if record.description and head.current(record.member)]
         if self.description and theirs:

@@ -7,8 +7,8 @@
     IDLE       Install              CHANGING  the staged shard becomes the state
     CHANGING   Applied              IDLE      moves step and lineage, tells the leader
 
-Links are FIFO and the leader has one order out at a time, so while CHANGING nothing else comes that concerns
-the state; a catcher's rank may begin to hold another round meanwhile.
+Links are FIFO and the leader sends one command at a time, so no other state change arrives while CHANGING. A
+catcher's rank may begin to buffer another round's gradients meanwhile.
 """
 
 from __future__ import annotations
@@ -246,7 +246,7 @@ class Shard(Branch):
         out.append(SaveShard(message.name, self.step, self.lineage))
 
     def saved(self, name: str, ok: bool, reason: str, out: list[Effect]) -> None:
-        """Tell the leader whether the shard of checkpoint ``name`` is durable. If not, it is never listed."""
+        """Tell the leader whether this rank's shard was saved. A failure invalidates checkpoint ``name``."""
         if self._saving is not None and self._saving[1] == name:
             order, self._saving = self._saving[0], None
             if ok:

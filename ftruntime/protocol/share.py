@@ -1,4 +1,5 @@
-"""One rank's share in one round: what it reduces or holds, and how it has voted.
+"""Tracks one rank's progress in one round: whether it has the summed gradients, and how it has voted. The
+leader *seals* a round when it begins to abort it.
 
 state     event                                    next      what the member does
 --------  ---------------------------------------  --------  -------------------------------------
@@ -46,12 +47,12 @@ MOVES: dict[ShareState, frozenset[ShareState]] = {
 
 
 class Share:
-    """Holds one rank's part in one round. It gets the sums from its ``ring``, from an ``external``
-    all-reduce, or as a learner from a ``sink``. ``source`` forwards them to learners.
+    """Tracks one rank's progress in one round. The summed gradients come from its ``ring``, from an
+    ``external`` all-reduce, or at a catcher from a ``sink``. ``source`` forwards them to catchers.
 
     scalars:   the numbers that its vote carries, from ``Measured``; None until then
     said_no:   a no was sent up; a later yes overwrites it
-    sealing:   the leader has sealed the round and waits for the answer
+    sealing:   the leader is aborting the round and waits for this rank's reply
     spoilt:    this rank's gradient is not finite, and is not summed
     whole_at:  when the ring had every chunk; 0 unless links are timed
     """
@@ -114,7 +115,7 @@ class Share:
         )
 
     def become(self, image: tuple[Any, ...]) -> None:
-        """Restore the progress from ``image``, an equivalent rank's snapshot. Scalars are not copied."""
+        """Copy an equivalent rank's progress from its snapshot ``image``, except the gradient statistics."""
         self.state, self.said_no, self.sealing, self.spoilt, _, source, self.whole_at = image
         if self.source is not None:
             self.source.become(source)

@@ -1,4 +1,4 @@
-"""A replica that trains with fewer GPUs than positions (docs/shrink.md).
+"""Describes a *shrunk* replica, which goes on training after losing some of its GPUs (docs/shrink.md).
 
 A position is a fixed range of the parameters, with its ring and its place in the tree of votes. A shrunk
 replica still runs every position, so some of its processes own several. Other replicas notice only that plans
@@ -26,8 +26,8 @@ class ShrunkLayout(msgspec.Struct, frozen=True, array_like=True):
     """Describes a replica that runs with some of its GPUs missing. It is fixed until the next restart.
 
     missing:     positions without a GPU
-    speed:       samples a second, relative to a whole replica
-    microbatch:  samples of one forward pass; 0: as in a whole replica
+    speed:       samples a second, relative to a replica with all its GPUs
+    microbatch:  samples of one forward pass; 0: the job's usual number
     """
 
     missing: tuple[Position, ...]
@@ -39,8 +39,8 @@ class ShrunkLayout(msgspec.Struct, frozen=True, array_like=True):
             raise ValueError(f"{self}: speed must be above 0 and at most 1, and microbatch not negative")
 
     def samples(self, config: JobConfig) -> int:
-        """Return this replica's samples in an elastic step: as many microbatches as it computes in a whole
-        replica's time, but at least one."""
+        """Return this replica's samples per step when the batch size may vary: as many microbatches as it
+        computes in the step time of a replica with all GPUs, but at least one."""
         unit = self.microbatch or config.microbatch
         fitting = int(config.samples_per_step * self.speed / unit + 1e-9)  # 49 * (1 / 49) is below 1
         return min(config.samples_per_step, max(1, fitting) * unit)

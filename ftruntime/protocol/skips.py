@@ -1,8 +1,8 @@
-"""Deals the samples of a step around the ranges that an operator has told the job to skip (design 3.12).
+"""Keeps the samples that an operator has told the job to skip out of each step's assignment (design 3.12).
 
-The planner deals samples as if nothing were skipped. ``around`` then moves each range up by the skipped
-samples that lie between its stream's cursor and itself, and splits a range that would contain some. Shares
-therefore keep their sizes, and a cursor passes a skipped range when its stream is next trained.
+The planner assigns samples as if nothing were skipped. ``around`` then shifts each range forward by the
+number of skipped samples between its stream's cursor and itself, and splits a range that would contain some.
+Each replica thus keeps its sample count, and a cursor passes a skipped range when its stream is next trained.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ class Gaps:
         }
 
     def undone(self, kept: Mapping[Replica, Ranges]) -> dict[Replica, Ranges]:
-        """Invert ``around`` for the ranges of an earlier attempt at the step.
+        """Return the sample ranges ``kept`` from an earlier attempt, as they were before skips shifted them.
 
-        Returns no ranges if a gap was added since and overlaps them. The step is then dealt afresh.
+        Return no ranges if a skip was added since and overlaps them. The step's samples are then reassigned.
         """
         dealt = {replica: tuple(map(self._moved_down, ranges)) for replica, ranges in kept.items()}
         return dealt if self.around(dealt) == kept else {}

@@ -1,4 +1,4 @@
-"""An operator's orders to a job, as pure functions from the head to the next head (design 3.12).
+"""Implements an operator's commands (*orders*) as pure functions from one head to the next (design 3.12).
 
 ``fthsdp tell`` writes the result by compare-and-set, as a leader writes a commit. An order therefore reaches
 every replica, outlives any process, and can be given to a job that is not running.
@@ -8,7 +8,7 @@ every replica, outlives any process, and can be given to a job that is not runni
     save     ``steering.save`` names the end of the chain      one holder writes its next state
     stop     ``until`` is lowered; the old value is kept       they end as after the job's last step
     proceed  ``until`` gets its old value back                 they train on
-    go_back  the chain is cut, and the head is ``recovering``  they promise, then restore the checkpoint
+    go_back  the chain is cut, and the head is ``recovering``  they report, then restore the checkpoint
     forget   a checkpoint is no longer listed                  a rollback no longer waits for it
     skip     ``steering.skips`` gains sample ranges            later plans leave those samples out
     revive   ``steering.revive`` names replicas                their launcher starts them again
@@ -36,7 +36,7 @@ SKIPS_PER_STREAM: Final = 32  # on average; bounds the size of the head, which e
 
 
 def save(head: Head, keep: bool = False) -> Head:
-    """Ask for a checkpoint of the end of the chain or of a later state. ``keep`` makes it a milestone."""
+    """Return ``head`` with a request to checkpoint the newest or a later state, permanently if ``keep``."""
     if head.finished:
         raise ConfigError(f"the job has ended at step {head.end.step}: it writes no further checkpoint")
     return _steered(head, save=SaveRequest(head.version, head.end.step, keep))
@@ -79,10 +79,10 @@ def proceed(head: Head) -> Head:
 
 
 def go_back(head: Head, step: Step) -> Head:
-    """Give up all steps after ``step``, which needs a listed checkpoint. Step 0 is the initial state.
+    """Return a head that rolls the job back to the checkpoint of ``step``, or for 0 to the initial state.
 
-    The chain is cut before the members promise. That is safe, because the promises of an ordinary rollback
-    only serve to find the newest state, and here the operator has chosen the state.
+    Unlike an automatic rollback, it removes later commits before the members report their states. That is
+    safe, because those reports only serve to find the newest state, and here the operator has chosen one.
     """
     first = head.chain[0]
     step = step or first.step
@@ -116,7 +116,7 @@ def forget(head: Head, step: Step) -> Head:
 
 
 def skip(head: Head, samples: Iterable[SampleRange]) -> Head:
-    """Never train ``samples`` from now on, also not after a rollback to a state from before them.
+    """Return ``head`` with ``samples`` added to the ranges that are never trained, even after a rollback.
 
     When the list is full, it drops the ranges that every listed checkpoint has passed.
     """
@@ -142,7 +142,7 @@ def revive(head: Head, replicas: Iterable[Replica]) -> Head:
 
 
 def _steered(head: Head, **changes: object) -> Head:
-    """Return the successor of ``head`` with ``changes`` made to its orders."""
+    """Return the next version of ``head``, with ``changes`` to the operator's commands that it holds."""
     if head.status is Status.LOST:
         raise ConfigError("the store has lost the job's head: wait for its rebuild, or tell it to rebuild")
     return successor(head, steering=msgspec.structs.replace(head.steering, **changes), by=None)

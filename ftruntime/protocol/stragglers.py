@@ -100,8 +100,8 @@ class Stragglers:
         return "", ""
 
     def _has_slow_link(self, replica: Replica) -> bool:
-        """Whether the link from ``replica`` is slow and the next one is not. Ranks before a slow link wait
-        for free slots, and so look slow too."""
+        """Whether the ring link out of ``replica`` is slow while the following link is not. The second test
+        is needed because back-pressure makes the links before a slow one look slow too."""
         own = self._timings.get(replica)
         right = None if own is None else self._timings.get(own.link.to)
         if own is None or right is None:

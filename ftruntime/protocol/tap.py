@@ -1,8 +1,8 @@
 """The tap: a member of the ring forwards finished chunks to learners outside it (design 3.5).
 
-The source posts from its reduced buffer, which the ring fills anyway, and the ring waits for
-nothing here. A slow learner is served for ``served_rounds`` more rounds, and then told that the rest will
-not come. A dead one is forgotten.
+The sender (*source*) reads from the buffer of summed gradients that the ring fills anyway, and the ring never
+waits for a receiver (*sink*). A slow learner is served for ``served_rounds`` more rounds, and then told that
+the rest will not come. A dead one is forgotten.
 
     the source's view of a learner   leaves to
     -------------------------------  ----------------------------------------------------
@@ -45,7 +45,7 @@ class _Learner:
 
 
 class TapSource:
-    """Forwards the ``total`` finished chunks of one round, in the order of finishing.
+    """Forwards a round's ``total`` chunks of summed gradients to catching-up ranks, as each is finished.
 
     window: chunks that may be unacknowledged at one learner
     """
@@ -97,12 +97,12 @@ class TapSource:
         return twin
 
     def image(self) -> tuple[object, ...]:
-        """Return this source's state without its position, for ``become``."""
+        """Return a snapshot of the forwarding progress, which ``become`` can restore at another position."""
         learners = tuple((x.member, x.opened, x.posted, x.acked) for x in self._learners.values())
         return self._finished, self._ended, self._lost, learners
 
     def become(self, image: tuple[Any, ...]) -> None:
-        """Take on the state in ``image``, keeping this source's position."""
+        """Restore the forwarding progress from the snapshot ``image``, but keep this rank's position."""
         self._finished, self._ended, self._lost, learners = image
         for member in self._lost:
             self._learners.pop(member, None)
@@ -204,7 +204,7 @@ class TapSink:
         return copy.copy(self)
 
     def start(self, out: list[Effect]) -> None:
-        """Open the tap. A source that has finished chunks already sends them from the first on."""
+        """Ask the sender to start forwarding summed chunks, including those that it has already finished."""
         if not self.complete:
             self._ack(out)
 
@@ -221,12 +221,12 @@ class TapSink:
             self._ack(out)
 
     def end(self, source: Replica, message: TapEnd) -> None:
-        """Give the round up, since the source reuses its buffer and the missing chunks will not come."""
+        """Mark the round as failed, because the sender reports that the missing chunks will not come."""
         if not self._settled() and self._mine(source, message):
             self._break("the source ended the tap")
 
     def source_lost(self, replica: Replica, incarnation: Incarnation) -> None:
-        """Give the round up if it is incomplete and the lost replica is its source."""
+        """Mark the round as failed if chunks are missing and the lost replica was forwarding them."""
         if not self._settled() and self._source == MemberId(replica, incarnation):
             self.lost = True
             self._break("the source was lost")

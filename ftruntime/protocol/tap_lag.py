@@ -52,7 +52,7 @@ MOVES: dict[Lag, frozenset[Lag]] = {
 
 
 class TapLag(NamedTuple):
-    """Tracks whether a catcher gets the sums in time, since it last trained. Methods return a new value.
+    """Tracks whether summed gradients reach a catcher fast enough. Methods return an updated copy.
 
     named:  whether its lag was logged
     until:  the last round whose commit may wait for it; 0 if it has not asked for that
@@ -89,7 +89,7 @@ class TapLag(NamedTuple):
         return lag.late(config, round, LATE_STEPS, True, out) if lag.trailing >= TRAILING_ROUNDS else lag
 
     def answered(self, config: JobConfig, round: Round, out: list[Effect]) -> TapLag:
-        """Note that every rank has answered a roll call in ``round``."""
+        """Start asking peers to wait for this lagging catcher, now that all its ranks have proved alive."""
         return self._moved(Lag.AWAITED).begun(config, round, out) if self.state is Lag.CALLING else self
 
     def begun(self, config: JobConfig, round: Round, out: list[Effect]) -> TapLag:
@@ -102,7 +102,7 @@ class TapLag(NamedTuple):
         return self._replace(timed=round)
 
     def timed_out(self) -> TapLag:
-        """Note that the timer of the round ``timed`` has fired."""
+        """Return a copy in state OVERDUE: the summed gradients did not arrive while the peers waited."""
         return self._moved(Lag.OVERDUE)
 
     def lost(self) -> TapLag:

@@ -21,7 +21,7 @@ class Part(enum.IntEnum):
 
 
 class Attest(enum.IntEnum):
-    """How much of its work a contributor publishes, for catchers to compare with (``admission.py``)."""
+    """Says which of its gradients a contributor fingerprints, so that joining replicas can compare theirs."""
 
     NOTHING = 0
     MICROBATCH = 1  # the first one, if the loop computes it apart from the others; else the step
@@ -29,17 +29,17 @@ class Attest(enum.IntEnum):
 
 
 class Task(msgspec.Struct, frozen=True, array_like=True):
-    """One replica's share of a plan.
+    """Describes what one replica must do in a round, as derived from the plan.
 
     members, index:  size of the ring, and this replica's place in it (-1: not in it)
     left, right:     neighbours in the ring
     ranges:          samples to train
     tap:             for LEARN: whose ranks forward finished chunks
     learners:        members that tap this replica's ranks
-    wanted:          states to keep frozen, and which catchers may fetch each
+    wanted:          states to keep snapshots of, and which catchers may fetch each
     strict:          a rank with a non-finite gradient votes no instead of summing it (design 3.11)
     patience_s:      seconds by which a member of the ring may be late, on top of the usual timeouts
-    attest:          how much of its work it publishes for the admission of catchers
+    attest:          which of its gradients it fingerprints, for joining replicas to compare with
     """
 
     part: Part

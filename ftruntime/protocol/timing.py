@@ -25,7 +25,7 @@ class LinkTime(msgspec.Struct, frozen=True, order=True, array_like=True, gc=Fals
 
 
 class Timing(msgspec.Struct, frozen=True, array_like=True):
-    """Holds how long the passes over ``samples`` in ``step`` took, at some ranks of one replica.
+    """Holds the forward and backward time for ``samples`` in ``step``, over some ranks of one replica.
 
     seconds:              the time of the slowest rank
     position, busiest_s:  the rank that worked longest, not counting waits for other ranks, and its time

@@ -1,9 +1,8 @@
 """Copies a rank to another position of its replica, for drivers that run only one of several identical ranks.
 
-Positions of a replica differ in their place in the tree and in the events they receive. If both are
-equivalent, two ranks differ only in position, so one can be built from the other. The rank must be *resting*
-during a state change: it has voted, every neighbour has what it needs, and only the device's answer is in
-flight.
+Ranks with equivalent places in the replica's tree that receive equivalent events differ only in position, so
+one can be built from the other. The rank must be *resting*: it has voted, its neighbours need nothing more
+from it, and it only waits for its device to finish the optimizer step.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _SAME = (
 
 
 def resting(member: Member) -> bool:
-    """Whether ``member`` waits for its device to carry out one change, and for nothing else."""
+    """Whether the rank ``member`` waits only for its device to finish an optimizer step."""
     change = member._change
     if member.phase is not Phase.CHANGING or change is None or list(member.shares) != [change.round]:
         return False
@@ -47,7 +46,8 @@ def _whole(share: Share) -> bool:
 
 
 def image(member: Member) -> tuple[object, ...]:
-    """Return a snapshot of a ``resting`` rank without its position. Ranks with equal ones behave alike."""
+    """Return a snapshot, without the position, of a rank that only waits for its optimizer step. Ranks with
+    equal snapshots behave alike."""
     change = member._change
     assert change is not None and resting(member), "only a rank that rests can be compared"
     order = (change.order, change.step, change.lineage, change.round)
@@ -55,7 +55,7 @@ def image(member: Member) -> tuple[object, ...]:
 
 
 def twin(rank: Rank, position: Position) -> Rank:
-    """Return a copy of the resting ``rank`` that runs at ``position``."""
+    """Return a copy of ``rank`` at ``position``. The rank must be waiting only for its optimizer step."""
     member = rank.member
     assert rank.leader is None and position != 0, "there is one leader, and it is nobody's twin"
     assert resting(member), "what is under way to a rank cannot be doubled"

@@ -1,4 +1,4 @@
-"""Stops a replica whose script would make another update from the same sums (design 3.10).
+"""Stops a replica whose learning rate or optimizer options differ from the job's (design 3.10).
 
 The rate and the optimizer's options come from each replica's own script, which may have been edited since the
 others started. So no leader commits a step until it knows that all contributors have equal settings for its
@@ -28,8 +28,8 @@ STATES_KEPT: Final = 3  # the state of this replica's step, and later ones that 
 
 
 class UpdateCheck:
-    """The comparison of one leader's update settings with those of its peers. It does nothing in a step for
-    which the driver has reported no settings."""
+    """Compares one replica's learning rates and optimizer options with those of its peers. It does nothing in
+    a step for which the driver has reported none."""
 
     __slots__ = ("_equal", "_heard", "_own", "_since", "_told")
 
@@ -46,7 +46,7 @@ class UpdateCheck:
         return other
 
     def announce(self, me: MemberId, plan: Plan, settings: Settings) -> None:
-        """Store the settings with which this replica will update the base of ``plan``."""
+        """Store the optimizer ``settings`` that this replica will use for the step of ``plan``."""
         self._since = self._since or plan.round
         self._own = UpdateSettings(plan.base.lineage, me, self._since, settings)
         self._told = frozenset()
@@ -57,8 +57,8 @@ class UpdateCheck:
             del self._heard[next(iter(self._heard))]
 
     def review(self, plan: Plan, out: list[Effect]) -> None:
-        """Send this leader's settings to the next, or after a mismatch or a timeout to all contributors that
-        lack them. Exit if they differ from the job's."""
+        """Send this replica's optimizer settings to the next leader in the ring, or after a mismatch or a
+        timeout to all contributors that lack them. Exit if they differ from the job's."""
         own = self._own
         if own is None or own.lineage != plan.base.lineage:
             return

@@ -1,8 +1,8 @@
-"""Decides from the records whose test results are the standard, and which new lives may train (design 3.13).
+"""Decides which newly started replicas may train, by comparing their gradients with others' (design 3.13).
 
-While a job trains, one contributor is the *witness*: it publishes what it computes anyway. While nobody
-trains, all holders of the base compute the same samples twice, and one of them is the *reference*. It is an
-admitted life if there is one, and otherwise one with which most of the others agree.
+While the job trains, they are compared with one contributor, the *witness*. Otherwise all up-to-date replicas
+compute the same samples twice, and are compared with a *reference*: a replica that has already passed the
+test if there is one, or else one with which most of the others agree.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from .skips import Gaps
 
 
 class Claim(NamedTuple):
-    """Holds a replica's ``record``, its admission test ``result``, and the gradient noise that it expects."""
+    """Holds a replica's ``record``, the fingerprint of its test gradients, and their expected noise."""
 
     record: Record
     result: Result
@@ -41,7 +41,7 @@ class Claim(NamedTuple):
 
 
 def objection(own: Claim, theirs: Claim) -> str:
-    """Compare two replicas' test results. Return why ``own`` must not train with ``theirs``, or ""."""
+    """Compare two replicas' scripts and gradients. Return why ``own`` must not join ``theirs``, or ""."""
     found = compared(own.record.description, theirs.record.description)
     # Gradients of zeros show no noise, so the job may have begun without knowing its own.
     is_measured = bool(theirs.standard.noise)
@@ -69,7 +69,8 @@ def objection_to_description(found: Differences) -> str:
 
 
 def _disagreeing_part(own: Claim, theirs: Claim, found: Differences) -> int | None:
-    """Return the index of a part of the sketches that differs more than between correct replicas, or None."""
+    """Return the index of a tensor group in which two replicas' gradients differ beyond tolerance, or
+    None."""
     of_job = theirs.standard
     coarse = own.result.coarse
     if found.edits and of_job.noise:
@@ -120,7 +121,7 @@ def are_twins(one: Record, other: Record) -> bool:
 
 
 def reference_among(claims: Sequence[Claim]) -> Claim:
-    """Choose the test result that the others must match, among the ``claims`` of equally new replicas.
+    """Choose, among the test gradients (``claims``) of new replicas, the one that the others must match.
 
     If a majority agrees, the others are wrong. Otherwise the most frequent program counts as the job's. If
     the lives that run it have no majority either, results depend on the replica, as with per-replica seeds.
@@ -145,8 +146,8 @@ def reference_among(claims: Sequence[Claim]) -> Claim:
 
 
 def _most_agreed(claims: Sequence[Claim]) -> Claim:
-    """Return a claim that the majority agrees with, or the first of two that tie. Its ``standard`` is
-    replaced by the one with the median noise.
+    """Return the gradient fingerprint in ``claims`` that the majority agrees with, or the first of two that
+    tie. Its noise estimate is replaced by the median one.
 
     This is Boyer and Moore's majority vote, which compares each claim once.
     """
@@ -165,7 +166,7 @@ def _has_majority(reference: Claim, claims: Sequence[Claim]) -> bool:
 
 
 def _median_standard(claims: Sequence[Claim]) -> Standard:
-    """Return the standard of the claim with the median noise. Of two middle ones the noisier counts."""
+    """Return the median of the replicas' gradient noise estimates, or the noisier of two middle ones."""
     measured = sorted((claim.standard for claim in claims), key=lambda one: (usual(one.noise), one.noise))
     return measured[len(measured) // 2]
 
@@ -184,20 +185,21 @@ def witness_of(config: JobConfig, plan: Plan, records: Sequence[Record]) -> Reco
 
 
 def is_unproven(head: Head, record: Record) -> bool:
-    """Return whether a life is not admitted yet. A contributor is admitted even before its record says so."""
+    """Whether the replica of ``record`` has yet to pass the gradient test for new replicas. A contributor has
+    passed, even before its record says so."""
     return (
         record.proof is not None and not record.proof.admitted and record.member not in head.plan.contributors
     )
 
 
 def common_ranges(config: JobConfig, head: Head, base: Base) -> Ranges:
-    """Return the samples that all holders of ``base`` compute while nobody trains."""
+    """Return the test samples on which replicas compare gradients before training starts from ``base``."""
     dealt = deal(config, base.ledger, range(config.replicas))
     return Gaps(base.ledger, head.steering.skips).around({0: dealt[0]})[0]
 
 
 def common_claims(config: JobConfig, head: Head, base: Base, records: Sequence[Record]) -> list[Claim]:
-    """Return the claims in ``records`` that are about the common samples on the state ``base``."""
+    """Return the gradient fingerprints in ``records`` for the shared test samples on the state ``base``."""
     claims = [
         Claim(record, record.proof.result, record.proof.standard)
         for record in records
@@ -209,7 +211,7 @@ def common_claims(config: JobConfig, head: Head, base: Base, records: Sequence[R
 
 
 class Founding:
-    """Decides which replicas may start training from the state ``base``, by comparing their test results.
+    """Decides which replicas may start training from the state ``base``, by comparing their test gradients.
 
     Nobody waits for the ``unwell`` members, which have failed a round and may hang.
     """
@@ -234,21 +236,21 @@ class Founding:
 
     @property
     def is_wanted(self) -> bool:
-        """Whether a holder is waiting to be admitted."""
+        """Whether a replica that holds the starting state has yet to pass the gradient test."""
         return any(is_unproven(self._head, record) for record in self._holders)
 
     @property
     def is_pending(self) -> bool:
-        """Whether a holder waits to be admitted, and some holder has yet to publish its result."""
+        """Whether a new replica awaits the gradient test, and some replica's gradients are still missing."""
         return self.is_wanted and any(
             r.proof is not None and r.member not in self.claims for r in self._holders
         )
 
     def reference(self, training: Collection[MemberId] = ()) -> Claim | None:
-        """Return the claim that the others must agree with, or None if there is none yet.
+        """Return the test gradients that the other replicas must match, or None if there are none yet.
 
-        A new life cannot be the reference while an admitted life is ``training``. If the admitted life is
-        only away, as in a pause, the new life must at least have the same description (!).
+        An untested replica cannot supply them while a tested one is in ``training``. If the tested one is
+        only away, as in a pause, the untested one must at least have the same code, arguments and data (!).
         """
         admitted = [r for r in self._records if not (is_unproven(self._head, r) or r.done or r.leaving)]
         for record in admitted:
@@ -264,11 +266,11 @@ class Founding:
         return reference_among(allowed) if allowed else None
 
     def agreeing(self, reference: Claim | None) -> list[MemberId]:
-        """Return the members whose test results agree with ``reference``."""
+        """Return the members whose test gradients match those of ``reference``."""
         return [m for m, claim in self.claims.items() if reference and not objection(claim, reference)]
 
     def vetted(self, able: list[MemberId], min_replicas: int) -> list[MemberId]:
-        """Return those of ``able`` that may train: they are admitted, or agree with the reference."""
+        """Return the members of ``able`` that may train, as they pass the gradient test or did so earlier."""
         unproven = {record.member for record in self._records if is_unproven(self._head, record)}
         if unproven.isdisjoint(able):
             return able

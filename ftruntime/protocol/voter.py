@@ -51,7 +51,7 @@ class Voter(Shard):
                     self._forget(round, out)
 
     def _forget(self, round: Round, out: list[Effect]) -> None:
-        """Free everything of ``round``."""
+        """Abort the transfers of ``round``, and discard its votes and summed gradients."""
         share = self.shares.pop(round, None)
         self._forget_ballots(round)
         if share is not None:
@@ -59,8 +59,8 @@ class Voter(Shard):
             out.append(Drop(round))
 
     def _progress(self, share: Share, out: list[Effect]) -> None:
-        """Do what has become possible for ``share`` after its ring or tap has changed: forward sums to
-        learners, ask for the vote's scalars, vote, or free its buffers."""
+        """Advance the round of ``share`` after chunks or acks have arrived: forward summed gradients to
+        catchers, request their norm, vote, or free the buffers, as far as each is now possible."""
         round = share.plan.round
         if share.source is not None and share.state < ShareState.APPLIED:
             share.source.finished(share.finished_count, out)
@@ -88,7 +88,7 @@ class Voter(Shard):
             out.append(Measure(share.plan.round))
 
     def _say_yes(self, share: Share, out: list[Effect]) -> None:
-        """Vote yes once all sums and scalars are here, and the right neighbour has every chunk (!)."""
+        """Vote yes once the gradients are summed and measured, and the right neighbour has them all (!)."""
         if share.state is ShareState.WHOLE and share.scalars is not None and share.acknowledged:
             if self._comparison is not None and self._comparison.blocks_yes(share.plan):
                 self._comparison.wait(2 * self._config.timeouts.chunk, out)
@@ -112,7 +112,7 @@ class Voter(Shard):
         return None
 
     def summed(self, round: Round, whole: bool, report: ErrorReport | None, out: list[Effect]) -> None:
-        """Vote, or answer a pending seal, now that the driver's own all-reduce of ``round`` has ended."""
+        """Vote, or reply to a pending abort, now that the driver's own all-reduce of ``round`` has ended."""
         share = self.shares.get(round)
         if share is None or share.external is None:
             return
@@ -124,7 +124,7 @@ class Voter(Shard):
             self._answer_seal(share, out)
 
     def measured(self, round: Round, scalars: m.Scalars, out: list[Effect], spoilt: bool = False) -> None:
-        """Store the scalars of this rank's reduced shard, and vote. A repeated call does not change them."""
+        """Store the summed gradients' statistics, such as the norm, and vote. Repeats do not change them."""
         share = self.shares.get(round)
         if share is None:
             return
@@ -169,7 +169,8 @@ class Voter(Shard):
             self._tell(m.Late(timing), out)
 
     def _time_link(self, share: Share, ring: Ring) -> None:
-        """Time the link to the right, from the last chunk received to the last ack: one window of chunks."""
+        """Time the link to the right neighbour, as the delay from having all chunks to getting its last
+        ack."""
         timing = self._timing
         if timing is not None and ring.right in share.plan.contributors:
             link = LinkTime(ring.progress_at - share.whole_at, self.position, ring.right.replica)
