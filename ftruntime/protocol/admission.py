@@ -114,8 +114,7 @@ class Admission:
         return other
 
     def see(self, head: Head, me: MemberId, members: Members, out: list[Effect]) -> None:
-        """Decide from the head and the records whether this new replica may train, must wait, or must
-        exit."""
+        """Decide from the head and the records whether this new replica trains, waits or exits."""
         if self.proof is None or head.status is not Status.RUNNING:
             return
         if self.proof.admitted:
@@ -320,9 +319,8 @@ class Admission:
             self._tried = ""
 
     def _judge(self, own: Claim, theirs: Claim, out: list[Effect]) -> None:
-        """Admit this replica if its gradients match a training replica's, and exit at the second mismatch.
-        The first may be the other replica's fault, or arise because a step does more than run its
-        microbatches."""
+        """Admit this replica if its gradients match a training replica's; exit at the second mismatch. The
+        first may be the other replica's fault, or arise because a step does more than its microbatches."""
         assert self.proof is not None
         reason = objection(own, theirs)
         known = theirs.standard if theirs.standard.noise else own.standard

@@ -276,8 +276,7 @@ def _open(
 
 
 def _trim(config: JobConfig, head: Head, members: Members, chain: tuple[Commit, ...]) -> tuple[Commit, ...]:
-    """Shorten ``chain`` by removing commits that no replica needs, or that are over ``chain_limit`` steps
-    old.
+    """Remove from ``chain`` the commits that no replica needs, or that are over ``chain_limit`` steps old.
 
     The initial state and checkpointed commits always stay. So do all commits from the oldest state that a
     current member holds or fetches, even without a lease, because a rollback or catch-up may start there.

@@ -59,8 +59,7 @@ class PostTap(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class StoreTap(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Tells a catcher's driver to buffer chunk ``index`` of the summed gradients of ``round``, just
-    received."""
+    """Tells a catcher's driver to buffer the received chunk ``index`` of ``round``'s summed gradients."""
 
     round: Round
     index: int
@@ -161,8 +160,7 @@ class Release(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class SendRange(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Tells the driver to send part ``index`` of its snapshot of ``lineage``, with a checksum, to a
-    catcher."""
+    """Tells the driver to send a catcher part ``index`` of the snapshot of ``lineage``, with a checksum."""
 
     to: Address
     lineage: Lineage

@@ -1,5 +1,4 @@
-"""Saves the newest state before the last replicas that hold it exit, because the job ends or is preempted
-(design 3.7).
+"""Saves the newest state before all replicas exit, at the job's end or on preemption (design 3.7).
 
 One holder writes at a time: the one that has failed least often, and of those the first. Each holder counts
 its failures in its record, so the turn passes on when a writer fails or dies. The holders give up when every

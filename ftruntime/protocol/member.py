@@ -321,8 +321,7 @@ class Member(Voter):
 
     def _has_computed(self, share: Share) -> bool:
         """Whether this rank has computed all its gradients for the round of ``share``. The ring's bucket
-        count is checked too, because a driver that emulates identical rings only once updates only that
-        count."""
+        count is checked too, because a driver that emulates identical rings once updates nothing else."""
         buckets = len(self._config.ftar.buckets)
         return share.computed or (share.ring is not None and share.ring.ready == buckets)
 

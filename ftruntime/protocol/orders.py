@@ -213,8 +213,7 @@ class Orders:
             self._wait_for(run.round, out)
 
     def _wait_for(self, round: Round, out: list[Effect], at_most: float = math.inf) -> None:
-        """Start the timeout for a committed round's missing chunks, or for delaying a commit for a
-        catcher."""
+        """Start the timer that limits the wait for a committed round's missing chunks, or for a catcher."""
         if round > self._lagging:
             self._lagging = round
             out.append(SetTimer("late", round, min(2 * self._config.timeouts.chunk, at_most)))
@@ -390,8 +389,7 @@ class Orders:
         self._stalled_rolls += 1
 
     def _carried_out(self, order: Order, out: list[Effect]) -> None:
-        """Update the replica's state now that all ranks have completed the command ``order``, not before
-        (!)."""
+        """Update the replica's state, only now that all ranks have completed the command ``order`` (!)."""
         run, self._excused = self.run, False
         if order.leads_to is not None:
             self.held = order.leads_to

@@ -128,8 +128,8 @@ def packed_sketch(parts: Iterable[Sequence[float]]) -> tuple[bytes, ...]:
 def apart(one: Result, other: Result) -> Apart:
     """Estimate the relative distance of two gradients from their fingerprints, overall and per tensor group.
 
-    A part's distance is divided by its norm, or by the median norm if that is larger. Some gradients, such as
-    that of a bias before a normalisation, are pure rounding error and differ fully between correct replicas.
+    A group's distance is divided by its norm, or by the median norm if larger. Some gradients, such as that
+    of a bias before a normalisation, are pure rounding error and differ fully between correct replicas.
     """
     if [len(part) for part in one.sketch] != [len(part) for part in other.sketch]:
         return Apart(FARTHEST, (FARTHEST,))

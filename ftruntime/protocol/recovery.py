@@ -164,7 +164,7 @@ def rebuild(config: JobConfig, records: Sequence[Record], stands: Head | None, c
 
     Each record carries the newest head that its member has seen. A replica restarted by its launcher reports
     incarnation 0 and no head: it holds nothing, and its earlier incarnation has certainly exited. The head
-    with the most commits is set to ``recovering``, so that members report what they hold. With missing
+    with the most commits is set to ``recovering``, so that members report what they hold. Without all
     records, a rebuild needs the operator's confirmation (``confirmed``); if no member has seen a head, it
     then uses the stored one (``stands``). Version and round exceed all that were seen on any branch, so no
     number is reused.

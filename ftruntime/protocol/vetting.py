@@ -69,8 +69,7 @@ def objection_to_description(found: Differences) -> str:
 
 
 def _disagreeing_part(own: Claim, theirs: Claim, found: Differences) -> int | None:
-    """Return the index of a tensor group in which two replicas' gradients differ beyond tolerance, or
-    None."""
+    """Return the index of a tensor group in which two replicas' gradients differ too much, or None."""
     of_job = theirs.standard
     coarse = own.result.coarse
     if found.edits and of_job.noise:

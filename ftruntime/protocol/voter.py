@@ -1,6 +1,6 @@
-"""When a rank votes on a round, and how: yes, no, or the answer to a seal (design 3.3).
+"""Decides when a rank votes yes or no on a round, and how it replies if the round is aborted (design 3.3).
 
-``share.py`` has the table of states. ``member.py`` opens the shares and applies or drops them.
+``share.py`` lists the states of a round at a rank. ``member.py`` begins rounds, and applies or drops them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from .timing import LinkTime, Timing, merged
 
 
 class Voter(Shard):
-    """Casts a rank's votes. ``shares`` has the rounds that it sums, receives or still sends, oldest first."""
+    """Casts a rank's votes. ``shares`` holds its progress in each round that is still active, oldest
+    first."""
 
     __slots__ = ("_comparison", "_window", "shares")
 
@@ -169,8 +170,7 @@ class Voter(Shard):
             self._tell(m.Late(timing), out)
 
     def _time_link(self, share: Share, ring: Ring) -> None:
-        """Time the link to the right neighbour, as the delay from having all chunks to getting its last
-        ack."""
+        """Time the link to the right neighbour, from the last chunk received to that neighbour's last ack."""
         timing = self._timing
         if timing is not None and ring.right in share.plan.contributors:
             link = LinkTime(ring.progress_at - share.whole_at, self.position, ring.right.replica)
