@@ -80,8 +80,8 @@ def saves(records: Sequence[Record], with_optimizer: bool) -> list[Save]:
 
 
 def step_in_name(file: Path, updates: int) -> int:
-    """Return the step number that the script gives to a checkpoint of so many ``updates``. Some scripts name
-    a checkpoint after the index of its last update, which is one less, and some count in other units."""
+    """Return the step number in the name of checkpoint ``file``, or ``updates`` if it has none. The two may
+    differ: some scripts use the index of the last update, which is one less, or count in other units."""
     numbers = {int(number) for number in re.findall(r"\d+", f"{file.parent.name}/{file.name}")}
     if not (numbers - {0}) & {updates, updates - 1}:
         named = NUMBERED.findall(file.parent.name) or NUMBERED.findall(file.name)
@@ -169,8 +169,8 @@ class Unmounted:
 
 
 def next_folder(old: Path, new: Path, change: str) -> list[str]:
-    """Prepare the job's next folder ``new``, and return the launcher's extra options. ``change`` says whether
-    all of ``old`` is moved, only its checkpoints are, or a new job is to begin with those."""
+    """Prepare the folder ``new`` for the job's restart, and return extra launcher options. ``change`` selects
+    whether to move all of ``old``, move only its checkpoints, or start a new job from those checkpoints."""
     if change == "begin_with":
         return ["--begin-with", str(old / "checkpoints")]
     if change == "moved":

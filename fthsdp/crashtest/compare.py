@@ -1,4 +1,4 @@
-"""Compares two histories step by step, and describes each aspect at the step where it first differs.
+"""Compares two training runs step by step, and reports the first step at which each aspect differs.
 
 An *aspect* is a topic of the report, such as weights or samples. A *part* is a field of ``records.Update``.
 """
@@ -126,7 +126,8 @@ class Comparison:
         return [Difference("the gradient of the loss", text, is_value=True)]
 
     def _tolerance_of(self, part: str, name: str) -> float:
-        """Return a tensor's tolerance at the current step. With ``name`` "", return the part's default."""
+        """Return the relative tolerance at the current step for the tensor ``name`` in the category ``part``,
+        such as weights. An empty ``name`` gives the category's default."""
         noise = self._leeway.noise
         by_step = noise.get((part, name)) or noise.get((part, "")) or [0.0]
         return max(self._tolerance, by_step[min(self._steps_apart, len(by_step) - 1)])
@@ -136,7 +137,8 @@ class Comparison:
         return self._tolerance_of(part, name) > max(DROWNED, self._tolerance)
 
     def _comparable(self, part: str, expected: View, view: View) -> tuple[dict[str, Whole], dict[str, Whole]]:
-        """Return a part's tensors in ``expected`` and in ``view``, without those that may rightly differ."""
+        """Return the expected and the actual tensors of the category ``part``, such as weights. Tensors that
+        may legitimately differ between the runs are left out."""
         theirs = expected.tensors(part)
         mine = {self._translated(name): whole for name, whole in view.tensors(part).items()}
         if part in ("weights", "gradients") or (part == "optimizer" and not self._other_script):
@@ -245,10 +247,10 @@ class Comparison:
                     yield describe(path, mine.get(path), whole, self._name, f"the average of {name} ({path})")
 
     def _scales(self, aspect: Aspect, theirs: dict[str, Whole]) -> dict[str, float]:
-        """Return the quantity against which each tensor's difference is measured.
+        """Return, for each tensor, the denominator that turns its absolute error into a relative one.
 
-        For weights it is the distance that the model has moved. For other tensors it is their own norm, but
-        a small tensor inherits the rounding errors of the large ones of its kind.
+        For weights, this is the model's distance from its initial weights. Other tensors use their own norm,
+        with a lower bound, because a small tensor inherits the rounding errors of large ones of its kind.
         """
         norms = {name: whole.norm if math.isfinite(whole.norm) else 0.0 for name, whole in theirs.items()}
         if aspect is Aspect.WEIGHTS:

@@ -1,4 +1,4 @@
-"""The faults of a crash test: reads given ones, draws those that can strike, and simplifies cases.
+"""Reads, randomly generates and simplifies the sets of faults that a crash test injects.
 
 A *case* is the faults of one run. An *event* is one fault, together with any other that it needs.
 """
@@ -197,7 +197,7 @@ class Menu:
         return [kind for kind in kinds if can_fail_disk or kind not in NEED_CHECKPOINTS]
 
     def sweep(self) -> list[Case]:
-        """Return the cases that every test begins with, the most telling first.
+        """Return the fixed fault cases that run before the random ones, the likeliest to find a bug first.
 
         They kill the job between two saves, after the restore that follows, after the last update, and at
         each file operation of one save and of the last. A Trainer also gets a torn checkpoint, must
@@ -284,7 +284,7 @@ class Menu:
         return case
 
     def _event(self, draw: random.Random, kind: str, earliest: int) -> Case:
-        """Draw the faults of one event. Some need a second fault to have any effect."""
+        """Draw a fault of ``kind`` from step ``earliest`` on, and any second fault needed for it to act."""
         onsets = [onset for onset in self._onsets if onset[0] >= earliest]
         saving = [onset for onset in onsets if onset[1].startswith("checkpoint.")]
         if kind in ("disk_full", "disk_slow"):
@@ -340,7 +340,8 @@ class Menu:
         return {"step": min(step, self._steps - 1), "point": FIRST_POINT}
 
     def _fields(self, kind: str, rank: tuple[int, int]) -> dict[str, Sequence[Any]]:
-        """Return the choices for a kind's fields. Durations are short, because they pass in real time."""
+        """Return the values from which each parameter of a fault of ``kind`` is drawn. Durations are short,
+        because they pass in real time."""
         own = [rank[0]]
         brief = [0.5, 1.5]
         trainer = self._trainer is not None

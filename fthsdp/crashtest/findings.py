@@ -1,4 +1,4 @@
-"""What a crash test judges, and how it says that two states differ."""
+"""Defines the properties that a crash test checks, and formats the differences that it finds."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class Finding(NamedTuple):
 
 @dataclass(frozen=True)
 class Leeway:
-    """What may differ without being a failure.
+    """Says which differences from the fault-free run a crash test tolerates.
 
     allowed:   the patterns of ``--allow``
     noise:     for each (field of ``Update``, name), the relative difference that rounding explains, by step
@@ -101,7 +101,8 @@ class Leeway:
         return all(self.allows(finding.aspect, name) for name in finding.names or [finding.text])
 
     def findings(self, aspect: Aspect, step: int, prefix: str, found: Sequence[Difference]) -> list[Finding]:
-        """Return one finding for the differences that are not allowed, and one for those that are."""
+        """Merge the differences ``found`` into up to two findings: those outside ``--allow``, and the
+        rest."""
         allowed = [each for each in found if self.allows(aspect, each.name or each.text)]
         groups = [each for each in found if each not in allowed], allowed
         return [_finding(aspect, step, prefix, group) for group in groups if group]

@@ -1,8 +1,8 @@
-"""Turns the records of a run into its history: the steps that the job's final state contains.
+"""Reconstructs from a run's log the sequence of training steps that led to its final state.
 
-A Trainer names the state before and after each update, so its steps form a tree, in which a rollback begins
-a new branch. Any other job is placed in that tree by content: a restarted process continues at the step of
-the undisturbed job, or of its own run, that began with the same weights.
+A Trainer logs an id of the state before and after each update, so its steps form a tree in which each
+rollback starts a branch. Other jobs log no ids. Their resume point is found by matching the weights of the
+restarted process with a step of the fault-free run, or of the same run.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class View:
         return view
 
     def tensors(self, part: str) -> dict[str, Whole]:
-        """Return the whole tensors of a field of ``Update``, such as ``weights``."""
+        """Return summaries, merged over all ranks, of the tensors in one category, such as ``weights``."""
         if part not in self._tensors:
             shards = defaultdict(list)
             for _, update in sorted(self.updates.items()):
@@ -270,8 +270,8 @@ def _collect(records: Sequence[Record]) -> list[Step]:
 
 
 def _add_shares(step: Step, attempts: dict[int, list[Tried]], update: Update) -> None:
-    """Add to ``step`` the attempts whose gradients ``update`` contains, and their microbatches. At each rank
-    these are the latest attempts that together cover the samples assigned to its replica."""
+    """Record in ``step`` which gradient computations (``attempts``) and microbatches went into ``update``.
+    For each rank, these are the latest attempts that together cover the samples assigned to its replica."""
     for replica, ranges in update.shares.items():
         own = [
             each for each in attempts[replica] if each.attempt.start == attempts[replica][-1].attempt.start

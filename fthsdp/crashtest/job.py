@@ -1,4 +1,4 @@
-"""The job that a crash test runs: its command, and the command of each later submission."""
+"""Describes the job under test, and builds the commands that start and restart it."""
 
 from __future__ import annotations
 

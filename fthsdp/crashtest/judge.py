@@ -1,4 +1,4 @@
-"""Judges one run of a job against the undisturbed one. It reads only records, and no times.
+"""Checks a run with faults against the fault-free (undisturbed) run, using only logs and never timing.
 
 Each step is checked by the strictest rule that applies. Methods add the steps that pass to ``held``.
 
@@ -7,7 +7,7 @@ Each step is checked by the strictest rule that applies. Methods add the steps t
 3. Steps that are trained again after a restart must equal those that were lost.
 4. Any other step must still train each sample once (``samples``), at the rate of its schedule.
 
-Then the run as a whole must have lost nothing that was saved (``restarts``), and must end well.
+Then the run as a whole must have lost nothing that was saved (``restarts``), and must finish successfully.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ SPOILS_A_STEP: Final = v.NanGradient | v.InfGradient | v.CorruptGradient | FLIPS
 
 @dataclass
 class Verdict:
-    """What one run has shown. ``exercised`` counts the checks that were made after a fault and could fail.
+    """Holds the problems found in one run. ``exercised`` counts the non-trivial checks made after a fault.
 
     allowed: the findings that ``--allow`` covers
     """
@@ -231,9 +231,9 @@ class Judge:
         return Comparison(expected, name, tolerance, leeway=self.leeway, averages=self._averages)
 
     def _redone(self, run: Run, history: History) -> Iterator[tuple[str, list[Step], list[Step]]]:
-        """Yield (label, lost steps, steps that must repeat them) for restarts that have discarded steps.
+        """Yield (label, discarded steps, retrained steps) for each restart that made the job repeat steps.
 
-        This gives a run something to be compared with after it has rightly diverged from the undisturbed one.
+        The discarded steps serve as the reference once a run legitimately differs from the fault-free one.
         """
         for before, first in restarts.restarts(history):
             lost = before.path()
@@ -261,7 +261,7 @@ class Judge:
     def _broken_promises(
         self, run: Run, history: History, steps: Sequence[Step], held: Held
     ) -> Iterator[Finding]:
-        """Check the samples and rates of ``steps``, which have no counterpart in the undisturbed job."""
+        """Check the samples and learning rates of ``steps`` that have no equivalent in the fault-free run."""
         observed = [step for step in steps if step.batches]
         if history.trainer is None:
             # Without a ledger, only content tells samples apart, so none may come twice anyway.
@@ -281,8 +281,8 @@ class Judge:
     def _scheduled_rates(
         self, history: History, hooks: Sequence[str], steps: Sequence[Step], held: set[Step]
     ) -> Iterator[Finding]:
-        """Yield a finding for each step whose learning rate differs from that of the same step in the
-        undisturbed job. If the script's ``hooks`` may set the rate, only a lost attempt can be compared."""
+        """Yield a finding for each step whose learning rate differs from the fault-free run's. If the
+        script's ``hooks`` may set the rate, the only reference is a discarded earlier run of that step."""
         if "before" in hooks:  # the script may set the rate from this step's own loss
             return
         for step in steps:
@@ -360,7 +360,8 @@ def _recovered_steps(run: Run, history: History) -> list[Step]:
 def _same_plans(run: Run, history: History, others: Sequence[Step], first: int = 0) -> list[Step]:
     """Return the steps of ``history``, from index ``first`` on, that must equal those in ``others``.
 
-    The list ends where a fault has spoilt a step, or where an elastic job was rightly given other samples.
+    The list ends at the first step that an injected fault corrupted, or whose samples legitimately differ
+    because the job is elastic.
     """
     trainer = history.trainer
     spoilt = _first_onset(run, SPOILS_A_STEP)

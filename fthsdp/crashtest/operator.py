@@ -1,6 +1,6 @@
-"""Plays the operator of a launched job: reads its status and live page, gives orders, and repairs nodes.
+"""Simulates a human operator, who watches a job's status, sends it control commands, and repairs nodes.
 
-It uses only the shipped commands. What it sees and orders goes into the ``Submission``, for the judge.
+It uses only the public CLI, and records its observations and commands in the ``Submission`` for later checks.
 """
 
 from __future__ import annotations
@@ -76,22 +76,22 @@ class Operator:
         self._has_only_kills = True  # other faults may rightly cost the job a checkpoint
 
     def attend(self, present: Submission, job_folder: Path, command: list[str]) -> None:
-        """Direct all further orders and checks to the new submission ``present``."""
+        """Point the simulated operator at ``present``, the newly started submission of the job."""
         self._command = command
         self._present = present
         self._job = job_folder
         self._ended.clear()
 
     def react(self, fault: TestFault) -> None:
-        """Begin the operator's part of a fault that has struck, if it has one."""
+        """Start the simulated operator's response to ``fault`` in a thread, if the fault needs one."""
         if isinstance(fault, ACTIONS | OF_NODES | v.ConfigChanged):
             (self._folder / HOLD).touch()
             self._tasks.append(threading.Thread(target=self._work_on, args=(fault,)))
             self._tasks[-1].start()
 
     def look_after_end(self) -> None:
-        """After a submission has ended, check what the status and the live page say about it, and give the
-        orders that need a stopped job."""
+        """Check that the status command and the web page report the job's exit correctly. Then send any
+        control command that needs a stopped job, such as skipping samples."""
         self._finish_tasks()
         self._look_at_foreign_files()
         present = self._present
@@ -175,7 +175,8 @@ class Operator:
         self._present.checks.append("" if holds else problem)
 
     def _is_only_fault(self) -> bool:
-        """Return whether the job is running and has had exactly one fault. Only then must orders succeed."""
+        """Return whether the job is running and has had exactly one fault. Only then does a failed ``fthsdp
+        tell`` command count as a bug."""
         return len(self._present.struck) == 1 and not self._ended.is_set()
 
     # -- commands ------------------------------------------------------------------------------
@@ -197,7 +198,7 @@ class Operator:
         return dict(json.loads(lines[-1])) if lines else {}
 
     def _tell(self, *words: object, while_ended: bool = False) -> bool:
-        """Give an order, copy the answer to the job's output, and return whether the order was taken."""
+        """Run ``fthsdp tell`` with ``words``, log its output, and return whether it succeeded."""
         order = [str(word) for word in words]
         status, text = self._run(["fthsdp", "tell", str(self._job), *order], while_ended)
         with (self._folder / OUTPUT).open("a") as output:
@@ -228,8 +229,8 @@ class Operator:
         return self._tell("go-back", step, while_ended=before is not None)
 
     def _skip(self, status: dict[str, Any]) -> None:
-        """Skip the last step's samples and go back, as the manual advises for a loss spike. ``fthsdp tell``
-        counts steps from 1."""
+        """Tell the job to skip its last step's samples and roll back to a checkpoint, as after a loss spike.
+        ``fthsdp tell`` counts steps from 1."""
         last = status.get("step", 0)
         if last and self._tell("skip", last, while_ended=True):
             self._present.skipped = last - 1
@@ -295,7 +296,7 @@ class Operator:
                 return
 
     def _bring_back(self, replica: int) -> bool:
-        """Wait until the launcher has given the replica up, remove the cause, and revive it."""
+        """Wait until the launcher stops restarting ``replica``, clear the fault, and ask for a restart."""
         (self._folder / REPAIRED).unlink(missing_ok=True)
         end = time.monotonic() + PATIENCE_S
         given_up = False

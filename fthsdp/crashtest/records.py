@@ -1,4 +1,4 @@
-"""What the crash test tells the processes of a job, and what they record for it.
+"""Defines the settings that a crash test passes to a job's processes, and the log entries that they write.
 
 Both travel through files in the folder of one run, and only the release that wrote them reads them. All
 processes append to one log, so its order is the order in which things happened.
@@ -94,7 +94,7 @@ class Record:
 
 @dataclass(kw_only=True)
 class Configured(Record):
-    """A process has made a fthsdp Trainer.
+    """Records that a process has created a fthsdp Trainer, and with which settings.
 
     launched:         it runs under a launcher, and not as a job of its own
     seeds_by_lineage: its random numbers depend on the failures that came before, as with a ``source``
@@ -114,7 +114,7 @@ class Configured(Record):
 
 @dataclass(kw_only=True)
 class Reached(Record):
-    """An undisturbed process has reached a fault point."""
+    """Records that a process in a fault-free run has reached a point where a fault could be injected."""
 
     point: str
     step: int
@@ -122,8 +122,8 @@ class Reached(Record):
 
 @dataclass(kw_only=True)
 class Attempt(Record):
-    """A Trainer begins to compute the gradient of the samples ``ranges`` on the state named ``base``.
-    ``base`` is "" if the result will be thrown away.
+    """Records that a Trainer starts computing gradients for the samples ``ranges``. ``base`` identifies the
+    model state, and is "" if the gradients will be discarded.
 
     In any job, this record also means that the batches since the last update were discarded.
     """
@@ -141,8 +141,8 @@ class Computed(Record):
 
 @dataclass(kw_only=True)
 class Batch(Record):
-    """A backward pass has reached the output of a forward call of ``module``, so that call's batch is
-    trained. ``backward`` and ``call`` are the serial numbers of the pass and of the call.
+    """Records that a batch was trained: a backward pass reached the output that ``module`` computed from it.
+    ``backward`` and ``call`` are the serial numbers of the backward pass and of the forward call.
 
     rows:      a digest of the content of each sample
     gradient:  the norm of the gradient that has reached the call's output. It has the loss's scale
@@ -207,14 +207,14 @@ class Update(Record):
 
 @dataclass(kw_only=True)
 class Ended(Record):
-    """A Trainer's loop has ended with ``state``, which contains ``state.step`` updates."""
+    """Records the final ``state`` of a Trainer's loop, after ``state.step`` updates."""
 
     state: Update
 
 
 @dataclass(kw_only=True)
 class WarmedUp(Record):
-    """A process has undone the ``steps`` that it has trained so far, and now begins to train."""
+    """Records that the script has undone its first ``steps`` steps as a warm-up, and starts real training."""
 
     steps: int
 
@@ -256,14 +256,14 @@ class Rested(Record):
 
 @dataclass(kw_only=True)
 class Read(Record):
-    """A job without a Trainer opens a file of a checkpoint, before it trains."""
+    """Records that a job without a Trainer has opened a checkpoint file before training."""
 
     path: str
 
 
 @dataclass(kw_only=True)
 class Saved(Record):
-    """The store lists a checkpoint that holds ``step`` updates."""
+    """Records that the consensus store lists a checkpoint taken after ``step`` updates."""
 
     step: int
 

@@ -15,7 +15,7 @@ UNITS: Final = {Aspect.END: "case", Aspect.LOSS: "restart", Aspect.OPERATOR: "ch
 
 @dataclass
 class FailedCase:
-    """A case that fails, after shrinking.
+    """Describes a failing test case, after its faults were reduced to a smaller set that still fails.
 
     case:    its faults in words
     output:  the file with all that the job printed
@@ -74,7 +74,7 @@ class Report:
 
     @property
     def is_vacuous(self) -> bool:
-        """Whether cases were run, and none showed the job training after a recovery."""
+        """Whether the test proved nothing: cases ran, but none compared any training after a recovery."""
         compared = any(count for aspect, count in self.exercised.items() if aspect not in UNITS)
         return self.cases > 0 and not compared
 

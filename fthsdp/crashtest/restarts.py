@@ -1,6 +1,6 @@
-"""Checks each restart and rollback of a run: that it loses nothing saved, and that the operator is told.
+"""Checks that restarts and rollbacks lose no checkpointed work, and that the job's output reports them.
 
-The checks yield what is wrong, or "" for each thing that they found right.
+Each check yields an error message, or "" if it passes.
 """
 
 from __future__ import annotations
@@ -85,7 +85,9 @@ def _needed_by_plain_job(run: Run, history: History, step: Step, with_optimizer:
 
 
 def output_and_orders(run: Run, history: History) -> Iterator[str]:
-    """Check what a Trainer's job must print, and that it obeyed orders. Yield each problem, or "" if none."""
+    """Check that a Trainer's job reported lost steps and full disks in its output, and obeyed the operator's
+    ``fthsdp tell`` commands, such as a rollback. Yield an error message for each check, or "" if it
+    passes."""
     output = run.output.read_text(errors="replace")
     for number, each in enumerate(run.submissions):
         yield from each.checks

@@ -17,7 +17,8 @@ SUBJECTS: Final = {"weights": "parameter ", "gradients": "the gradient of "}
 
 
 def unequal_bits(part: str, mine: View, theirs: View, other: str, leeway: Leeway) -> list[Difference]:
-    """Return what differs in one of ``PARTS`` between ``mine`` and ``theirs``, the state of ``other``."""
+    """Return the bitwise differences between two states in the category ``part``, such as weights. Messages
+    refer to ``theirs`` as ``other``."""
     own = mine.tensors(part)
     wanted = theirs.tensors(part)
     if part == "objects":
@@ -53,7 +54,7 @@ def replicas_differ(step: Step, leeway: Leeway) -> list[Finding]:
 
 
 class Restores:
-    """Compares each state that a Trainer has restored or fetched with the one that an update had left.
+    """Checks that each state which a Trainer loaded from a checkpoint or a peer equals the original.
 
     steps: all steps of the run, including lost ones
     held:  collects, for each aspect, the steps at which the comparison passed
@@ -89,8 +90,9 @@ class Restores:
         return [step for step in steps if step.view.is_complete and step.view.after.updates]
 
     def _compare(self, view: View, number: int, sources: list[Step], counted: Step | None) -> list[Finding]:
-        """Compare ``view`` with the state after one of the steps ``sources``. For each equal aspect, add the
-        step ``counted`` to ``held``. ``counted`` is None for the state at the end of a loop."""
+        """Return how the restored state ``view`` differs from its original, the result of a step in
+        ``sources``. Passed checks are credited to the step ``counted``, which is None for a loop's final
+        state."""
         if not (view.is_complete and sources):
             return []
         # A new store may name states anew, so any source with these weights can be the right one.

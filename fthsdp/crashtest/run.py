@@ -16,7 +16,7 @@ OUTPUT: Final = "output.txt"
 
 @dataclass
 class Submission:
-    """How one submission of the job ended.
+    """Describes how one submission (one start of the job's command) ended.
 
     struck:    the faults that began in it
     cut:       it was ended because it had trained the steps that are tested
@@ -25,10 +25,10 @@ class Submission:
     doubtful:  a Trainer's checkpoints from this step on were damaged or moved, and may be of no use; or 0
     new_store: it began without the store of an earlier submission, which knew the steps that were lost
     stopped:   an operator has stopped it
-    hasty:     after a notice it has ended in less than half the time that it had
+    hasty:     after a preemption notice, it exited in less than half of the grace period
     sent_back: the step to which an operator has sent the job back, in it or after it
     skipped:   the step whose samples an operator has ordered to be skipped
-    checks:    what was wrong with each thing that the operator saw or ordered, or "" if nothing was
+    checks:    an error message for each check by the simulated operator, or "" if it passed
     """
 
     status: int = 0

@@ -44,8 +44,8 @@ def ledger_faults(run: Run, history: History) -> Iterator[Finding]:
 
 
 def _skipped_places(run: Run, history: History) -> tuple[set[tuple[int, int]], set[tuple[int, int]]]:
-    """Return each (stream, index) that an operator ordered to be skipped, and the subset whose order is still
-    in force because the store has survived."""
+    """Return the (stream, index) of all samples that an operator told the job to skip, and the subset that
+    the job must still skip because the store has not been replaced since."""
     ordered: set[tuple[int, int]] = set()
     in_force: set[tuple[int, int]] = set()
     for number, each in enumerate(run.submissions):

@@ -202,7 +202,7 @@ class Scheduler:
         return [self._waiting.pop(index) for index in indices]
 
     def _carry_out(self, fault: TestFault, started: Started, stack: contextlib.ExitStack) -> float:
-        """Do the scheduler's part of a fault. Returns the seconds after which the job is to be killed."""
+        """Inject a job-wide fault, such as a preemption. Return the seconds until the job must be killed."""
         if isinstance(fault, v.JobKilled):
             return 0.0
         if isinstance(fault, v.Notice):

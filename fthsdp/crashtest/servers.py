@@ -49,7 +49,8 @@ def _hides_ours(folder: str) -> bool:
 
 
 class Started:
-    """The processes of one command, below their supervisor. ``status`` is set by ``close``."""
+    """Controls a running command's process tree through its supervisor. ``close`` sets the exit
+    ``status``."""
 
     def __init__(self, server: ForkServer, request: Fork, output: int) -> None:
         self._server = server

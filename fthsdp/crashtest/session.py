@@ -1,4 +1,4 @@
-"""One crash test: runs a job undisturbed, then under each case of faults, and shrinks what fails."""
+"""Runs a crash test: first without faults, then with each set of faults. Failing sets are minimised."""
 
 from __future__ import annotations
 
@@ -261,7 +261,8 @@ class CrashTest:
     def try_cases(self, cases: Sequence[Case], jobs: int = 1, menu: Menu | None = None) -> None:
         """Run the cases and add them to the report, also if this is interrupted.
 
-        Cases with the same symptoms are reported as one failure. With a ``menu`` it is shrunk first.
+        Cases with the same symptoms are reported as one failure. If the fault generator ``menu`` is given, it
+        is used to minimise the failing case first.
         """
         failed: dict[frozenset[tuple[Aspect, str]], CaseOutcome] = {}
         alike: dict[frozenset[tuple[Aspect, str]], list[str]] = defaultdict(list)

@@ -1,4 +1,4 @@
-"""Removes the two differences between a plain script and its conversion that are meant to be there.
+"""Makes a plain PyTorch script and its port to the Trainer use the same data order and random seeds.
 
 The Trainer shuffles in another order than torch's samplers, and it seeds each microbatch anew. For a
 comparison, both scripts therefore read their data in order, and both seed from the content of each batch.
@@ -24,7 +24,7 @@ def align_loaders() -> None:
 
 
 def align_trainer() -> None:
-    """Seed after each microbatch that a Trainer's step yields."""
+    """Patch the Trainer to reseed the random generators after each microbatch that it yields."""
     from ftruntime.train.loop.step import WeightedStep
 
     def iterate(batches: Callable[..., Iterator[Any]], step: Any) -> Iterator[Any]:

@@ -1,4 +1,4 @@
-"""Finds the objects that a script's variables lead to, without running any of their code.
+"""Finds the objects that are reachable from a script's variables, without running any of their code.
 
 The Trainer has a similar search (``train/state/reachable.py``). This one checks it, so they share no code.
 """
@@ -34,7 +34,7 @@ PLAIN: Final = (str, bytes, int, float, type(None), type)
 
 
 def in_script(known: Iterable[int]) -> Iterator[tuple[str, Any]]:
-    """Yield the objects that the script's variables lead to, each with a short path.
+    """Yield the objects that are reachable from the script's variables, each with a short access path.
 
     known: the ids of objects that are left out
     """

@@ -42,7 +42,8 @@ WRITING: Final = os.O_WRONLY | os.O_RDWR
 
 
 class FileProbe:
-    """Reports the points ``checkpoint.save``, ``checkpoint.saved`` and ``restore.begin``."""
+    """Hooks a job's file operations, so that faults can be injected at ``checkpoint.save``,
+    ``checkpoint.saved`` and ``restore.begin``."""
 
     def __init__(self, recorder: Recorder, injector: Injector, training: TrainingProbe) -> None:
         self._recorder = recorder
@@ -118,7 +119,7 @@ class FileProbe:
             self._guarded(self._file_event, event, args)
 
     def _guarded(self, act: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Call ``act``, unless the event comes from the probe's own use of files."""
+        """Call the file hook ``act``, unless this thread is already inside one, which would recurse."""
         if not getattr(self._busy, "now", False):
             self._busy.now = True
             try:

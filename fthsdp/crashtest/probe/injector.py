@@ -42,7 +42,7 @@ class Injector(injector.Injector):
         return (self.folder / REPAIRED).exists()
 
     def start(self) -> None:
-        """Inject the faults that are due when a rank is started. Raises the error of a bad node."""
+        """Inject the faults that are due at a rank's start. On a node marked as bad, raise a device error."""
         if "FTHSDP_REPLICA" not in os.environ:
             return
         effects.at_start(self)

@@ -69,7 +69,7 @@ def install() -> Injector | None:
 
 
 def _sum_on_mock_gpus() -> None:
-    """Let FTAR run on the installed mock GPUs, or choose ``nccl`` if its libraries are missing."""
+    """Set up the FTAR all-reduce on the mock GPUs. Without them or its libraries, default to ``nccl``."""
     from emulator import gpu
     from ftruntime.ftar import backends
 

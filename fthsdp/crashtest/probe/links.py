@@ -1,4 +1,4 @@
-"""Replaces the links of a scratch folder by copies, when the job is about to change what they lead to."""
+"""Implements copy-on-write for a scratch folder: a symlink is replaced by a copy before the job writes it."""
 
 from __future__ import annotations
 

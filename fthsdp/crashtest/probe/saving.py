@@ -24,7 +24,8 @@ POLL_S: Final = 0.005
 
 
 class Saves:
-    """Numbers the file operations of each step, and records the files of a job that has no Trainer."""
+    """Tracks a process's checkpoint writes. It numbers the file operations in each step, and logs the written
+    files if the job has no Trainer."""
 
     def __init__(self, recorder: Recorder, training: TrainingProbe) -> None:
         self._recorder = recorder
@@ -99,7 +100,8 @@ class Saves:
     def note_rested_threads(self) -> None:
         """Wait briefly for the threads that write a checkpoint, and record those that have finished.
 
-        The first update after a save does not wait, so that it can corrupt a state that was not copied.
+        The first update after a save does not wait. This exposes a background save that did not copy the
+        state before training changed it.
         """
         waits = self._training.index > self._in_background[0] + 1
         end = time.monotonic() + SAVING_S * waits

@@ -1,4 +1,4 @@
-"""Finds the state of a training script from outside, at its optimizers and in its variables."""
+"""Captures an unmodified script's training state by inspecting its optimizers and variables."""
 
 from __future__ import annotations
 
@@ -133,8 +133,8 @@ class StateFinder:
     def record_variables(
         self, update: Update, optimizers: Sequence[Any], given: Collection[Any] | None = None
     ) -> None:
-        """Add what the script's variables lead to: objects with a ``state_dict``, random generators, and
-        tensors of a parameter's shape for ``moving_averages``.
+        """Add to ``update`` the state that is reachable from the script's variables: objects with a
+        ``state_dict``, random generators, and parameter-shaped tensors, which may be moving averages.
 
         given: the objects in the state of the script's Trainer, if it has one
         """

@@ -190,7 +190,7 @@ def _signs_of_elements(shape: tuple[int, ...]) -> Any:
 
 
 def _signs_of_shard(tensor: Any) -> tuple[list[Any], int]:
-    """Return the random signs of the local indices in each dimension, and the number of different shards.
+    """Return the random signs that project this shard, for each dimension, and the number of distinct shards.
 
     An element's sign is the product of its indices' signs, so a shard needs only its own indices.
     """

@@ -22,7 +22,7 @@ SLOWED_STEPS: Final = 6
 
 
 class TorchftProbe:
-    """Tells ``training`` the number of each step, and records the batches that were thrown away."""
+    """Hooks torchft's ``Manager`` to track step numbers, and to log the batches of uncommitted steps."""
 
     def __init__(self, recorder: Recorder, training: TrainingProbe) -> None:
         self._recorder = recorder

@@ -1,4 +1,4 @@
-"""Observes a job that uses the fthsdp Trainer. The shipped Trainer and driver run, with points reported."""
+"""Instruments the real fthsdp Trainer and driver to log their updates and to allow fault injection."""
 
 from __future__ import annotations
 
@@ -264,7 +264,7 @@ class ObservedDriver(StrikingDriver):
 
 
 class ObservedExecution(Execution):
-    """Gives the Trainer an ``ObservedDriver``, and records each attempt."""
+    """Extends the Trainer's step execution to inject faults and to log each attempt at a step."""
 
     _driver: ObservedDriver | None = None
     _absent_steps = 0
@@ -275,7 +275,7 @@ class ObservedExecution(Execution):
         return self._driver
 
     def works(self, ordered: Iterator[Work]) -> Iterator[Work]:
-        """Record each attempt before it begins."""
+        """Yield the work items from ``ordered``, logging the samples of each and injecting any due faults."""
         for work in effects.steps(ObservedDriver.probe.injector, ordered):
             for byte in effects.bytes_to_spoil(ObservedDriver.probe.injector, self.trainee):
                 byte.bitwise_xor_(effects.FLIPPED_BIT)

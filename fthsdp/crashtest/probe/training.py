@@ -41,7 +41,7 @@ def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
 
 
 class TrainingProbe:
-    """Records batches and updates, and reports the fault points of a plain loop.
+    """Hooks a plain PyTorch training loop to log its batches and updates, and to inject faults.
 
     managed:   a Trainer runs the updates, and ``TrainerProbe`` records them
     applying:  the update that the Trainer is applying; its gradients are added here
@@ -99,7 +99,8 @@ class TrainingProbe:
         return not (self.is_past_warm_up or self.numbered) and self.index < WARM_UP_STEPS
 
     def reached(self, point: str) -> None:
-        """Inject the faults due at ``point``, except in a warm-up, which would then seem to count."""
+        """Inject the faults due at ``point``. Warm-up steps, which the script later undoes, get no faults,
+        because an interrupted warm-up would look like real training."""
         warms_up = self.may_warm_up and max(self.index, 0) < self._recorder.settings.warm_up
         if not (self.managed or warms_up) and self.step >= 0:
             self._injector.reached(point, self.step)
