@@ -1,1 +1,1 @@
-"""What tests fthsdp itself: fuzzing, exploration, mutants, parity of drivers and the protocol's museum."""
+"""Tests fthsdp itself by fuzzing, model checking, mutation testing, driver comparison and regression runs."""

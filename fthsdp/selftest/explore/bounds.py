@@ -33,7 +33,7 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     losses:        times that the store restarts empty
     older:         instead of everything, the store may lose up to this many of its newest heads
     checkpoint_every:  steps between checkpoints; 0: none are written
-    blind:         the last so many replicas can read no checkpoint. If that is all, the job must wait,
+    blind:         how many replicas (the last ones) cannot read checkpoints. If all, the job must wait,
                    and liveness is not checked
     buckets:       the number of gradient buckets. With two, a rank may have only half of a round's sums
     batch:         ``constant``: survivors share the two microbatches of a replica that is missing
@@ -45,8 +45,8 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     turns:         1: leaders compare their update settings and leave commits to one, as in a real job. 0: any
                    leader commits as soon as it can, which allows all those orders of commits and more
     max_states:    give up (the report says so) beyond this many states
-    liveness_every:  a fair continuation is tried from every state in which only time can pass, and from
-                   every so many-th other state; 0 means from none of the others
+    liveness_every:  liveness is checked from every state that is idle until a timer fires, and from
+                   every n-th other state; 0 means from none of the others
     """
 
     replicas: int = 2
@@ -87,7 +87,8 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return ShrunkLayout(missing=(self.ranks - 1,), speed=0.5)
 
     def config(self) -> JobConfig:
-        """Return the smallest job of this shape: one-chunk buckets, no scalars, a short rollback grace."""
+        """Return a minimal job configuration for these bounds: one chunk per gradient bucket, no all-reduced
+        scalars, and a short wait before a rollback."""
         return check(
             JobConfig(
                 replicas=self.replicas,

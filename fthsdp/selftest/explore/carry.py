@@ -1,4 +1,4 @@
-"""Computes the next state of an explored job for each kind of move. ``ExploredJob.moves`` lists the moves.
+"""Implements the model checker's state transitions (*moves*), which ``ExploredJob.moves`` lists.
 
 A crash is modelled in more detail than in ``World.crash``. Messages of the dead process may still arrive
 until the receiver sees the reset or the replica restarts, and its lease may end at any time (at once if the
@@ -45,8 +45,9 @@ CLOSING = frozenset({"close", "grace", "rest"})  # timers that may end a round e
 
 
 class Carrier(UnderWay):
-    """Executes moves on a *row*, the integers that encode a job's state. Each method named after a move takes
-    the old row, the row to change, the location, and whether the move is free; it returns the violations."""
+    """Applies the model checker's transitions (*moves*) to a *row*, the integers that encode a job's state.
+    Each kind of move has a method, which returns any violations. It takes the old row, the row to modify,
+    where the move happens, and whether the move is exempt from the fault budget."""
 
     def __init__(self, bounds: Bounds) -> None:
         super().__init__(bounds)
@@ -76,7 +77,7 @@ class Carrier(UnderWay):
         }
 
     def do(self, row: Row, move: Move, free: bool = False) -> Result:
-        """Execute ``move``. Returns the next row and the move's violations.
+        """Apply the transition ``move`` to the state ``row``. Return the next state and any violations.
 
         free: the move is not charged to the budget of faults
         """
@@ -144,12 +145,12 @@ class Carrier(UnderWay):
         return outcome.wrong
 
     def _at(self, i: int, to: tuple[int, int]) -> int:
-        """Return the index of the rank that rank ``i`` addresses as ``to``, a (replica, position) pair.
-        Within its own replica, a replaced process that still runs reaches the ranks started with it."""
+        """Convert the destination ``to``, a (replica, position) pair, to a rank index for the sender ``i``. A
+        replaced process that still runs reaches its own incarnation's ranks, not their replacements."""
         return i // self.width * self.width + to[1] if to[0] == self.places[i][0] else self.index[to]
 
     def _passes(self, new: list[int], i: int, j: int) -> bool:
-        """Whether messages from ``i`` reach ``j``. Across a partition, ``i`` gets a reset instead."""
+        """Whether rank ``i`` can send to rank ``j``. If they are partitioned, queue a connection reset."""
         a, b = self.places[i][0], self.places[j][0]
         if a == b:
             return True
@@ -219,8 +220,8 @@ class Carrier(UnderWay):
         return self._expire(row, new, r, life, free)
 
     def _forget(self, row: Row, new: list[int], heads: int, free: bool) -> Wrong:
-        """Restart the store without its last ``heads`` heads, or empty if that is 0. Answers and watch events
-        in flight are lost with the connections."""
+        """Simulate a store restart that loses the last ``heads`` writes of the head, or all data if that is
+        0. Responses and watch events in flight are lost with the connections."""
         new[self.budget + LOSSES] -= 1
         left = new[self.budget + LOSSES] > 0
         new[self.register], lost = self.registers.forget(row[self.register], heads, left)

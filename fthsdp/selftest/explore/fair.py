@@ -1,4 +1,4 @@
-"""A fair order of events without further faults.
+"""Schedules the model checker's events fairly and without new faults, so that the job can make progress.
 
 Everything in flight is delivered, round robin, before devices finish; otherwise the schedule itself could
 starve the job. Periodically, and whenever nothing is in flight, resets are delivered, dead processes lose
@@ -21,7 +21,8 @@ LOOKS = ("poll", "renew")
 
 
 class Fair:
-    """Chooses moves in a fair order without faults. It skips each move for which ``held(move)`` is true."""
+    """Chooses state transitions fairly and without faults, skipping those for which ``held(move)`` is
+    true."""
 
     def __init__(self, job: ExploredJob, held: Callable[[Move], bool] = lambda move: False) -> None:
         self._job, self._held = job, held
@@ -30,7 +31,7 @@ class Fair:
         self._looks = self._seen = 0
 
     def next(self, row: Row) -> Move | None:
-        """Return the next move in state ``row``, or None if the job will never move again."""
+        """Return the next transition from the state ``row``, or None if nothing can happen any more."""
         self._turn += 1
         if row[self._job.register] != self._seen:
             self._seen, self._looks = row[self._job.register], 0
@@ -63,7 +64,8 @@ class Fair:
         return chosen
 
     def _repairs(self, row: Row) -> list[Move]:
-        """Return the moves that repair partitions and crashes, even if other replicas are making progress."""
+        """Return the transitions that recover from partitions and crashes, even while other replicas
+        train."""
         job = self._job
         found: list[Move] = [("heal", *pair) for pair in job.queues.items[row[job.severed]]]
         found += [("reset", i) for i in range(job.size) if row[i] and row[job.resets + i]]
@@ -83,7 +85,7 @@ class Fair:
         return looks[self._looks % len(looks)]
 
     def _say(self, row: Row) -> Move | None:
-        """Return the move in which an operator confirms the rebuild of a lost head, if due, or None."""
+        """Return the transition in which an operator approves rebuilding a lost head, or None if not due."""
         head = self._job.registers.table[row[self._job.register]].head
         if row[self._job.confirmed] or (head is not None and head.status is not Status.LOST):
             return None

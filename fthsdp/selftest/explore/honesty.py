@@ -1,4 +1,4 @@
-"""Checks each record, when it is written, against the state on the device."""
+"""Checks that what a replica writes about itself to the store matches the state on its device."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Invariants of every state of a job, checked against the devices and the store, not leaders' views.
+"""Defines the model checker's invariants, which read the actual devices and store, not leaders' views.
 
-Other checks run where the event happens: sums and bases at a device (``WorldDevice.wrong``), promises and
-records at a rank (``nodes.py``), head transitions at the store (``registers.py``). A *row* encodes a state, a
-*member* is one incarnation of a replica, and a *seat* is where a row keeps that member's processes.
+Other checks run where the event happens: at a device (``WorldDevice.wrong``), a rank (``nodes.py``) or the
+store (``registers.py``). A *row* is an encoded job state, a *member* is one incarnation of a replica, and a
+*seat* is the section of a row that holds that member's processes.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from .under_way import UnderWay
 
 
 class Invariants:
-    """Checks states of the explored ``job``. Each public method returns a message for each violation."""
+    """Checks invariants on the model checker's states. Each public method returns a message per violation."""
 
     def __init__(self, job: UnderWay) -> None:
         self._job = job
@@ -116,8 +116,8 @@ class Invariants:
     # -- a replica that lacks a GPU ------------------------------------------------------------------
 
     def shares(self, row: Row, register: int) -> tuple[str, ...]:
-        """Check that the open plan's divisor is its number of samples, and that each replica gets as many
-        samples as suit its GPUs."""
+        """Check that the open round divides its gradients by its number of samples. With an elastic batch,
+        also check that a shrunk replica gets one sample and a full-size replica two."""
         job, head = self._job, self._job.registers.table[register].head
         if head is None:
             return ()
@@ -133,8 +133,8 @@ class Invariants:
         return tuple(wrong)
 
     def grows(self, row: Row, seat: Seat) -> tuple[str, ...]:
-        """Check that the others can train on when the shrunk member in ``seat`` exits to restart with all its
-        GPUs. Nothing is checked after another fault."""
+        """Check that the open round does not need a shrunk replica that exits to restart with all its GPUs.
+        The check is skipped if any other fault has occurred."""
         job, head = self._job, self._job.head(row)
         member = job.nodes.table[row[seat * job.width]].member
         if head is None or job.struck(row):

@@ -51,7 +51,8 @@ class Duration(enum.IntEnum):
 
 
 class ExploredJob(Carrier):
-    """Models a job for exploration: encodes its state as a row of integers, and lists the possible moves."""
+    """Models a job for the model checker: encodes its state as integers, and lists the possible
+    transitions."""
 
     # -- from a world ----------------------------------------------------------------------------
 
@@ -74,7 +75,7 @@ class ExploredJob(Carrier):
         return tuple(row)
 
     def refill(self, row: Row) -> Row:
-        """Return ``row`` with its budget of faults restored to the bounds."""
+        """Return the encoded state ``row`` with the number of faults still allowed reset to the maximum."""
         return (*row[: self.budget], *self._budget(), *row[self.cut :])
 
     def _budget(self) -> list[int]:
@@ -109,7 +110,7 @@ class ExploredJob(Carrier):
     # -- what may happen -------------------------------------------------------------------------
 
     def moves(self, row: Row) -> tuple[list[Move], bool]:
-        """Return every move that is possible in ``row``, and whether the job is idle until a timer fires.
+        """Return all transitions (*moves*) from the state ``row``, and whether the job only awaits a timer.
 
         A move is a tuple of its kind and the arguments in parentheses:
         message (from, to), device (rank), timer (rank, name, tag), reset (rank): that event reaches a rank
@@ -144,19 +145,19 @@ class ExploredJob(Carrier):
         return (found if self.bounds.pace == "any" else self._quickest_first(row, found, at_rest)), at_rest
 
     def repairs(self, row: Row) -> list[Move]:
-        """Return the move that repairs the lost GPU, once its replica has restarted. An earlier repair would
-        make the loss an ordinary crash."""
+        """Return the transition that repairs the lost GPU, once its replica has restarted. An earlier repair
+        would make the loss an ordinary crash."""
         last = self.replicas - 1
         return [("repair", last)] if row[self.gpu_lost] and row[last * self.width] else []
 
     def _quickest_first(self, row: Row, moves: list[Move], at_rest: bool) -> list[Move]:
-        """Filter ``moves``: keep all faults, and of the other moves only those of the quickest kind."""
+        """Prune the transitions ``moves`` to all faults and the kind of event that takes the least time."""
         lengths = [self._duration(row, move, at_rest) for move in moves]
         least = min(filter(None, lengths), default=None)
         return [move for move, length in zip(moves, lengths, strict=True) if length in (None, least)]
 
     def _duration(self, row: Row, move: Move, at_rest: bool) -> Duration | None:
-        """Return the class of duration of ``move``, or None if it may happen at any moment."""
+        """Return the latency class of the transition ``move``, or None if it may happen at any moment."""
         match move:
             case ("message", int(i), int(j)):
                 inside = i // self.width == j // self.width
@@ -185,7 +186,7 @@ class ExploredJob(Carrier):
         return [m for m in self.registers.table[row[self.register]].leases if self.seat(row, m) is None]
 
     def leases(self, row: Row) -> list[Move]:
-        """Return the moves in which a lease ends, or in which a live member takes its lease again."""
+        """Return the transitions from the state ``row`` in which a lease expires or is acquired again."""
         leases = self.registers.table[row[self.register]].leases
         found: list[Move] = [("expire", m.replica, m.incarnation) for m in self.lapsed(row)]
         for seat in range(self.seats):
@@ -234,8 +235,8 @@ class ExploredJob(Carrier):
         return found
 
     def _may_shrink(self, row: Row) -> bool:
-        """Whether the last replica may lose a GPU now. At the pace ``quickest-first``, the first loss must
-        come before the replica has applied a step, since later steps only repeat the first."""
+        """Whether the search may make the last replica lose a GPU now. In ``quickest-first`` mode, the first
+        loss must come before the replica has applied a step, since later steps only repeat the first."""
         leader, first = (
             row[(self.replicas - 1) * self.width],
             row[self.budget + SHRINKS] == self.bounds.shrinks,

@@ -1,4 +1,4 @@
-"""Describes moves in words, for printing the path to a violation."""
+"""Describes the model checker's transitions in words, for printing the path to a violation."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The layout of the row that encodes a job's state.
+"""Defines the layout of a *row*, the tuple of integers in which the model checker encodes a job's state.
 
-A replica has one *seat*; where zombies are explored it has a second one, for a process that runs on beside
-its successor. A seat has as many nodes as a replica has ranks, and its own queues to and from the store.
+A *seat* is the section of a row for one replica: the state of each rank, and the queues to and from the
+store. If replaced processes may keep running (zombies), each replica has a second seat for them.
 """
 
 from __future__ import annotations
@@ -52,15 +52,17 @@ class Layout:
         self.length = self.ended + 1
 
     def ranks(self, seat: Seat) -> range:
-        """Return the indices in a row of the ranks in ``seat``, the leader first."""
+        """Return where an encoded state keeps the ranks of the replica instance ``seat``, the leader
+        first."""
         return range(seat * self.width, (seat + 1) * self.width)
 
     def seats_of(self, replica: Replica) -> range:
-        """Return the seats of ``replica``: that of its current processes, and perhaps one for a zombie."""
+        """Return the sections of an encoded state that belong to ``replica``: one for its current processes,
+        and perhaps one for replaced processes that still run."""
         return range(replica, self.seats, self.replicas)
 
     def left_behind(self, i: int) -> bool:
-        """Whether node ``i`` belongs to a superseded process."""
+        """Whether the rank index ``i`` belongs to a process that was replaced but may still be running."""
         return i >= self.replicas * self.width
 
     def link(self, i: int, j: int) -> int:

@@ -22,7 +22,8 @@ class Liveness:
         self.continued = 0
 
     def check(self, row: Row) -> tuple[str, tuple[Move, ...]]:
-        """Return why the job is stuck or wrong after ``row``, and the moves that show it, or ("", ())."""
+        """Run on without faults from the state ``row``. Return why the job gets stuck or violates an
+        invariant, with the transitions that lead there, or ("", ()) if it makes progress."""
         job, fair = self._job, Fair(self._job)
         if job.bounds.blind >= job.replicas:
             return "", ()

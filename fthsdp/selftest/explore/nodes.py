@@ -1,11 +1,10 @@
-"""Memoised steps of one rank: the real protocol and the device run once for each state and event.
+"""Caches a single rank's transitions, so the model checker runs the protocol once per state and event.
 
-A rank's step depends on nothing but the rank (protocol, device, timers that still mean something) and the
-event. So it is run in a world that holds this rank alone, and whatever it does there (messages,
-requests, its end) is kept beside its next state. In all orders of a job's events the same few thousand
-steps come up again and again.
+A transition depends only on the event and the rank's state (protocol, device and relevant timers). So it runs
+in isolation, and its output (messages, requests, exit) is cached with the next state. The same few thousand
+transitions recur throughout a search.
 
-Two things that only a counter of calls could tell apart are made equal (``Rank.simplify``):
+``Rank.simplify`` merges states that differ only in their bookkeeping of store calls:
 
 * the numbers of store calls are names, compared for equality alone, so the next one is always one above those
   in use. An answer to a call that was given up is given number 0, which no call has;
@@ -44,11 +43,11 @@ Event = tuple[object, ...]
 
 
 class Node:
-    """One rank with its device, simplified. Never modified once it is in the table.
+    """Holds the canonical state of one rank and its device. It is never modified once it is cached.
 
     timers:    (name, tag) that may fire, in order, without those of ``IDLE_TIMERS``
     calls:     store calls that an answer may still come to
-    promised:  the recovering round in which this replica has promised what it holds, or 0
+    promised:  the round in which this replica promised to keep its state while a rollback is planned, or 0
     """
 
     __slots__ = ("at", "calls", "device", "promised", "rank", "timers")
@@ -81,7 +80,8 @@ class Node:
 
 
 class EventOutcome(NamedTuple):
-    """Holds what a rank did on one event: its next ``node`` (0 if it exited), its output and violations."""
+    """Holds a rank's reaction to one event: its next state ``node`` (0 if it exited), output and
+    violations."""
 
     node: int
     sends: tuple[tuple[Address, int], ...]
@@ -120,7 +120,7 @@ class Nodes:
         return number
 
     def step(self, number: int, event: Event) -> EventOutcome:
-        """Let ``event`` happen at node ``number``. An event is a tuple of its kind and these arguments:
+        """Apply ``event`` to the rank state ``number``. An event is a tuple of its kind and these arguments:
 
         message (source, message)   answer (call, answer)   watch (change,)   device ()
         timer (name, tag)           reset (replica, incarnation)  confirm ()  grow ()
@@ -220,8 +220,8 @@ def _seen(rank: Rank) -> Round:
 
 
 def _promises(put: s.Put, rank: Rank) -> Round:
-    """Return the round of the recovering head if the record in ``put`` answers it, or else 0. Such a record
-    promises that the replica keeps its state while a rollback is planned."""
+    """Return the round for which the store write ``put`` promises that the replica keeps its state while a
+    rollback is planned. Return 0 if the write makes no such promise."""
     head = rank.leader.session.client.head if rank.leader is not None else None
     if head is None or head.status is not Status.RECOVERING or put.record.as_of < head.round:
         return 0

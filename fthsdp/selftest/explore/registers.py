@@ -1,4 +1,4 @@
-"""Memoised steps of the store: its real logic (``Register``) runs once for each content and request.
+"""Caches the store's transitions, so the model checker runs its logic once for each content and request.
 
 Each distinct content of the store gets a number, by which the methods refer to it.
 """
@@ -220,8 +220,8 @@ def _committed(before: Head, after: Head) -> list[str]:
 
 
 def _cut(before: Head, after: Head) -> list[str]:
-    """Check that a rollback follows a recovering head, is recorded, keeps a prefix of the chain, and does not
-    go back past the newest checkpoint."""
+    """Check a rollback between two heads. It must start in the status RECOVERING, be recorded in the head,
+    keep a prefix of the committed steps, and not go back past the newest checkpoint."""
     record, wrong = after.rollback, []
     if before.chain[: len(after.chain)] != after.chain:
         wrong.append(f"a chain that ends with {before.end} was followed by one that ends with {after.end}")

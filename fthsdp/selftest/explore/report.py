@@ -1,4 +1,4 @@
-"""What an exploration found."""
+"""Holds and formats the model checker's results: its statistics, and any violation."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ LINES = 240  # of a path that are printed: its start and its end
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """Holds a violated invariant, and in ``path`` one line for each move that led to it from the start."""
+    """Holds a violated invariant. ``path`` has one line for each event that led to it from the start."""
 
     invariant: str
     path: tuple[str, ...]
 
     def text(self) -> str:
-        """Format the violated invariant and the numbered moves that led to it, abridged if they are many."""
+        """Format the violated invariant and the numbered events that led to it, abridged if they are many."""
         lines = [f"  {i + 1:3} {line}" for i, line in enumerate(self.path)]
         if len(lines) > LINES:
             lines = [*lines[: LINES // 2], "  ...", *lines[-LINES // 2 :]]
@@ -24,13 +24,13 @@ class Violation(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """Counts of one exploration.
+    """Holds the statistics of one run of the model checker.
 
-    states, transitions:  distinct states reached, and moves taken between them
+    states, transitions:  distinct states reached, and transitions taken between them
     depth:       length of the longest shortest path
     beyond:      states whose round lies beyond the bound: checked, not expanded
-    at_rest:     states in which only time can pass
-    continued:   states from which a fair continuation was followed to a new commit by all replicas
+    at_rest:     states in which the job is idle until a timer fires
+    continued:   states from which a fair run without faults reached a new commit by all replicas
     walks:       long random orders that were taken, if not every order was tried
     complete:    every state within the bound was expanded, or all walks were taken
     nodes:       distinct states of single ranks; the protocol code ran once for each state and event

@@ -1,7 +1,6 @@
-"""The search itself: breadth first, so the first violation found has a shortest path.
+"""Searches a job's states breadth first, so the first violation found has a shortest path.
 
-States are equal if their rows are; rows are stored as 16-byte digests. The path to a state is rebuilt from
-parent pointers.
+Visited states are stored as 16-byte digests. The path to a state is rebuilt from parent pointers.
 """
 
 from __future__ import annotations
@@ -125,7 +124,8 @@ class Search:
         return 0 if head is None else head.round
 
     def _enter(self, row: Row, source: int, move: Move) -> int:
-        """Record that ``move`` led to ``row``. Return its number, or 0 if it is known or is the start."""
+        """Mark the state ``row`` as visited, reached from ``source`` by the transition ``move``. Return its
+        number, or 0 if it was visited before or is the start state."""
         name = hashlib.blake2b(array("I", row).tobytes(), digest_size=16).digest()
         number = self._found.setdefault(name, len(self._found))
         if number < len(self._from):
@@ -147,7 +147,7 @@ class Search:
         self.violation = Violation(invariant, tuple(self._tell((*reversed(path), *then), len(path))))
 
     def _tell(self, moves: tuple[Move, ...], explored: int) -> list[str]:
-        """Describe each move in a line. Those after the first ``explored`` are a fault-free continuation."""
+        """Describe each transition in a line. Those after the first ``explored`` are the liveness check's."""
         row, lines = self.start, []
         for i, move in enumerate(moves):
             lines.append(label(self.job, row, move))

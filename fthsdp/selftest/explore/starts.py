@@ -58,8 +58,8 @@ def start_world(bounds: Bounds) -> World:
 
 
 def start_row(job: ExploredJob) -> Row:
-    """Return the start state as a row of ``job``, with no faults spent. Some starts are completed by moves on
-    the row, because a ``World`` cannot represent zombies. Raises NoWay."""
+    """Return the model checker's encoded start state, with its full fault budget. Starts in which a replaced
+    process still runs are completed after encoding, as a ``World`` cannot represent them. Raises NoWay."""
     row = job.row(start_world(job.bounds))
     if job.bounds.start == "abandoned":
         row = _abandon(job, row)
@@ -122,8 +122,8 @@ def _play(
     reached: Callable[[Row], bool],
     held: Callable[[Move], bool] = lambda move: False,
 ) -> Row:
-    """Run moves in a fair order from the state ``row``, and return the first state for which ``reached`` is
-    true. Moves for which ``held`` is true are skipped. Raises NoWay if no such state comes."""
+    """Apply transitions fairly from the state ``row``, and return the first state for which ``reached`` is
+    true. Transitions for which ``held`` is true are skipped. Raises NoWay if no such state comes."""
     fair = Fair(job, held)
     for _ in range(LIMIT):
         if reached(row):
@@ -194,8 +194,8 @@ def _lags(world: World) -> bool:
 
 
 def _run(world: World, reached: Callable[[], bool], without: Replica | None = None) -> None:
-    """Run actions until ``reached()`` is true, and then only those of the store that are still pending. The
-    replica ``without`` takes no part. Raises NoWay."""
+    """Deliver events in ``world`` until ``reached()`` is true, then finish the pending store traffic. Events
+    of the replica ``without`` are held back. Raises NoWay if the condition is never met."""
     last: dict[tuple[str, Address, Address], int] = {}  # when something of this kind last happened there
     for turn in range(LIMIT):
         actions = [a for a in world.actions() if without not in (a.at[0], a.to[0])]

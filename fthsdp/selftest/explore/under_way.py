@@ -1,4 +1,5 @@
-"""Reads an explored job's state, and finds the moves that need neither a fault nor the passing of time."""
+"""Decodes a job's state for the model checker, and lists the events that can happen next without a fault or a
+timeout, such as the delivery of a message."""
 
 from __future__ import annotations
 
@@ -17,7 +18,7 @@ Move: TypeAlias = tuple[object, ...]
 
 
 class UnderWay(Layout):
-    """Decodes the rows of a job's states, through the tables ``nodes``, ``registers`` and ``queues``."""
+    """Reads ranks, store content and queued messages out of the model checker's integer-encoded states."""
 
     def __init__(self, bounds: Bounds) -> None:
         super().__init__(bounds)
@@ -29,7 +30,7 @@ class UnderWay(Layout):
         self._loses = bounds.losses > 0
 
     def _moves_of_queues(self) -> list[tuple[int, Move]]:
-        """Return for each queue its slot in a row, and the move that delivers its first item."""
+        """Return each queue's index in an encoded state, with the transition that delivers its first item."""
         n, found = self.size, list[tuple[int, Move]]()
         for i in range(n):
             found += [(self.link(i, j), ("message", i, j)) for j in range(n)]
@@ -38,7 +39,7 @@ class UnderWay(Layout):
         return found
 
     def first(self, row: Row, slot: int) -> Any:
-        """The first item of the queue in ``slot``."""
+        """Return the first item of the queue at index ``slot`` of the encoded state ``row``."""
         return self.queues.items[row[slot]][0]
 
     def head(self, row: Row) -> Head | None:
@@ -72,7 +73,7 @@ class UnderWay(Layout):
         return [c for c in calls if c not in under_way]
 
     def progress(self, row: Row) -> list[Move]:
-        """Return the moves that need no fault and no timeout, such as delivering a message."""
+        """Return the transitions from state ``row`` that need no fault or timeout, such as a delivery."""
         found = [move for slot, move in self._queue_moves if row[slot]]
         pending, calls = self.nodes.pending, self.nodes.calls
         for i in range(self.size):
@@ -86,8 +87,8 @@ class UnderWay(Layout):
         return found
 
     def _looks(self, row: Row, at_rest: bool) -> list[Move]:
-        """Return the moves in which a leader polls a store that lost data, since no watch reports such a
-        loss. The polls repeat for as long as the store has no head."""
+        """Return the transitions in which a leader polls a store that lost data, since no watch reports such
+        a loss. The polls repeat for as long as the store has no head."""
         found = list[Move]()
         for seat in range(self.seats):
             number = row[seat * self.width]

@@ -1,4 +1,4 @@
-"""Long random orders of events, where there are too many to take them all.
+"""Samples long random orderings of events (*walks*) for jobs that are too large to search exhaustively.
 
 Each walk gives every event source (a link, a queue, a device, a timer) a random priority and always runs the
 first in that order; occasionally the source that just ran moves to the end. Some events are thus delayed for
@@ -21,7 +21,7 @@ RATES = (0.01, 0.03, 0.1)  # of a fault at each move, as long as the budget last
 
 
 class Walk:
-    """Chooses the moves of one walk."""
+    """Chooses the transitions of one random walk through a job's state space."""
 
     def __init__(self, job: ExploredJob, seed: str) -> None:
         self._job = job
@@ -30,7 +30,7 @@ class Walk:
         self._places: dict[Move, float] = {}
 
     def choose(self, row: Row) -> Move | None:
-        """Pick the walk's next move from the state ``row``, or return None if no move is possible."""
+        """Pick the random walk's next transition from the state ``row``, or return None if there is none."""
         moves, at_rest = self._job.moves(row)
         usual = set(moves) if at_rest else set(self._job.progress(row))
         faults = [move for move in moves if self._is_fault(move, usual)]

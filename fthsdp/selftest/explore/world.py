@@ -1,4 +1,4 @@
-"""A job as explicit state, without time: ranks, links, store, devices, and what may happen next.
+"""Models a job's ranks, links, store and devices without a clock, so the caller picks the order of events.
 
 Everything that is under way (a message, a request, an answer, a change to be watched, a device that
 finishes, a timer) is an ``Action`` that may happen next, FIFO per link. A scenario script chooses by

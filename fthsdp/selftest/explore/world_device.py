@@ -175,7 +175,8 @@ class WorldDevice:
         return buffer is not None and len(buffer.reduced) == self._shape(buffer.task).finished_total
 
     def stage(self, target: tuple[Step, Lineage], data: object) -> None:
-        """Stage a fetched range of the state ``target``. ``data`` names the state that it really is from."""
+        """Simulate receiving a piece of the state ``target`` during catch-up. Record a violation if ``data``,
+        which identifies the state that the piece came from, is not ``target``."""
         if data != target:
             self.wrong += (f"staged a range of {data} as one of {target}",)
         self.staged = target

@@ -1,4 +1,4 @@
-"""Runs the cases of a campaign, in this process or in several, and hands out verdicts in order of number."""
+"""Runs fuzzing cases in one or several processes, and yields their results in order of case number."""
 
 from __future__ import annotations
 

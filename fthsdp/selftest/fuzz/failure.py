@@ -39,7 +39,7 @@ def smaller(case: Case, labels: tuple[str, ...], tries: int = TRIES) -> Case:
 
 
 def write_failure(folder: Path, seed: int, drawn: Case, small: Case) -> str:
-    """Run ``small`` once more, write all about it to ``folder``, and return the command that replays it.
+    """Rerun the minimised case ``small``, save it and its events in ``folder``, and return a replay command.
 
     Raises OSError.
     """

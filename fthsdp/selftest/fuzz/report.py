@@ -1,4 +1,4 @@
-"""Output of a campaign: a progress line, and tables at the end."""
+"""Prints a fuzzing run's progress line and its final tables."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def one_line(tally: Tally, goal: str, wall: float) -> str:
 
 
 def show(tally: Tally, wall: float, console: Console) -> None:
-    """Print the tables of a campaign."""
+    """Print the summary tables of a fuzzing run."""
     rate = tally.schedules / wall if wall else 0.0
     table = _table("campaign", "", "")
     table.show_header = False

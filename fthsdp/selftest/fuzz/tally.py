@@ -1,4 +1,4 @@
-"""A campaign's totals, accumulated from verdicts in order of case number."""
+"""Adds up the results of a fuzzing run's cases, in order of case number."""
 
 from __future__ import annotations
 

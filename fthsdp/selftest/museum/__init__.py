@@ -1,4 +1,4 @@
-"""Schedules that broke drafts of the protocol, and a player for them (fthsdp/selftest/museum/README.md)."""
+"""Replays regression schedules: event orders that broke drafts of the protocol (see README.md here)."""
 
 from .checks import Violation
 from .exhibits import Schedule, files, read, replay, violations_without

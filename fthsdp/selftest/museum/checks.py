@@ -1,4 +1,4 @@
-"""Checks the safety of a ``World`` after every action, while a schedule of the museum is replayed."""
+"""Checks a simulated job's safety invariants after every event while a regression schedule is replayed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ class Violation(NamedTuple):
 
 
 class Watcher:
-    """Checks a world as it changes. ``found`` has each violation once, and ``plans`` each commit's plan."""
+    """Checks a simulated job's invariants. ``found`` has each violation once, ``plans`` each commit's
+    plan."""
 
     def __init__(self) -> None:
         self.found: list[Violation] = []
@@ -46,8 +47,8 @@ class Watcher:
         self._tried: list[set[MemberId]] = []  # who was to train, in each plan since the last commit
 
     def forgot(self, newest: Head | None, stands: Head | None) -> None:
-        """Note that the store has lost its head ``newest``, and has the older head ``stands``, or None, until
-        it is rebuilt. The rebuilt head is checked against ``newest``."""
+        """Record that a data loss has reverted the store's head from ``newest`` to ``stands``, which is None
+        if nothing is left. Once the head is rebuilt, it is checked against ``newest``."""
         if self._newest is None:
             self._newest = newest
         self._head = stands

@@ -1,4 +1,4 @@
-"""Plays a schedule of the museum on a ``World``: every step is one line of a small language.
+"""Runs a regression schedule on a simulated job. Each line is one of these commands, for replicas A and B:
 
     start A                 the launcher starts the processes of A
     crash A                 they are gone, and the launcher ends the lease

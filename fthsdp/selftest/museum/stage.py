@@ -23,7 +23,7 @@ def named(at: Address) -> Address:
 
 
 class Stage(World):
-    """Adds faults to a world. A message between a (from, to) pair in ``parted`` fails at its sender."""
+    """Extends the simulated job with more faults. Sends between the (from, to) pairs in ``parted`` fail."""
 
     def __init__(self, config: JobConfig) -> None:
         super().__init__(config)

@@ -22,11 +22,12 @@ class Hunted(msgspec.Struct, frozen=True):
     """The result for one mutant.
 
     labels:           what failed; empty if nothing caught it
-    schedules, states, exhibits:  how many of each were tried until the mutant was caught; 0 if none were
+    schedules, states, exhibits:  how many fuzzing cases, model checker states and regression schedules were
+                      tried until the mutant was caught; 0 if none were
     failed, counted:  ``failed`` of ``counted`` schedules failed, if they were counted
-    differed:         how many of the budget's schedules the mutant affects, or None. Only those ran
-    witnessed:        its stored witness caught it
-    witness:          the drawn case, the small job or the exhibit that caught it
+    differed:         how many of the fuzzing cases the mutant affects, or None. Only those ran
+    witnessed:        the stored case that caught it before has caught it again
+    witness:          the fuzzing case, model-checked job or regression schedule that caught it
     """
 
     name: str
@@ -49,10 +50,10 @@ def hunt(
     counting: float = 0.0,
     worth: Sequence[int] | None = None,
 ) -> Hunted:
-    """Apply mutant ``name``, and run the campaign's first cases until one fails. If none does, run its
-    stored case; then explore small jobs of at most ``states`` states each (0: none); then replay the museum.
+    """Apply mutant ``name``, and test it until something fails: with fuzzing cases, the case that caught it
+    before, model checking of up to ``states`` states per job (0: none), and the regression schedules.
 
-    counting: seconds to spend counting the failing schedules of the whole budget
+    counting: seconds to spend counting how many of all ``schedules`` fuzzing cases fail
     worth:    numbers of the schedules that the mutant affects; None: unknown
     Raises StaleMutant. Call it once per process: imported modules stay mutated.
     """
@@ -110,8 +111,8 @@ def _witnessed(outlived: Hunted) -> Hunted:
 
 
 def _counted(found: Hunted, seed: int, schedules: int, numbers: Sequence[int], seconds: float) -> Hunted:
-    """Return ``found`` with a count of the budget's failing schedules. The schedules that the search did not
-    reach are run for at most ``seconds``."""
+    """Return ``found`` with a count of the fuzzing cases that catch the mutant. To count them, run the cases
+    in ``numbers`` that were not tried yet, for at most ``seconds``."""
     from faultinject.fuzz import draw_case
 
     from ..fuzz.run import judge, many

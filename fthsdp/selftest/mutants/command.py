@@ -158,7 +158,7 @@ def _chosen(only: tuple[str, ...]) -> list[Mutant]:
 
 
 def _hunt_each(chosen: list[Mutant], search: Search, witnesses_first: bool) -> Iterator[Hunted]:
-    """Test each mutant in a fresh process, which imports its own protocol."""
+    """Test each mutant in a fresh process, so that each imports its own mutated copy of the protocol."""
     os.environ.pop(VARIABLE, None)  # a compiled core cannot be mutated
     with process_pool(search.jobs, tasks_each=1) as pool:
         sound: dict[int, int] = {}  # by small job: the states that were explored without a mutant

@@ -58,8 +58,8 @@ def place_of(tree: ast.Module, edit: Edit) -> Place | None:
 
 
 def _among(body: list[ast.stmt], bent: list[ast.stmt], lines: range, runs: bool) -> Place | None:
-    """Return where the statements ``body`` and their mutated form ``bent`` differ, within ``lines``. ``runs``
-    says that they are inside a function, so that a probe can be inserted."""
+    """Locate the first difference within ``lines`` between the statements ``body`` and their mutated form
+    ``bent``. ``runs`` says that they are inside a function, and so can be instrumented."""
     first = sum((s.end_lineno or s.lineno) < lines.start for s in body)
     after = sum(s.lineno >= lines.stop for s in body)
     old, new = body[first : len(body) - after], bent[first : len(bent) - after]
@@ -112,7 +112,7 @@ def _acts(statement: ast.stmt) -> bool:
 
 
 def _put_probes(found: Found) -> None:
-    """Insert a probe at each place in ``found``. Expressions come first, as new statements shift indexes."""
+    """Instrument each mutation site in ``found``. Expressions come first, as new statements shift indexes."""
     for name, place in found:
         if place.within is not None and place.other is not None:
             statement = place.within[place.at]

@@ -1,4 +1,4 @@
-"""Replays the museum's regression schedules on a mutant that fuzzing and exploration did not catch."""
+"""Replays the regression schedules on a mutant that fuzzing and model checking did not catch."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fthsdp.selftest.museum import Player, files, read, violations_without
 
 
 def caught_by_exhibits(only: str = "") -> tuple[int, str, str]:
-    """Replay all exhibits, or the one named ``only``, until one fails.
+    """Replay all regression schedules, or the one named ``only``, until one fails.
 
     Returns how many were replayed, and the failure and the name of the last one, or "" for both.
     """

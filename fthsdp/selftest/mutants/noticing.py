@@ -14,8 +14,8 @@ from .table import Mutant
 
 
 class Passed(msgspec.Struct, frozen=True):
-    """Names the ``mutants`` that affect schedule ``number``. ``labels`` has its failures without any mutant,
-    and must be empty."""
+    """Lists the ``mutants`` that would change the run of fuzzing case ``number``. ``labels`` lists the case's
+    failures on unmutated code, and must be empty."""
 
     number: int
     mutants: frozenset[str]

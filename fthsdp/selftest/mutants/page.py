@@ -16,7 +16,8 @@ def beside(mutant: Mutant, found: Sequence[Hunted]) -> str:
 
 
 def survivors(table: Sequence[Mutant], found: Sequence[Hunted]) -> list[str]:
-    """Return the names of the mutants that were caught neither alone nor with all guards removed."""
+    """Return the names of the uncaught mutants. A mutant that removes one of several redundant safeguards
+    counts as caught if the mutant that removes them all was caught."""
     by_name = {mutant.name: mutant for mutant in table}
     return [h.name for h in found if not h.labels and not beside(by_name[h.name], found)]
 

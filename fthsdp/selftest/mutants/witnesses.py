@@ -16,12 +16,12 @@ FILE: Final = Path(__file__).with_name("witnesses.jsonl")
 
 
 class Witness(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Names one search that catches ``mutant``.
+    """Identifies a test case that is known to catch ``mutant``.
 
     case:     a ``faultinject.fuzz.Case`` as plain data. That class cannot be imported here, because it loads
               the protocol, which a process must mutate first
     job:      the number of one of ``explored.small_jobs``
-    exhibit:  the name of a schedule in one of the museums
+    exhibit:  the name of a regression schedule
     """
 
     mutant: str
@@ -31,10 +31,10 @@ class Witness(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def witnesses() -> dict[str, Witness]:
-    """Return the witness of each mutant that has one."""
+    """Return, by mutant name, the stored test case that has caught the mutant before."""
     return {each.mutant: each for each in msgspec.json.Decoder(Witness).decode_lines(FILE.read_bytes())}
 
 
 def write_witnesses(found: Mapping[str, Witness]) -> None:
-    """Overwrite the stored witnesses with ``found``, which has them by mutant name. Raises OSError."""
+    """Overwrite the file of test cases that catch mutants with ``found``, keyed by mutant. Raises OSError."""
     FILE.write_bytes(msgspec.json.Encoder().encode_lines([found[name] for name in sorted(found)]))

@@ -1,4 +1,4 @@
-"""One schedule on several drivers: does the protocol decide the same (CONTRIBUTING.md)?
+"""Checks that the protocol decides the same on every driver, given one fault schedule (CONTRIBUTING.md).
 
 Nothing is imported here: each rank of a job of real processes is a module of this package, and starts fast.
 """

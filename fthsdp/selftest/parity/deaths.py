@@ -62,8 +62,8 @@ def _step(fault: AnyFault, before: int, place: str) -> int:
 
 
 def _check_rest(left: int, least: int, for_good: bool, place: str) -> None:
-    """Raise ScheduleError unless the ``left`` surviving replicas suffice to train after a permanent loss
-    (``for_good``), or are too few and must wait after a crash. Training needs ``least`` replicas."""
+    """Raise ScheduleError if the number of survivors, ``left``, makes a schedule unusable. After a permanent
+    loss (``for_good``), ``least`` must remain to train on. After a crash, fewer must remain, so they wait."""
     if for_good and left < least:
         raise ScheduleError(
             f"{place}: {left} of the {least} replicas that the job needs would be left for good; "

@@ -1,4 +1,4 @@
-"""What a job has decided, in lines that do not depend on time: from the entries ``head`` of an event log.
+"""Extracts the protocol's decisions from an event log, as lines of text that do not depend on timing.
 
 A line records which plan was committed or given up, who trained which samples, what that does to the ledger,
 and with which state a replica has come back. ``LEFT_OUT`` lists what depends on timing.

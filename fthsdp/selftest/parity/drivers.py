@@ -1,4 +1,4 @@
-"""Runs one schedule on each driver of the protocol, and reads what was decided from what it has written."""
+"""Runs one fault schedule on the emulator or on real processes, and reads the decisions from the logs."""
 
 from __future__ import annotations
 
