@@ -1,1 +1,1 @@
-"""Judging a job before it runs: a job file in, an answer with its reasons out (docs/validate.md)."""
+"""Forecasts from a job file whether a job will fit and train efficiently enough (docs/validate.md)."""

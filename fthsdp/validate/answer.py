@@ -1,4 +1,4 @@
-"""The answer to a job file: go or no-go, the reasons, and the figures that they rest on."""
+"""Builds the go or no-go verdict on a planned job, with its reasons and supporting figures."""
 
 from __future__ import annotations
 
@@ -115,8 +115,8 @@ def answer(
     drill: SeedResult,
     bursts: Sequence[SeedResult] = (),
 ) -> Answer:
-    """Build the answer from the runs of all seeds. The ``drill``, a run with very frequent failures, counts
-    only for safety. The runs of the worst ``bursts`` also count for stalls and lost steps."""
+    """Build the go or no-go verdict from the emulated ``runs``. The stress run ``drill`` is checked only for
+    invariants. The runs of the worst failure ``bursts`` are also checked for stalls and lost steps."""
     emulated = _effective(job, runs)
     effective, lost = _with_long_term_losses(job, runs, emulated)
     compared = _compared(job, emulated, lost)
@@ -163,8 +163,8 @@ def _struck(job: PlannedJob, run: SeedResult) -> float:
 
 
 def _effective(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
-    """Return the share of time that trains in the emulated ``runs``, with its interval. The loss from shrunk
-    replicas stems mostly from failures before a run, so it is averaged separately."""
+    """Return the effective training time of ``runs``, with its confidence interval. Time lost to shrunk
+    replicas is averaged separately, because it stems mostly from failures before a run began."""
     left = _left_by_failures(job, runs)
     if not job.shrinks:
         return left
@@ -197,8 +197,8 @@ def _lost(job: PlannedJob, runs: Sequence[SeedResult], effective: Spread) -> dic
 def _with_long_term_losses(
     job: PlannedJob, runs: Sequence[SeedResult], emulated: Spread
 ) -> tuple[Spread, dict[str, float]]:
-    """Return the training share and the losses by cause, after the losses that are not emulated. Each of
-    those takes its share of the training time that the previous ones have left."""
+    """Return the effective training time and the time lost by cause, including causes that are not emulated,
+    such as maintenance. Each such cause takes its share of the time that the previous ones have left."""
     lost = _lost(job, runs, emulated)
     losses = long_term_losses(job)
     if ROLLBACKS in losses and (struck := sum(_struck(job, run) for run in runs)):
@@ -222,7 +222,7 @@ def _compared(job: PlannedJob, emulated: Spread, lost: dict[str, float]) -> list
 
 
 def _burst_lines(job: PlannedJob, bursts: Sequence[SeedResult]) -> list[str]:
-    """Say what the survey of all failures found, and what the runs of its worst bursts showed."""
+    """Return report lines on how often all replicas are down at once, and on the worst bursts' stalls."""
     found = survey(job)
     if not found.seconds:
         return []

@@ -1,4 +1,4 @@
-"""Lists the figures that a verdict rests on, each marked as measured, predicted, typed or default."""
+"""Lists the inputs of a forecast, each marked as measured, predicted, typed by the user or default."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Whether a job fits its machines: memory, network, catch-up, the store, storage, time-outs, spare hosts.
 
-Each check is arithmetic on the job file. One that fails names the nearest setting that passes, found by
-trying. Candidates are checked without ``suggest``, or each would start a search of its own.
+Each check is arithmetic on the job file. A failed check searches for the nearest setting that passes, and
+suggests it. Candidate settings are checked with ``suggest`` off, so that the search does not recurse.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def gpu_memory(job: PlannedJob, suggest: bool = True) -> Check:
 
 
 def host_memory(job: PlannedJob, suggest: bool = True) -> Check:
-    """Check that a host has the memory for the states and sums that it keeps for returning replicas."""
+    """Check that a host has the memory for the model states and summed gradients that catch-up needs."""
     used, limit = host_bytes(job) / GIB, job.accept.memory_share * job.cluster.host_memory_gib
     there = job.cluster.host_memory_gib
     why = f"states and sums kept for replicas that return take {used:,.0f} GiB of a host's {there:,.0f}"
@@ -162,8 +162,8 @@ def storage(job: PlannedJob) -> Check:
 
 
 def spare_hosts(job: PlannedJob) -> Check:
-    """Check that there are spares for the hosts in repair at a time. Emulated runs that start with no broken
-    host are too short to show a shortage."""
+    """Check that the spare hosts cover the hosts that are in repair at once. This is calculated, because
+    emulated runs that start with no broken host are too short to show a shortage."""
     assert job.layout.spare_hosts is not None, "without a number there is always one"
     used, limit = spares_needed(job), job.layout.spare_hosts
     why = f"up to {used:,} hosts are in repair at a time, and {limit:,} stand by"

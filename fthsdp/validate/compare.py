@@ -1,7 +1,7 @@
 """Compares the job with synchronous training and with published FT-HSDP, at the same failure rate.
 
-Those two systems are charged the published cost of each failure. This runtime is charged the time lost in its
-emulation. Each saving names the test that demonstrates it.
+The two baselines use the published cost of each failure, and fthsdp uses the time lost in its emulation.
+Wherever fthsdp stalls for less time, the comparison names a test that demonstrates this.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ class System(msgspec.Struct, frozen=True):
 
 
 class Part(msgspec.Struct, frozen=True):
-    """Compares the published and the emulated seconds of one part of a failure's stall. ``test`` names the
-    test that demonstrates the saving."""
+    """Holds the duration of one phase of the stall after a failure, as published for FT-HSDP and as emulated
+    for fthsdp. ``test`` names the test that shows why fthsdp needs less time."""
 
     name: str
     published: float

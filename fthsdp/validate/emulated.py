@@ -1,4 +1,4 @@
-"""A job file as an emulation that runs in minutes: two ranks stand for each replica.
+"""Converts a job file to emulator settings with only two ranks per replica, so that a run takes minutes.
 
 What a failure costs does not depend on how many ranks of a replica are run, only on whether the rank that
 fails is the replica's leader. So rank 0 stands for itself and rank 1 for all others; faults are drawn for
@@ -74,8 +74,8 @@ def settings_of(job: PlannedJob, seed: int) -> RunSettings:
 
 
 def _shrinking(job: PlannedJob, settings: RunSettings) -> RunSettings:
-    """Return ``settings`` with shrinking on. A microbatch gets one sample for each GPU, so a replica that
-    loses a domain of GPUs loses the same share of its samples."""
+    """Return ``settings`` changed so that replicas continue on fewer GPUs after a GPU fails. A microbatch
+    gets one sample per GPU, so that a replica's samples fall in proportion to the GPUs that it loses."""
     gpus, shrink = job.ranks_per_replica, job.shrink
     return replace(
         settings,
@@ -155,9 +155,10 @@ def faults_of(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
 
 
 def _hung_in_training(faults: tuple[AnyFault, ...], patience_s: float) -> tuple[AnyFault, ...]:
-    """Adjust a logged hang so that it ends as a real one does. An emulated hang freezes a whole process, but
-    a real rank still runs the protocol on another thread, so the hang is moved off the leader. The restart
-    waits ``patience_s`` more, since ``timeouts.round`` only begins once the others have gone on."""
+    """Make a hang from a failure log behave like a real one, by moving it off the leader and delaying the
+    restart by ``patience_s``. An emulated hang freezes the whole process, whereas a real leader's protocol
+    thread runs on. The delay is needed because ``timeouts.round`` only starts once the others have gone
+    on."""
     *before, last = faults
     if not isinstance(last, Hang):
         return faults
@@ -169,9 +170,9 @@ def _hung_in_training(faults: tuple[AnyFault, ...], patience_s: float) -> tuple[
 def _silent_first(
     interruptions: Iterator[tuple[AnyFault, ...]], patience_s: float
 ) -> Iterator[tuple[AnyFault, ...]]:
-    """Let each lost host fall silent before its replica is ended, since a dead host closes no connections.
+    """Insert a pause before each host crash, since a dead host stops responding but closes no connections.
 
-    The silence lasts until both the launcher and, after ``patience_s``, the other replicas have noticed it.
+    The pause lasts until both the launcher and, after ``patience_s``, the other replicas have noticed it.
     """
     silent_s = max(SILENT_NODE_S, patience_s)
     delayed: deque[tuple[AnyFault, ...]] = deque()

@@ -1,7 +1,7 @@
 """The charts of the report, as specifications that plotly.js draws.
 
-Colours are names with an "@", as "@good": the page puts in those of its theme, and does so again when the
-theme changes. One colour means one thing in every chart: trains, away, all wait.
+Colours are placeholders such as "@good", which the page fills in from its current theme. All charts use the
+same colours for training, for an absent replica, and for a stall of all replicas.
 """
 
 from __future__ import annotations
@@ -219,7 +219,7 @@ def durations(values: Sequence[float], what: str, colour: str) -> Figure:
 
 
 def gpu_loss(found: GpuLossEstimate) -> Figure:
-    """Draw the training time against the failure rate, with a line for each policy."""
+    """Plot training time against failure rate, with a line for each way of handling a lost GPU."""
     colours = {0: "@ink", 8: "@phase1", 64: "@phase2", 72: "@phase4"}
     data = [
         {

@@ -1,4 +1,4 @@
-"""Takes the figures of a job from the folder of a rehearsal on mock GPUs, or of a real run.
+"""Derives job-file values, such as the step time, from the output folder of a mock-GPU run or a real run.
 
 *Typed* values are those that the user has given, by dotted key such as ``layout.replicas``.
 """
@@ -85,8 +85,8 @@ def figures_of(folders: list[Folder], typed: Mapping[str, Any]) -> Figures:
 
 
 def _layout(folder: Folder, typed: Mapping[str, Any]) -> tuple[Figures, int, int]:
-    """Return the figures of the job's layout, its number of replicas, and the ranks of each. A replica has as
-    many ranks as in the folder's job, unless the typed values imply another number."""
+    """Return the job-file values for the layout, the number of replicas, and the ranks per replica. The
+    replica size is that of the run in ``folder``, unless the user's ``typed`` values imply another."""
     gpus, replicas, ranks = (
         value if isinstance(value := typed.get(key), int) and value > 0 else 0
         for key in ("cluster.gpus", "layout.replicas", "layout.ranks_per_replica")
@@ -136,7 +136,7 @@ def _model_size(folder: Folder, gradient_bytes: int) -> Figures:
 
 
 def _rehearsed(folder: Folder, planning: Planning, ranks: int) -> Figures:
-    """Return a rehearsal's figures. Peak memory beyond the state and the gradients counts as activations."""
+    """Return job-file values from a mock-GPU run. Peak memory beyond state and gradients is activations."""
     measured = _source(folder)
     rehearsed_ranks = folder.config.ranks_per_replica
     other_size = "" if ranks == rehearsed_ranks else f", with replicas of {rehearsed_ranks:,} GPUs"

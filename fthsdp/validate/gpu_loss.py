@@ -1,9 +1,9 @@
-"""Whether shrinking a replica pays, compared with waiting for a spare host, as failures become more frequent.
+"""Estimates, at several failure rates, whether continuing on fewer GPUs beats waiting for a spare host.
 
-Spares run out over days, and the report has over fifty points, so this is a model and no part of the verdict.
-It shares the emulator's failures, its decisions (``emulator/job/gpu_pool.py``) and the planner's shares, but
-charges a fixed time for a restart instead of running the protocol. ``benchmarks/forecasts/gpu_loss.py``
-compares it with emulated runs.
+This is a simplified model that does not affect the verdict: spares run out over days, and the chart has over
+fifty points, too many to emulate. It reuses the emulator's failures, GPU allocation
+(``emulator/job/gpu_pool.py``) and the planner's division of samples, but charges a fixed time per restart
+instead of running the protocol. ``benchmarks/forecasts/gpu_loss.py`` compares it with emulated runs.
 """
 
 from __future__ import annotations
@@ -80,7 +80,8 @@ class Curve(Policy, frozen=True):
 
 
 class GpuLossEstimate(msgspec.Struct, frozen=True):
-    """Holds a curve per policy, with restarting first and restarting with unlimited spares last."""
+    """Holds a curve of training time against failure rate for each way of handling a lost GPU. The first is
+    for restarting, and the last for restarting with unlimited spares."""
 
     failures_a_day: list[float]
     spare_hosts: int
@@ -106,8 +107,8 @@ def failures_until(job: PlannedJob, end_s: float, seed: int = 0) -> list[Interru
 
 
 def estimate(job: PlannedJob, stalled: float) -> GpuLossEstimate | None:
-    """Model each policy at several failure rates, or return None if the model does not apply. ``stalled`` is
-    the emulated share of the time that all replicas wait."""
+    """Estimate the training time for each way of handling a lost GPU, at several failure rates. Return None
+    if the model does not apply. ``stalled`` is the emulated share of the time that all replicas wait."""
     repair_s, gaps_s = 3600 * job.failures.repair_hours, [mtbf_seconds(job) / rate for rate in RATES]
     if not policies(job) or 2 * repair_s / min(gaps_s) > MOST_WARM_UP_FAILURES:
         return None
@@ -126,7 +127,8 @@ def estimate(job: PlannedJob, stalled: float) -> GpuLossEstimate | None:
 
 
 class Model:
-    """Follows a job's replicas under the policy of ``settings``, from one failure or repair to the next."""
+    """Simulates how replicas restart or shrink as GPUs fail and are repaired, without running the
+    protocol."""
 
     def __init__(self, job: PlannedJob, settings: RunSettings) -> None:
         self._shape = job.shape

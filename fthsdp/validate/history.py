@@ -118,7 +118,7 @@ class Watcher:
 
 
 def watch(entries: Iterable[Entry], steps: int | None = None) -> tuple[History, Stalls]:
-    """Return the history and the lost time in the whole log of a run that was asked for ``steps``."""
+    """Return a run's timeline and its lost time, from its event log. ``steps`` is the run's target length."""
     watcher = Watcher(steps)
     for entry in entries:
         watcher.observe(entry)

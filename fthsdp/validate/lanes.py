@@ -1,4 +1,4 @@
-"""What replicas do around one failure, phase by phase: cut out of a run's trace for Perfetto."""
+"""Extracts each replica's timeline of phases around one failure from a run's Perfetto trace file."""
 
 from __future__ import annotations
 

@@ -34,7 +34,8 @@ class Bill(msgspec.Struct, frozen=True):
 
 
 class Worse(msgspec.Struct, frozen=True):
-    """Holds the training time under the worse assumption ``what``. ``go`` is true if the job passes."""
+    """Holds the effective training time in the pessimistic scenario ``what``, such as twice as many failures.
+    ``go`` says whether the job would still pass."""
 
     what: str
     effective: float
@@ -56,12 +57,14 @@ class Size(msgspec.Struct, frozen=True):
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Holds the figures for planning a job: its duration, cost, spares and storage, and how they may vary.
 
-    days:         the days that the job needs without failures; ``bills`` have the actual durations
+    days:         the job's duration without failures
+    bills:        its duration and cost with failures, for fthsdp and each system that it is compared with
     spare_hosts:  the spare hosts needed so that a replica rarely waits for a repair
-    paid_gpus:    the GPUs in the cost: the job's, and those of its spare hosts
+    paid_gpus:    the number of GPUs that are paid for, including those of spare hosts
     storage_tb:   the size of the checkpoints that are kept at a time
-    maintenance:  a sentence on the cost of maintenance; ``building``: one on the loss of a building
-    spanning:     how many replicas have a spare from another building, in a sentence; "" with one building
+    maintenance:  report text on what host maintenance costs
+    building:     report text on what happens if a whole data-centre building fails
+    spanning:     report text on how many replicas use a spare host in another building; "" with one building
     """
 
     days: float
@@ -85,9 +88,9 @@ def plan(
     go: bool = True,
     longest_stall_s: float = 0.0,
 ) -> Plan:
-    """Return the plan for a job that trains ``effective`` of the time and loses ``lost`` to each cause.
+    """Estimate a job's duration, cost and spares from its ``effective`` training time and the time ``lost``.
 
-    ``go`` is the verdict on the job as it is. If that is False, no worse assumption gets a go either.
+    ``go`` says whether the job passed validation. If not, all pessimistic scenarios are marked as failing.
     """
     return Plan(
         days=job.plan.days,
@@ -127,8 +130,8 @@ def _bill(job: PlannedJob, system: System) -> Bill:
 def _worse(
     job: PlannedJob, effective: Spread, lost: Mapping[str, float], go: bool, longest_stall_s: float
 ) -> Iterator[Worse]:
-    """Yield the training time under worse assumptions. Each loss grows in proportion to the failure rate and
-    to its own duration."""
+    """Yield the effective training time in pessimistic scenarios, such as twice as many failures. Time lost
+    to restarts and stalls is scaled in proportion to the failure rate and to their duration."""
     away = lost[AWAY]
     stalls = stalled_share(lost)
     unsure = effective.mean - effective.low

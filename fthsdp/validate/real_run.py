@@ -21,7 +21,7 @@ UNREADABLE = (OSError, CorruptLog, DamagedLog, StoreUnavailable, msgspec.Msgspec
 
 
 class MeasuredRun(NamedTuple):
-    """What a run showed in ``seconds`` of training. A time is 0 if the run had no example of it.
+    """Holds the timings measured in ``seconds`` of real training. A timing is 0 if it was never observed.
 
     step_seconds:     the mean time of its undisturbed ``steps``
     restart_seconds:  the mean time of its ``restarts``, from a replica's end until it was ready to train

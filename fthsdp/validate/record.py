@@ -61,7 +61,7 @@ def log_sources(job: PlannedJob) -> dict[str, Source]:
 
 
 def reading(job: PlannedJob) -> list[str]:
-    """Summarise the job's log in lines; there are none without a log."""
+    """Return report lines that summarise the job's failure log, or none if it has no log."""
     found = job.read
     if found is None:
         return []

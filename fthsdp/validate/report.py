@@ -39,7 +39,7 @@ def check_libraries() -> None:
 
 
 def page(found: Answer, history: History | None, lanes: Lanes, command: str) -> str:
-    """Return the report as HTML. It draws the run with ``history`` and ``lanes``, if one was emulated."""
+    """Return the report as HTML. ``history`` and ``lanes`` are the timelines of an emulated run, if any."""
     job = found.job
     return rendered(
         "page.html",

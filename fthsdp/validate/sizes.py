@@ -93,7 +93,7 @@ def tap_seconds(job: PlannedJob) -> float:
 
 
 def held_steps(job: PlannedJob) -> int:
-    """Return how many steps the others train while a replica fetches. It must hold their sums."""
+    """Return how many steps' gradients a returning replica must buffer while it fetches the state."""
     return math.ceil(fetch_seconds(job) / job.model.step_seconds) + 1
 
 

@@ -1,4 +1,4 @@
-"""Follows the job's spare hosts through its failures, to find how many replicas span buildings."""
+"""Simulates the replacement of failed hosts by spares, to find how many replicas come to span buildings."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ MEASURED_FAILURES = 200
 
 
 def spanning_share(job: PlannedJob) -> float | None:
-    """Return the mean share of the replicas that have a host in another building, under the published causes
-    at the job's failure rate. Returns None if too many hosts are in repair at a time to follow them."""
+    """Return the mean share of replicas that use a spare host in another building, simulated with the
+    published failure causes at the job's rate. Return None if there are too many repairs to simulate."""
     gap_s = mtbf_seconds(job)
     repair_s = 3600 * job.failures.repair_hours
     if not repair_s / MOST_WARM_UP_FAILURES < gap_s < float("inf"):

@@ -110,8 +110,9 @@ def _drawn(job: PlannedJob) -> Iterator[_Down]:
 def _surveyed(
     downs: Iterable[_Down], replicas: int, seconds: float, most: int, part_s: float = math.inf
 ) -> Survey:
-    """Survey the first ``seconds`` of ``downs``, but at most ``most`` failures. Each period of ``part_s``
-    seconds replays another part of a larger cluster, and the outages of the worst part are reported."""
+    """Summarise the outages and repairs in the first ``seconds`` of the failures ``downs``, using at most
+    ``most`` of them. If the log is of a larger cluster, each period of ``part_s`` seconds covers another
+    subset of its hosts, and the outage count is that of the worst period."""
     found = list(islice(takewhile(lambda down: down.at < seconds, downs), most))
     if len(found) == most:
         seconds = max(found[-1].at, 1.0)

@@ -1,5 +1,4 @@
-"""A job with some settings varied: every combination judged as ``fthsdp validate`` judges one, and the best
-found."""
+"""Sweeps job settings: evaluates each combination as ``fthsdp validate`` does, and finds the best."""
 
 from __future__ import annotations
 
@@ -37,7 +36,8 @@ class Point(msgspec.Struct, frozen=True):
 
 
 class Swept(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of ``sweep.json``. ``best`` has the acceptable settings that train most, or is null."""
+    """Holds the content of ``sweep.json``. ``best`` has the acceptable settings with the highest effective
+    training time, or is null."""
 
     schema: int = SCHEMA
     version: str
@@ -147,7 +147,8 @@ def _best(axes: Sequence[str], points: Sequence[Point]) -> dict[str, Any] | None
 
 
 def _trains(answers: Sequence[Answer]) -> float:
-    """Return the mean effective training time, or -1 if an answer fails a check other than of that time."""
+    """Return the mean effective training time of ``answers``, or -1 if any fails a check of something
+    else."""
     for each in answers:
         if each.effective is None or not all(c.ok for c in each.acceptance if c.name != TRAINING_TIME):
             return -1.0

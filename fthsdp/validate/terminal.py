@@ -119,7 +119,7 @@ def show(found: Answer, console: Console) -> None:
 
 
 def headline(found: Answer) -> str:
-    """Return the sentence about the job that heads the answer."""
+    """Return the opening sentence of the validation report."""
     job = found.job
     what = f"{job.cluster.gpus:,} GPUs, {job.layout.replicas} replicas of {job.ranks_per_replica:,}"
     what += f", min_replicas {job.min_replicas}"

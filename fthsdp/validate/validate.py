@@ -23,9 +23,9 @@ BURST_MARGIN_STEPS = 10  # A burst's run trains this long before the burst, and 
 
 
 def drill_of(job: PlannedJob) -> PlannedJob:
-    """Return the job with failures so close together that a quarter of its replicas is always away.
+    """Return a stress-test variant of ``job``, with so many failures that a quarter of its replicas is down.
 
-    It shows that the protocol holds under the job's own causes; its effective time is meaningless.
+    It tests the invariants under the job's kinds of failures. Its effective training time is meaningless.
     """
     apart = away_seconds(job) / (DRILL_AWAY * job.layout.replicas)
     drawn = msgspec.structs.replace(job, recorded=())
@@ -60,7 +60,7 @@ def tasks_of(job: PlannedJob, out: Path | None) -> list[Task]:
 
 
 def answer_of(job: PlannedJob, checks: list[Check], results: Sequence[SeedResult]) -> Answer:
-    """Return the answer from the results of ``tasks_of``, in their order."""
+    """Build the go or no-go verdict from ``results``, which are in the order of the runs of ``tasks_of``."""
     end = 1 + job.run.seeds
     return answer(job, checks, results[1:end], results[0], results[end:])
 
