@@ -15,10 +15,10 @@ from .state.trainee import TorchTrainee
 class Execution:
     """Creates a rank's driver and passes its work to the loop. All ranks of a replica construct it together.
 
-    audit:         whether to audit the job even if the script does not ask for it
+    audit:         whether to record data for ``fthsdp check`` even if the script does not ask for it
     resumes:       whether the job may continue with other settings (``resumption.py``)
-    state_digest:  the digest of a substitute state that the driver gets in place of the trainee's, or "".
-                   With a substitute, the trainee's own state is neither hashed nor saved
+    state_digest:  the hash of a mock state that a subclass gives the driver instead of the trainee's, or "".
+                   If it is set, the trainee's own state is neither hashed nor saved
     """
 
     audit = False

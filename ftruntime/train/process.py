@@ -87,9 +87,9 @@ class Script(NamedTuple):
 class RankProcess:
     """Runs one rank of a replica. All ranks construct it and call its methods together. Raises ConfigError.
 
-    updated, hooks:  the module and hooks from which the Trainer builds the trainee for ``prepare``
-    drivers:         one driver for each position that this process runs, the lowest position first; none if
-                     the job is past the script's ``phase``
+    updated, hooks:  the module that the optimizer updates, and the script's update hooks
+    drivers:         one driver for each position that this process runs, the lowest first; empty if the job
+                     has already finished this Trainer's phase of the script
     """
 
     body: Body
@@ -169,7 +169,8 @@ class RankProcess:
         return samples
 
     def _configured(self, samples: int, resumes: bool) -> JobConfig:
-        """Return the configuration, and load the state of the run that this process joins or begins."""
+        """Build the job's configuration, and load a checkpoint if joining or resuming the job requires
+        one."""
         me = self._me
         trainee = self.trainee
         script = self._script
@@ -393,7 +394,8 @@ class RankProcess:
         return trained_last(self.drivers[0]) if self.drivers else self.phase.is_main
 
     def is_main_after_break(self) -> bool:
-        """Return ``is_main`` for a script that has left its loop before the job's end. This may wait."""
+        """Return whether this rank should export the model after a ``break``. It may wait for other
+        replicas."""
         return is_last_to_leave(self.drivers[0], self.config.timeouts.round)
 
     def freeze_state(self) -> bool:

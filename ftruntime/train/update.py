@@ -45,7 +45,7 @@ class Update(_UpdateFields):
 
 
 def stored_update(update: Update) -> list[Any]:
-    """Return ``update`` as plain values for the state, without ``is_main``, which differs by rank."""
+    """Return ``update`` as a serialisable list, without ``is_main``, which differs by rank."""
     return [list(update[:-1]), dict(update.metrics), dict(update.sums)]
 
 

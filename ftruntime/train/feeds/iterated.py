@@ -1,13 +1,12 @@
-"""The feed for iterable data. Each data stream has one shard for each rank, and the stream's position in the
-ledger says how many of their batches are trained.
+"""Supplies batches from iterable data. Each data stream has one shard for each rank, and the ledger records
+how many of their batches are trained.
 
-    data                       the batches of shard s of n
-    -------------------------  ---------------------------------------------------------------------------
-    ``Sharded``                those of ``make(s, n)``, and then fillers until the longest shard has ended
-    a loader over all of it    s, s + n, s + 2n and so on of the plain loop, counted through all its epochs
+With ``Sharded`` data, shard s of n yields the batches of ``make(s, n)``, and then dummy batches until the
+longest shard has ended. With one loader over all data, it yields that loader's batches s, s + n, s + 2n and
+so on, counted across epochs.
 
-Both give each row once in an epoch. Only the second keeps every step full: no shard can know in time that
-another has ended and could take over rows, unless it reads what that one reads.
+Both train each row once per epoch. Only the second keeps every step full, because a shard cannot know in time
+that another has ended unless it reads the same data.
 """
 
 from __future__ import annotations

@@ -1,14 +1,12 @@
-"""Finds, in a life's first steps, tensors that training changes but that are not part of the job's state.
+"""Detects, in a process's first steps, tensors that training changes but a restart would not restore.
 
-A restart would reset them. What happens depends on what they are:
+It raises ConfigError for such a parameter if a hook changes it or it is frozen (a teacher model), and for a
+tensor that changes in every step and whose old value enters the loss (a queue of features).
 
-    tensor                                                            example              what happens
-    ----------------------------------------------------------------  -------------------  ------------
-    a parameter that a hook changes, or a frozen one that changes     a teacher            refused
-    it changes in every step, and its old value goes into the loss    a centre, a queue    refused
-    it is overwritten before the step reads it, or is a single number a buffer for inputs  nothing
-    any other that changes in place, also a copy of the model         sums for a log       named once
-    any other that a hook replaces, or that is made of its old value  an average           named once
+It ignores scalars, and tensors that are overwritten before the step reads them (an input buffer).
+
+It warns once about any other tensor that changes in place (sums for logging, a copy of the model), is
+replaced by a hook, or is computed from its old value (a running average).
 """
 
 from __future__ import annotations

@@ -33,12 +33,12 @@ from .submitted import SubmittedGradients
 
 
 class Attempt(NamedTuple):
-    """Describes one run of the loop's body.
+    """Holds the inputs for one iteration of the script's training loop.
 
     warm_up:       whether its gradients are thrown away
     first:         whether this process has not trained a step yet
     seed_keys:     the key from which each of this rank's microbatches is seeded
-    accumulation:  how many microbatches a rank of a whole replica has in a step without failures
+    accumulation:  a rank's number of microbatches in a step when no GPU or replica is missing
     """
 
     work: Work

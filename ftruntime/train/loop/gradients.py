@@ -1,11 +1,11 @@
 """Collects the gradients of a step into its buckets, weighted and summed over the ranks of the replica.
 
-A parameter without a gradient counts as zeros (``unused``). A bucket of FSDP goes to the other replicas while
-the step's last backward pass goes on. That pass may reduce a bucket several times (a chunked loss, a layer
-that runs twice), so the first step of a process counts how often, and sends nothing early.
+A parameter without a gradient counts as zeros (``unused``). FSDP's buckets are sent to the other replicas
+during the step's last backward pass. That pass may reduce a bucket several times (a chunked loss, a layer
+that runs twice), so a process's first step counts the reductions and sends nothing early.
 
-Gradients that have not reached their bucket yet all lack the same scale factor, the *unit*. They are
-multiplied by it when they are added to the bucket (``loss_scale``).
+Gradients are multiplied by a common scale factor, called the *unit*, when they are added to their bucket
+(``loss_scale``).
 """
 
 from __future__ import annotations

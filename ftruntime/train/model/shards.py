@@ -1,4 +1,4 @@
-"""Presents the shards that a framework trains at one rank as a module, and the ranks as a layout.
+"""Wraps a framework's local parameter shards in an ``nn.Module``, and describes how its ranks split the data.
 
 The runtime does not know how the shards of different ranks fit together. Their names therefore begin with the
 rank, so that a checkpoint keeps all of them, and loads only into a replica of the same layout.

@@ -1,8 +1,8 @@
-"""Tells the update which parameters no replica has used, so that their optimizer leaves them alone.
+"""Detects parameters that got no gradient in any replica, so that the optimizer can skip them.
 
-A rank that has no gradient for a parameter contributes negative zeros. Their sum stays negative only if all
-ranks have done so, because -0 + 0 is 0. The mark thus travels with the sums, also to a replica that catches
-up, and costs no message. A collective that loses the sign gives all replicas ordinary zeros.
+A rank without a gradient for a parameter contributes -0.0. The all-reduced sum is -0.0 only if all ranks did,
+because -0.0 + 0.0 is 0.0. This needs no extra message, and also reaches a replica that is catching up. If a
+collective loses the sign, all replicas see an ordinary zero gradient.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Decides whether a starting process joins a run in the checkpoint folder, begins one, or is refused."""
+"""Decides whether a starting process joins a running job, resumes a saved one, or begins a new one."""

@@ -1,4 +1,6 @@
-"""Names the settings in which a process differs from a run, and says what each difference requires.
+"""Compares a starting process's settings with the job's, and classifies each difference by its effect.
+
+A *run* is a stretch of a job in which no STATE setting changes. A new run starts from the last checkpoint.
 
 kind     examples                                while the job runs           when it starts again
 -------  --------------------------------------  ---------------------------  ----------------------
@@ -84,8 +86,9 @@ def listed(changes: Collection[Change]) -> str:
 
 
 def _script_kind(name: str) -> Kind:
-    """Return the kind of a change to the script's setting ``name``. ``lr`` is called before each update, so
-    it is UPDATE. A scheduler keeps the next rate in the state, so it is STATE."""
+    """Classify a changed setting: UPDATE if it affects only future updates (``max_norm``, the function
+    ``lr``), and otherwise STATE. A scheduler counts as STATE, because its next rate is part of the saved
+    state."""
     return Kind.UPDATE if name.startswith(("max_norm", RATE_AT)) and not name.endswith(FACTOR) else Kind.STATE
 
 

@@ -16,12 +16,12 @@ from ftruntime.protocol.record import Record
 
 
 class Found(NamedTuple):
-    """The job as a starting process finds it.
+    """Holds what a starting process has learnt about its job from the store and the checkpoint folder.
 
-    run:      the description of the head's run, if this host can read one
-    running:  whether another replica has a lease
-    stored:   whether the run has a state in its storage, to which it could go back
-    programs: what each replica's last life in the run has said of its script
+    run:       the job's current settings, if this host can read them
+    running:   whether another replica has a lease
+    stored:    whether the job is running and has a checkpoint or initial state to roll back to
+    programs:  by replica, the fingerprint of the script (code, data, weights) that it last ran
     """
 
     head: Head | None = None
@@ -37,7 +37,7 @@ def published(head: Head, records: Iterable[Record]) -> Run | None:
 
 
 def all_published(head: Head, records: Iterable[Record]) -> Iterator[tuple[int, Run]]:
-    """Yield each replica whose record describes the run of ``head``, with that description."""
+    """Yield (replica, its published settings) for each record that matches the configuration of ``head``."""
     for record in records:
         with contextlib.suppress(zlib.error, msgspec.MsgspecError):
             run = msgspec.json.decode(unpacked(record.description), type=Run)

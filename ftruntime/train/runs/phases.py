@@ -1,14 +1,11 @@
-"""Leads a script with several Trainers through its phases (docs/train.md).
+"""Runs a script that has several Trainers in sequence. Each Trainer's loop is a *phase* (docs/train.md).
 
-A life registers with the job only once, so it trains one phase. When it reaches the next Trainer, it notes
-the end of its phase and restarts. Every later life runs the script from the top, as after any failure:
+A process registers with the job only once, so it trains one phase. When it reaches the next Trainer, it
+records the end of its phase and restarts. The new process runs the script from the top, as after any failure.
 
-    the job is              the Trainer
-    ----------------------  ---------------------------------------------------------------------------
-    past its phase          loads that phase's last checkpoint, and its loop has no step
-    at the end of the one   begins a new run, which replaces the store's head (``registry.take_over``)
-    before
-    in its phase            joins or continues the job, as a script's only Trainer does
+A Trainer whose phase is finished loads that phase's last checkpoint, and its loop yields no step. If the
+previous phase has just ended, the Trainer begins its own and replaces the store's head
+(``registry.take_over``). If its phase is in progress, it joins or resumes the job as usual.
 """
 
 from __future__ import annotations
@@ -41,13 +38,13 @@ KEEP_PHASE: Final = "keep the Trainers of ended phases in the script as they wer
 
 
 class Phase:
-    """The part of a script that one Trainer trains. ``earlier`` has the ends of the phases before it.
+    """Tracks one Trainer's phase in a script with several Trainers. ``earlier`` says where prior ones ended.
 
     All ranks of a replica call its methods together, unless a method says otherwise. They raise ConfigError.
 
-    end:      the last state of this phase if the job has finished it, and otherwise None
+    end:      the final checkpoint of this phase if the job has finished it, and otherwise None
     is_new:   whether the job has finished the previous phase and not yet begun this one
-    is_main:  whether this is the main rank of an ended phase, and has yet to reach the next Trainer
+    is_main:  whether this rank exports a finished phase's model, and has yet to reach the next Trainer
     """
 
     def __init__(self, me: Environment, earlier: tuple[PhaseEnd, ...] = ()) -> None:
@@ -65,12 +62,13 @@ class Phase:
         return len(self.earlier) + 1
 
     def locate(self, folder: Path | None, last: str | None, joins: bool = False, noted: int = 0) -> None:
-        """Set ``end`` or ``is_new`` according to the phase that the job has reached. Raises ConfigError.
+        """Find out if the job has finished this phase (``end``) or is about to begin it (``is_new``).
 
-        folder:  the folder of the job's current run, or None if there is no run
+        folder:  the job's current checkpoint folder, or None in a new job
         last:    the checkpoint of the newest state; "" if it is not saved, None if the store does not say
-        joins:   whether other replicas are training this phase; then a storage that is down is not awaited
-        noted:   the number of the phase that the run's settings name, or 0
+        joins:   whether other replicas are training this phase; reading the folder then has a timeout
+        noted:   the phase number in the job's settings, or 0. If it is later than this phase, an unreadable
+                 folder raises ConfigError
         """
 
         def read() -> tuple[PhaseEnd, ...]:
@@ -139,7 +137,8 @@ class Phase:
             time.sleep(POLL_S)
 
     def note_stop(self, head: Head) -> None:
-        """Record that the script ordered the stop, which then ends only this phase. Only rank 0 calls it."""
+        """Record that the script, not an operator, requested the stop, so later phases still run. Rank 0
+        only."""
         if self._me.checkpoints is not None:
             with contextlib.suppress(OSError):  # the last checkpoint reports such a disk
                 write_note(folder_of(self._me.checkpoints, head.chain[0].lineage) / STOPPED, head.until)
@@ -202,8 +201,8 @@ class Phase:
 
 
 def _ends(folder: Path | None, last: str | None) -> tuple[PhaseEnd, ...]:
-    """Return the ends of all finished phases, up to that of the run in ``folder``. That run's own end is left
-    out if ``last`` names another checkpoint as the newest state, as it does after a rollback."""
+    """Return the final checkpoint of each finished phase, as recorded in ``folder``. The folder's own phase
+    is left out if the job's newest checkpoint (``last``) is a different one, as after a rollback."""
     if folder is None:
         return ()
     own = own_end(folder)

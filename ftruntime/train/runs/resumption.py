@@ -1,18 +1,16 @@
-"""Decides which run a starting process belongs to, and loads that run's initial state (docs/resume.md).
+"""Decides whether a starting process begins, joins or resumes a job, and loads its state (docs/resume.md).
 
-    what the process finds                          what it does
-    ----------------------------------------------  ----------------------------------------------------
-    no job, or a stopped one that has saved nothing  begins the job, with ``begin_with`` if that is given
-    a run, and no change to its state or shape      joins the run
-    a stopped run, and such a change                begins a new run with the newest checkpoint
-    a running one, and a change to its updates      raises ConfigError, which names the change
-    a run of another phase of the script            see ``phases.py``
+A *run* is a stretch of a job in which its size and the settings in its saved state are unchanged. If there is
+no job, or a stopped one has saved nothing, the process begins the job, from ``begin_with`` if given. If its
+settings match the current run, it joins that run. If they differ and the job is stopped, it begins a new run
+from the newest checkpoint. If the job is running and the process would compute different updates, it raises
+ConfigError. For scripts with several Trainers, see ``phases.py``.
 
 A process that joins a run needs no checkpoint. If it cannot read the run's initial state, or would only
 replace it with a later one, it starts *stateless*, and gets its first state as any catcher does.
 
-Safety does not depend on this decision. The head admits only processes of one configuration, and lets a
-process replace it only if it is still the head that the process has seen here (``registry.take_over``).
+Safety does not depend on this decision. The head admits only processes of one configuration, and can be
+replaced only if it has not changed since this process read it (``registry.take_over``).
 """
 
 from __future__ import annotations
@@ -78,7 +76,7 @@ QUIET_S: Final = 5.0  # a launcher starts its store together with the ranks
 
 
 class Resumption:
-    """Prepares ``trainee`` to train in the job of ``me``. All ranks of a replica use it together.
+    """Begins, joins or resumes a job, loading ``trainee`` as needed. A replica's ranks use it together.
 
     ``config`` is ``requested``, amended by the settings that the job imposes. ``joins`` says whether the
     process joins an existing run, and ``stateless`` whether it does so without that run's initial state. If
@@ -134,13 +132,15 @@ class Resumption:
 
     @property
     def folder_must_exist(self) -> bool:
-        """Whether this process joins a run with saved state, whose folder only a faulty host would lack."""
+        """Whether the job being joined has saved state, so a missing checkpoint folder means a faulty
+        host."""
         head = self._found.head
         return self.joins and (self.stateless or (head is not None and bool(head.checkpoints)))
 
     @property
     def earlier_feed(self) -> dict[str, int] | None:
-        """The feed's constants in the run that this process joins or continues, or None in a new job."""
+        """The constants that fix the sample order of the job being joined or resumed, or None in a new
+        job."""
         return None if self._previous is None else self._previous.feed
 
     @property
@@ -192,7 +192,7 @@ class Resumption:
         return Found(None, run, running) if running or not self._changes(run, Kind.SHARED) else Found()
 
     def _locate_phase(self) -> None:
-        """Determine which phase the job has reached. Only the job's starting phase uses ``begin_with``."""
+        """Find which of the script's Trainers the job has reached. Ignore ``begin_with`` in later phases."""
         head = self._found.head
         run = self._found.run
         path = self._me.begin_with
@@ -210,9 +210,9 @@ class Resumption:
             self._me = replace(self._me, begin_with=None)
 
     def _described(self, head: Head, noted: JobConfig | None, records: Iterable[Record]) -> Run | None:
-        """Return the description of the run of ``head`` from its folder, or else from the ``records`` of
-        earlier processes. Failing both, build it from ``noted``, the configuration kept with the journals,
-        and store it now, because a process with new settings overwrites ``noted``."""
+        """Return the job's stored settings, or None. Try its checkpoint folder, then the replicas'
+        ``records``, then ``noted``, the configuration kept with the journals. In the last case, also save
+        them in the folder, because a process with new settings overwrites ``noted``."""
         folder = self._folder_of(head)
         damage = None
         try:
@@ -465,7 +465,7 @@ class Resumption:
     # -- once the data and the state are known ---------------------------------------------------------
 
     def check_data(self, data_digest: str) -> None:
-        """Refuse data on which the job in this folder was not trained."""
+        """Raise ConfigError if the dataset or its order differs from what the job was trained on so far."""
         run = self._previous
         if self._program is not None:
             self._program.own = replace(self._program.own, order=data_digest)
@@ -489,9 +489,9 @@ class Resumption:
         return self.config.origin.step if self._began_with and is_first else 0
 
     def take_initial_state(self, config: JobConfig) -> bool:
-        """Load the joined run's initial state if ``config`` has another ``initial_digest``, as happens with
-        an unseeded script. Returns whether the digest must be computed again, because the state was loaded or
-        the process has become stateless."""
+        """Load the job's initial state if this process initialised a different one, as an unseeded script
+        does. Returns whether ``initial_digest`` must be recomputed, because the state was loaded, or is
+        unreadable and will be fetched by catching up."""
         run = self._previous
         assert run is not None and self.joins
         if run.config.origin.ledger or run.config.initial_digest == config.initial_digest:
@@ -499,10 +499,10 @@ class Resumption:
         return self._load_initial_state(run) or self.stateless
 
     def named(self, config: JobConfig, digest: str) -> JobConfig:
-        """Return ``config`` with ``initial_digest`` set, given the ``digest`` of our state and data.
+        """Return ``config`` with ``initial_digest`` set from ``digest``, the hash of the state and the data.
 
-        A new run has the job's id as a prefix, and so a lineage and a folder of its own. Two jobs may differ
-        in what no digest covers, such as the loss, and would otherwise name their checkpoints alike (!).
+        A new run prefixes the job's id, to get its own lineage and checkpoint folder. Otherwise two jobs that
+        differ only in something unhashed, such as the loss function, would share checkpoint names (!).
         """
         run = self._previous
         if self.joins and run is not None and (self.stateless or run.config.initial_digest.endswith(digest)):
@@ -526,8 +526,8 @@ class Resumption:
         return prefix
 
     def record(self, config: JobConfig, feed: dict[str, int]) -> None:
-        """Check the final ``config`` against the joined run, and store the description of the run. ``feed``
-        has the feed's constants."""
+        """Save the job's settings beside its checkpoints, including ``feed``, the constants that fix the
+        sample order. Raises MisfitError if ``config`` does not match the job being joined."""
         me = self._me
         run = self._previous
         if self.joins and run is not None and me.position == 0:
@@ -572,7 +572,7 @@ class Resumption:
 
 
 def _older_model_digest(trainee: TorchTrainee) -> str:
-    """Return what release 0.2 stored as ``Run.model``."""
+    """Hash the names, shapes and types of the state's tensors, as release 0.2 did for ``Run.model``."""
     parts = [(part.name, tuple(part.tensor.shape), part.tensor.dtype) for part in trainee.content.parts]
     return replica_digest(repr((parts, len(trainee.content.values))).encode())
 

@@ -55,10 +55,10 @@ UNSHARED_VARIABLE: Final = re.compile(
 
 
 class ScriptProgram:
-    """Holds in ``own`` the ``Program`` that describes this script. Construct it before ``trainee`` loads any
-    state, at all ranks of the replica together.
+    """Fingerprints this script's code, data and initial weights (``own``), for comparison with the job's
+    stored fingerprint (``of_job``). All ranks construct it together, before ``trainee`` loads any state.
 
-    ``samples`` and ``maker`` come from the ``Feed``. In the methods, ``of_job`` is the job's stored program.
+    ``samples`` has hashes of some samples, and ``maker`` is the dataset or function that produces them.
     """
 
     def __init__(
@@ -110,8 +110,8 @@ class ScriptProgram:
                 loaded[name].copy_(shard)
 
     def announced(self, of_job: Program | None, joins: bool) -> Program:
-        """Print how the script differs from the job's, and return the program to store with the run. If the
-        process ``joins`` a run, the result has the run's ``constants``, which come with its state."""
+        """Print how this script differs from the job's last one, and return its fingerprint for storing. If
+        the process ``joins`` the job, it will get the job's buffers, so the result has their hashes."""
         own = self.own
         if of_job is None:
             return own
@@ -180,8 +180,8 @@ class ScriptProgram:
 
 
 def parts_of(trainee: TorchTrainee) -> list[list[str]]:
-    """Split the names of all trained parameters into the groups for which a gradient's sketch has separate
-    sums (``loop/sketch.py``). All ranks of the replica must call it."""
+    """Split the names of all trained parameters into groups, whose gradients replicas summarise and compare
+    separately (``loop/sketch.py``). All ranks of the replica must call it."""
     own = {trainee.content.param_names[piece.param] for group in trainee.groups for piece in group.pieces}
     names = sorted({name for held in distinct(sorted(own)) for name in held.value})
     count = min(len(names), MOST_PARTS)
@@ -189,8 +189,8 @@ def parts_of(trainee: TorchTrainee) -> list[list[str]]:
 
 
 def layout_of(trainee: TorchTrainee, layout: ReplicaLayout) -> str:
-    """Return the replica's mesh, with a digest of which part of each tensor lies where in each rank's state
-    and buckets. All ranks of the replica must call it."""
+    """Return text that identifies the parallel layout: the mesh's dimensions, and a hash of every rank's
+    parameter shards and gradient buckets. All ranks of the replica must call it."""
     names = trainee.content.param_names
     shards = [(name, _place_of(param)) for param, name in names.items()]
     buckets = [[names.get(piece.param) for piece in group.pieces] for group in trainee.groups]
@@ -222,7 +222,7 @@ def _place_of(tensor: Tensor) -> list[tuple[str, int, int]]:
 
 
 def _tensors(trainee: TorchTrainee) -> dict[str, str]:
-    """Describe the tensors of this rank's state. Layers and experts share an entry, which keeps it short."""
+    """Return each state tensor's type, shape and sharding. Names differing only in digits share an entry."""
     alike: dict[str, dict[str, str]] = {}
     for part in trainee.content.parts:
         alike.setdefault(re.sub(r"\d+", "*", part.name), {})[part.name] = _described(part.tensor)

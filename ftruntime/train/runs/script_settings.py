@@ -37,10 +37,10 @@ LONGEST: Final = 200  # characters of a value's text
 
 
 class ScriptSettings:
-    """The settings of a script, read before anything is loaded into ``trainee``.
+    """Records a script's hyperparameters before a checkpoint is loaded into ``trainee``, to detect edits.
 
-    ``values`` has them as text by name, equal at all ranks, which must construct this together. ``schedule``
-    is the Trainer's ``lr``, and ``more`` has further settings that are no part of the state.
+    ``values`` maps their names to text, and is equal at all ranks, which must construct this together.
+    ``schedule`` is the Trainer's ``lr`` function, and ``more`` has settings outside the training state.
     """
 
     def __init__(self, trainee: TorchTrainee, schedule: Schedule | None, more: Mapping[str, object]) -> None:
@@ -217,9 +217,9 @@ def _options_of(trainee: TorchTrainee) -> dict[str, str]:
 
 
 def _plain_entries(trainee: TorchTrainee) -> dict[str, dict[Any, Any]]:
-    """Return the plain values of the schedulers and of the script's own objects, by object and key.
+    """Return the non-tensor state of the schedulers and of the script's own objects, by object and key.
 
-    An object that fills in its own values later, as a feed's state does, sets ``holds_settings`` to False.
+    Objects with ``holds_settings = False`` are skipped, because their values are not set by the script.
     """
     objects = (one for one in trainee.content.objects if getattr(one.target, "holds_settings", True))
     found = {one.name: unpack(one.values) for one in objects}
@@ -232,7 +232,7 @@ def _in_state(trainee: TorchTrainee) -> dict[str, str]:
 
 
 def _sampled_rates(trainee: TorchTrainee, schedule: Schedule | None) -> dict[str, str]:
-    """Return a few values of the functions that give the rate, since functions cannot be compared."""
+    """Evaluate the learning-rate schedule at a few fixed steps, so that two schedules can be compared."""
     schedulers = [inner for one in _schedulers(trainee) for inner in _with_inner(one.target)]
     lambdas = [function for one in schedulers for function in getattr(one, "lr_lambdas", ())]
     if schedule is None and not lambdas:

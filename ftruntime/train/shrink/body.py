@@ -1,5 +1,5 @@
-"""Runs the loop body in a shrunk replica. Parameters are resharded to the model before the body, and
-gradients to the ring positions after it."""
+"""Runs a training step in a replica that has lost GPUs. Parameters are resharded from the full-size layout to
+the smaller mesh before the step, and gradients are resharded back after it."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ from .model_link import ModelLink
 
 
 class ShrunkBody(Body):
-    """The ``Body`` of a process in a shrunk replica. One ``JointWork`` covers all of the process's positions.
-    The remaining ranks take the batches of a whole replica in turn, with the same random seeds."""
+    """Runs training steps in a replica that has lost GPUs, for all positions that this process covers. The
+    remaining ranks take turns at a full-size replica's microbatches, with the same random seeds."""
 
     def __init__(self, trainee: TorchTrainee, script: Script, link: ModelLink) -> None:
         self._script = script
@@ -50,15 +50,16 @@ class ShrunkBody(Body):
         return super().begin(work, config)
 
     def after_pause(self) -> None:
-        """Copy the master shards into the model again, to undo whatever the script did to it in the pause."""
+        """Reload the model's parameters from the optimizer's copies, undoing changes made in
+        ``job.pause()``."""
         super().after_pause()
         self._link.masters_changed(frozen_too=True)
         self._link.refresh_model()
         self._versions = [param._version for param in self._params.values()]
 
     def _batches(self, work: Work) -> list[Batch]:
-        """Return this rank's batches. If the last pass has too few batches for all ranks, a rank that gets
-        none appends a filler."""
+        """Return this rank's microbatches. If it has fewer than other ranks, append a dummy batch so that
+        their collectives match."""
         batches = super()._batches(work)
         short = len(batches) * self._feed.batch * self._layout.batch_ranks < sample_count(work.ranges)
         if short and not isinstance(self._feed, SourceFeed):
@@ -76,9 +77,9 @@ class ShrunkBody(Body):
         return [(at % size // batch, r.stream, r.start + at - at % size) for r, at in own]
 
     def complete(self, work: Work, step: Step) -> None:
-        """Reshard the gradients into the buckets of all owned positions, and hand those to the drivers.
-        Raises ConfigError if the body changed a parameter, or if the warm-up's gradients differ from a whole
-        replica's."""
+        """Reshard the gradients into the buckets of each position that this process runs, and pass them to
+        the drivers. Raises ConfigError if the script changed a parameter, or if the warm-up's gradients
+        differ from those of a replica with all its GPUs."""
         assert isinstance(work, JointWork)
         super().complete(work, step)
         place = self._trainee.place
@@ -102,8 +103,8 @@ class ShrunkBody(Body):
                 part.ready(bucket, moved)
 
     def _fill_rest(self, groups: Sequence[Group], blocks: Sequence[Any], totals: Sequence[Any]) -> None:
-        """Zero the padded gradient buckets in ``blocks``, since padding counts in the norm, and copy
-        ``totals`` into the buckets that follow them."""
+        """Zero the gradient buckets in ``blocks`` that have padding, which would count in the norm. Copy
+        ``totals``, the step's summed loss and metrics, into the buckets after the gradients."""
         tensor = self._trainee.place.tensor
         for group, block in zip(groups, blocks, strict=False):
             if sum(piece.numel for piece in group.pieces) < group.elements:

@@ -52,7 +52,7 @@ def constants(script: Script, trainee: TorchTrainee, data: str, first: int, unti
 
 
 def check_equal(whole: Mapping[str, object], shrunk: Mapping[str, object]) -> None:
-    """Raise LayoutError for the first value that differs between a whole replica and this shrunk one."""
+    """Raise LayoutError if a value differs between a full-size replica and this one, which has lost GPUs."""
     for what in {**whole, **shrunk}:
         if whole.get(what) != shrunk.get(what):
             raise LayoutError(
@@ -116,11 +116,11 @@ def typical_sizes(shards: Sequence[Tensor | None], layout: ReplicaLayout) -> lis
 def check_gradients(
     names: Iterable[str], whole: list[list[float]], shrunk: list[list[float]], typical: list[float]
 ) -> None:
-    """Raise ConfigError if the sampled gradient elements of a shrunk replica differ too much from a whole
-    replica's. ``whole`` and ``shrunk`` come from ``probed``, and ``typical`` from ``typical_sizes``.
+    """Raise ConfigError if sampled gradient elements differ too much between a replica with all its GPUs
+    (``whole``) and one with fewer (``shrunk``). ``typical`` has each gradient's typical element size.
 
-    The probe of a sparse gradient, such as an embedding's, may hit only one element, and one that is so small
-    that it is mostly rounding. So an error counts relative to at least one typical element.
+    The error is taken relative to at least that size, because the sample of a sparse gradient, such as an
+    embedding's, may contain only one tiny element that is mostly rounding error.
     """
     floor = NEGLIGIBLE * max(math.hypot(*row) for row in whole + shrunk)
     for name, expected, found, element in zip(names, whole, shrunk, typical, strict=True):

@@ -1,5 +1,5 @@
-"""Refuses update hooks that use parameters, because the model's parameters are stale during an update in a
-shrunk replica."""
+"""Raises ConfigError if a ``before_update`` or ``after_update`` hook uses parameters in a replica that has
+lost GPUs. There the optimizer updates separate copies, so the model's parameters are stale."""
 
 from __future__ import annotations
 

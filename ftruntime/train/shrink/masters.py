@@ -1,7 +1,8 @@
-"""Master shards: the parameters of each owned position, with the shapes that a whole replica has there.
+"""Keeps *master shards*: parameter copies in the original sharding, for a replica that has lost GPUs.
 
-The script's optimizer updates them in place of the model's. It runs the same kernels on the same shapes as in
-a whole replica, so the bits are equal, and a position's state can be copied without a collective.
+Each process holds the shards of its own position and of any lost one that it takes over. The optimizer
+updates these instead of the model's parameters. It runs the same kernels on the same shapes as in a full-size
+replica, so results are bitwise equal, and a position's state can be copied without a collective.
 """
 
 from __future__ import annotations
@@ -19,15 +20,15 @@ from .whole_layout import WholeLayout
 
 
 class Slot(NamedTuple):
-    """Identifies a master shard by the ``number`` of its parameter and its ring ``position``."""
+    """Identifies a parameter shard by the parameter's index (``number``) and the rank's ``position``."""
 
     number: int
     position: int
 
 
 class Masters(nn.Module):
-    """Holds the master shards of a process, and takes the place of ``model`` in a ``TorchTrainee``. Each
-    parameter name occurs once for each of ``positions``.
+    """Holds the parameter shards that ``positions`` had before the replica lost GPUs (master shards). The
+    optimizer updates these instead of ``model``. Each parameter name occurs once for each position.
 
     originals:  the model's parameters
     shards:     the master shards, by position and parameter number
@@ -78,17 +79,16 @@ class Masters(nn.Module):
         return self._state_dict(*args, **kwargs)
 
     def copies(self, param: Tensor) -> int:
-        """Return how many ranks of a whole replica hold this shard, as ``ReplicaLayout.copies`` does
-        there."""
+        """Return how many ranks hold the shard ``param`` when the replica has all of its GPUs."""
         return self.whole.shardings[self.slots[param].number].copies(self.whole.ranks)
 
     def of(self, param: Tensor) -> list[nn.Parameter]:
-        """Return the master shards of a parameter of the model, one for each owned position."""
+        """Return the optimizer's shards of the model's ``param``, one for each position this process runs."""
         return [self.shards[position][self.number_of[param]] for position in self.positions]
 
     def give_to(self, optimizer: torch.optim.Optimizer) -> None:
-        """Replace the model's parameters in ``optimizer`` with the master shards. Existing optimizer state
-        keeps its keys and counters; its other tensors become zeros."""
+        """Make ``optimizer`` update this module's shards instead of the model's parameters. Existing
+        optimizer state keeps its keys and counters; its other tensors become zeros."""
         for group in optimizer.param_groups:
             group["params"] = [
                 s for p in group["params"] for s in (self.of(p) if p in self.number_of else [p])
@@ -114,7 +114,7 @@ def state_like(value: Any, param: Tensor) -> Any:
 
 
 def parameters_of_parts(trainee: TorchTrainee) -> list[Tensor | None]:
-    """Return the parameter that each part of the training state belongs to, or None for other parts."""
+    """Return, for each tensor of the training state, the parameter that it belongs to, or None."""
     return trainee.content.owners
 
 
@@ -125,8 +125,8 @@ def parameters_of_views(trainee: TorchTrainee) -> list[Tensor | None]:
 
 
 def unsharded_views(trainee: TorchTrainee) -> list[Any]:
-    """Return the views of buffers, ``state=`` objects and plain values. A process has these once, however
-    many positions it owns."""
+    """Return the memory of the state that belongs to no parameter: buffers, ``state=`` objects and non-tensor
+    values. A process has one copy of these, however many positions it runs."""
     return [
         view for view, of in zip(trainee.state(), parameters_of_views(trainee), strict=True) if of is None
     ]

@@ -1,5 +1,5 @@
-"""Moves parameters and gradients between the master shards and the script's model. These are the only
-collectives that shrinking adds to a step."""
+"""Reshards parameters and gradients in a replica that has lost GPUs: the optimizer keeps the full-size
+layout, while the model runs on the smaller mesh. These are the only collectives that this adds to a step."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from .reshard import Reshard, Side
 
 
 class ModelLink:
-    """Reshards tensors between ``masters`` and the script's model, which is sharded as ``shardings`` says.
-    ``owned`` lists the positions of each process, beginning with the one that it has in a whole replica."""
+    """Reshards tensors between the optimizer's full-size layout (``masters``) and the model's smaller one
+    (``shardings``). ``owned`` lists the positions that each process runs, its original position first."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class ModelLink:
         self._stale |= {n: p.dtype for n, p in enumerate(self._params) if frozen_too or p.requires_grad}
 
     def refresh_model(self) -> None:
-        """Copy the master shards that have changed into the model's parameters."""
+        """Reshard the parameters that have changed from the optimizer's copies into the model."""
         stale = self._stale
         self._stale = {}
         shards = self.masters.shards

@@ -1,5 +1,5 @@
-"""Presents the single training state of a shrunk process to each position's driver as that position's
-state."""
+"""Lets one process run several positions after its replica has lost GPUs. Each position's driver sees only
+its own part of the process's training state."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ class JointTrainee:
         self._installed: list[bytes] = []
 
     def apply(self, position: int, sums: Sequence[Any], plan: Plan, scalars: Sequence[float]) -> None:
-        """Record one position's summed gradients, and run the update once all positions have theirs. The
-        buckets of totals are equal at all positions, so those of the last one are used."""
+        """Record one position's summed gradients, and run the update once all of this process's positions
+        have theirs. The summed loss and metrics are equal at all positions, so the last one's are used."""
         self._sums[position] = sums
         count = len(self.masters.buckets[position])
         if len(self._sums) == len(self.masters.positions):
@@ -52,7 +52,8 @@ class JointTrainee:
 
 
 class PositionTrainee:
-    """A ``Trainee`` that exposes exactly the state which ``position`` has in a whole replica."""
+    """Exposes to a driver only the training state of ``position``, in a process that runs several
+    positions."""
 
     dtype = TorchTrainee.dtype
 

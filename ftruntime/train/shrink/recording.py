@@ -1,5 +1,5 @@
-"""The process of a whole replica in a job that may shrink. Before it joins the job, it stores the shrink
-rules and its layout for later shrunk starts."""
+"""Runs a rank of a full-size replica in a job whose replicas may continue with fewer GPUs. Before joining the
+job, it saves the replica's layout and allowed smaller sizes, which a restart on fewer GPUs needs."""
 
 from __future__ import annotations
 

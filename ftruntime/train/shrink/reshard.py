@@ -1,4 +1,5 @@
-"""Moves tensors between two shardings. A process sends and receives only the overlaps of boxes."""
+"""Moves tensors between two shardings. Processes exchange only the regions where old and new shards
+overlap."""
 
 from __future__ import annotations
 

@@ -91,8 +91,9 @@ def _mesh_of(model: nn.Module) -> DeviceMesh | None:
 
 
 def rules_of(script: Script, config: JobConfig, dim: Dim, shardings: Mapping[str, Sharding]) -> ShrinkRules:
-    """Return the groups of ranks that leave together, and the sizes to which ``dim`` may shrink. At least
-    half of the ranks stay, so no process holds more than two states. Raises ConfigError if no size fits."""
+    """Return the sizes to which mesh dimension ``dim`` may shrink, and the groups of ranks that are dropped
+    together if one loses its GPU. At least half of the ranks stay, so no process holds more than two ranks'
+    state. Raises ConfigError if no size fits."""
     axis = axis_of(dim)
     along_tp = dim.name == "tp"
     if along_tp and not script.warm_up:

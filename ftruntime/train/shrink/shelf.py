@@ -1,5 +1,5 @@
-"""Writes and reads the checkpoints of a shrunk replica. They hold the same shards as a whole replica's
-checkpoints. For a small replica, the shards are in fewer files."""
+"""Writes and reads the checkpoints of a replica that has lost GPUs. They hold the same shards as a full-size
+replica's checkpoints, although in fewer files if the replica is small."""
 
 from __future__ import annotations
 

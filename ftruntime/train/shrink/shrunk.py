@@ -1,4 +1,5 @@
-"""A process of a shrunk replica: one model and one optimizer, and a driver for each position that it owns."""
+"""Runs a process of a replica that has lost GPUs: one model and optimizer, and a driver per position
+covered."""
 
 from __future__ import annotations
 
@@ -40,8 +41,8 @@ from .whole_layout import read_layout
 
 
 class ShrunkProcess(RankProcess):
-    """Runs the positions that one process of a shrunk replica owns. It uses the job configuration that a
-    whole replica has stored in ``folder``, and not the one that the script computes."""
+    """Runs one or more positions in one process, after its replica has lost GPUs. It uses the job
+    configuration that a full-size replica has stored in ``folder``, not the one that the script computes."""
 
     def __init__(self, me: Environment, script: Script, folder: Path) -> None:
         super().__init__(me, script)
@@ -91,7 +92,8 @@ class ShrunkProcess(RankProcess):
         return [*self._masters.originals, *self._masters.slots, *(v for v in values if isinstance(v, Tensor))]
 
     def prepare(self, trainee: TorchTrainee, execution: type[Execution]) -> None:
-        """Load the job's initial state, open the data, and make one driver for each owned position."""
+        """Load the job's initial state, open the data, and make a driver for each position this process
+        runs."""
         me = self._me
         whole = self._whole
         self.trainee = trainee
@@ -132,8 +134,8 @@ class ShrunkProcess(RankProcess):
         ]
 
     def _load_initial_state(self, trainees: dict[int, PositionTrainee], shelf: JointShelf) -> None:
-        """Load the initial checkpoint into the master shards, and verify it. A restarted replica claims to
-        hold the job's initial state (!), but the script's own initialisation may depend on the mesh."""
+        """Load the job's initial checkpoint, and verify its hashes. A restarted replica must hold exactly
+        that state (!), and the script's own initialisation may give other weights on a smaller mesh."""
         for position, trainee in trainees.items():
             try:
                 state = shelf.read_position(position, INITIAL, sum(map(len, trainee.state())))

@@ -1,5 +1,5 @@
-"""The file in which a whole replica describes its layout to the job's shrunk replicas. It grows by 17 bytes
-for each position."""
+"""Writes and reads the file that describes a full-size replica's sharding, for replicas that restart with
+fewer GPUs. The file grows by 17 bytes for each position."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Probe(msgspec.Struct, frozen=True):
 
 
 class WholeLayout(msgspec.Struct, frozen=True):
-    """Describes a whole replica to shrunk ones. Parameters are numbered in the order of ``named_parameters``.
+    """Describes a full-size replica to those with fewer GPUs. Parameters are in ``named_parameters`` order.
 
     kind_of:    for each position, an index into ``kinds``
     digests:    the hashes of each position's initial state, concatenated

@@ -71,7 +71,8 @@ class _Buffer:
         return found
 
     def moved(self) -> bool:
-        """Return whether the module now holds another tensor than ``value``, with other content."""
+        """Return whether the module's buffer is a separate tensor from the saved ``value`` and differs from
+        it."""
         shard = self.shard()
         return shard.data_ptr() != self.value.data_ptr() and not same(shard, self.value)
 
@@ -113,11 +114,11 @@ class _Block:
 
 
 class Buffers:
-    """Tracks the buffers of ``model`` under ``rules``, which maps name patterns to the rules above.
+    """Synchronises the buffers of ``model`` across replicas. Raises ConfigError.
 
-    All ranks of a replica construct it together. ``elements``, the length of the float32 vector of changes,
-    is equal at all of them. ``sharded`` says that ranks hold different parts of a model without DTensors.
-    Raises ConfigError.
+    ``rules`` maps name patterns to "mean", "sum", "constant" or "local". A step's buffer changes are packed
+    into ``elements`` float32 numbers, equally many at all ranks, which must construct this together.
+    ``sharded`` says that ranks hold different parts of a model without DTensors.
     """
 
     def __init__(
@@ -154,12 +155,13 @@ class Buffers:
                     yield name, module, attribute, rule
 
     def rule_of(self, name: str) -> str:
-        """Return the rule that the script has given for ``name``, or "" if it has given none."""
+        """Return how the script wants buffer ``name`` synchronised, such as "mean", or "" if it has not
+        said."""
         return next((rule for key, rule in self._rules.items() if key == name or fnmatchcase(name, key)), "")
 
     def stand_for(self, ranks: int, weights: dict[str, float]) -> None:
-        """Make a shrunk replica average the changes of buffers as a whole one of ``ranks`` ranks does.
-        ``weights`` has, for each rule, the factor by which this rank's changes are multiplied."""
+        """Make a replica that has lost GPUs average buffer changes as if it still had ``ranks`` ranks.
+        ``weights`` maps "mean" and "sum" to the factor by which this rank's changes are multiplied."""
         self._holders.fill_(ranks)
         self._weights = weights
 
@@ -171,7 +173,7 @@ class Buffers:
         return {buffer.name: buffer.shard() for buffer in self._all if not buffer.persistent}
 
     def digests(self) -> dict[str, str]:
-        """Return a digest of each of the ``computed`` buffers."""
+        """Return a checksum of each non-persistent buffer, by name."""
         return {name: f"{_checksum(shard):08x}" for name, shard in self.computed().items()}
 
     def check(self) -> None:
@@ -208,14 +210,14 @@ class Buffers:
                 shard.data.copy_(piece.view(shard.shape))  # a pending backward pass may check its version
 
     def take_changes(self, changes: Tensor) -> None:
-        """Write the body's changes into the zeroed vector ``changes``, and undo them in the model."""
+        """Write this step's buffer deltas into the zeroed vector ``changes``, and undo them in the model."""
         for block in self._blocks:
             changes[block.index] = block.change().to(changes) * self._weights.get(block.buffers[0].rule, 1.0)
             block.restore()
 
     def apply(self, changes: Tensor, shares: float) -> None:
-        """Add ``changes``, the sum over all ranks, to the buffers. For the rule "mean" they are averaged over
-        the ranks and over ``shares``, the step's samples divided by those of one replica's batch."""
+        """Add the all-reduced deltas ``changes`` to the buffers. For averaged buffers, first divide by the
+        ranks that hold the buffer and by ``shares``, the number of replica-sized batches in the step."""
         for block in self._blocks:
             change = changes[block.index]
             mean = block.buffers[0].rule == "mean"
@@ -256,9 +258,9 @@ def _not_fixed(name: str) -> ConfigError:
 
 
 def _agree(buffers: Sequence[_Buffer], sharded: bool) -> tuple[dict[str, int], Tensor]:
-    """Lay out the vector of changes, which all ranks of the replica share whatever their pipeline stage.
+    """Lay out the flat vector in which all ranks of the replica, of any pipeline stage, sum buffer changes.
 
-    Returns the offset of each key, and for each element the number of ranks that hold it.
+    Returns each buffer's offset by its key, and for each element the number of ranks that hold it.
     """
     if dist.is_initialized() and dist.get_world_size() > 1:
         _set_keys(buffers, sharded)

@@ -19,7 +19,7 @@ ROUNDINGS: Final = 8
 
 
 class FrozenState:
-    """A copy, in host memory, of the ``views`` of a state. Raises MemoryError."""
+    """Holds a host-memory copy of the training state's byte buffers (``views``). Raises MemoryError."""
 
     def __init__(self, views: Sequence[Any], memory: ComputeMemory) -> None:
         self.views: list[Any] = []

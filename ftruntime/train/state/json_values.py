@@ -1,4 +1,4 @@
-"""Reads the plain values of the first release's checkpoints, which stored them as JSON.
+"""Reads the non-tensor state of the first release's checkpoints, which stored it as JSON.
 
 JSON has turned numeric keys into strings and tuples into lists; this module turns them back.
 """

@@ -28,9 +28,9 @@ class Loss(NamedTuple):
 
 
 class NamedLosses:
-    """Assigns the ``declared`` losses to sets of the buckets ``groups``. Raises ConfigError.
+    """Assigns gradient buckets to each named loss in ``declared``. Raises ConfigError.
 
-    ``bucket_bytes`` has the sizes of the buckets of all sets after the first.
+    Losses that share a parameter need extra copies of the buckets ``groups``, with sizes ``bucket_bytes``.
     """
 
     def __init__(self, declared: Mapping[str, TrainedBy], groups: Sequence[Group]) -> None:

@@ -32,7 +32,7 @@ class SquareNorm:
                 self._spans.setdefault(copies, []).append((bucket, slice(4 * start, 4 * end)))
 
     def __call__(self, sums: Sequence[Any]) -> float:
-        """Return the share for ``sums``, the bytes of each bucket. Equal bytes give equal bits."""
+        """Return this rank's part of the squared gradient norm of the buckets ``sums``, deterministically."""
         return sum(
             self._place.norm([sums[bucket][span] for bucket, span in spans], "float32") / copies
             for copies, spans in self._spans.items()

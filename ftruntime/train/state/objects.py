@@ -1,6 +1,6 @@
-"""Makes schedulers, averages of weights and the script's own objects part of the state.
+"""Includes schedulers, weight averages and the script's own objects in the replicated training state.
 
-A state_dict is split into its tensors, which are copied like parameters, and the remaining plain values.
+Each state_dict is split into tensors, which are copied like parameters, and the rest, which is serialised.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ SEQUENCES: Final = (list, tuple)
 
 
 class Stateful(Protocol):
-    """An object that can be part of the state. Its ``state_dict`` holds plain values, and tensors or arrays
-    of fixed shapes."""
+    """The interface of an object that is saved with the training state. Its ``state_dict`` may hold numbers,
+    strings, containers, and tensors or arrays of fixed shapes."""
 
     def state_dict(self) -> Mapping[str, Any]: ...
 
@@ -38,7 +38,7 @@ class Stateful(Protocol):
 class StateObject:
     """Records what ``target``, a ``Stateful`` or a dict, held after the last update. Raises ConfigError.
 
-    values:  its plain values, packed
+    values:  its non-tensor values, serialised
     parts:   its tensors, which share memory with ``target`` where they can
     """
 
@@ -110,8 +110,8 @@ class StateObject:
         return ""
 
     def load(self, values: Any) -> None:
-        """Load the tensors in ``parts`` and the unpacked plain ``values`` into ``target``. Call it after a
-        fetched or restored state was written into those tensors."""
+        """Load the non-tensor ``values`` and the tensors in ``parts`` into the tracked object. Call it after
+        a catch-up or a checkpoint has overwritten those tensors."""
         tensors = {part.name: part.tensor for part in self.parts}
 
         def put(key: str, value: Any) -> Any:
@@ -150,7 +150,8 @@ class StateObject:
 
 
 def _mutables(value: Any, key: str) -> Iterator[tuple[str, Any]]:
-    """Yield the dicts, lists and arrays inside ``value``, and the tensors of which the state holds a copy."""
+    """Yield (path, object) for each nested dict, list, writable array and non-contiguous tensor in
+    ``value``."""
     if isinstance(value, dict):
         items = [(f"{key}.{name}", item) for name, item in value.items()]
     else:
@@ -174,8 +175,8 @@ def _shapes(tensors: Mapping[str, Tensor]) -> dict[str, str]:
 
 
 def _part(key: str, tensor: Tensor, seen: set[int]) -> Part:
-    """Describe ``tensor`` as a part of the state. It is copied if it shares memory with another part, because
-    the two may differ in a state that is installed later."""
+    """Return ``tensor`` with its name and checkpoint path. It is copied if it is not contiguous, or if it
+    aliases another state tensor (``seen``), because the two may differ in a state that is loaded later."""
     shard = local(tensor)
     if shard.data_ptr() in seen or not shard.is_contiguous():
         tensor = tensor.detach().clone(memory_format=torch.contiguous_format)

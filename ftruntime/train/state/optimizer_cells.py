@@ -1,7 +1,7 @@
-"""Lists everything in which optimizers can keep state, as *cells* that can be read and replaced.
+"""Reads and replaces every entry in which an optimizer can keep state. Such an entry is called a *cell*.
 
-A cell is one entry of an optimizer's ``state``, one entry of a parameter group, or one attribute. The numbers
-of a parameter group are no cells, because schedules set them and ``State`` stores them by name.
+A cell is one item of an optimizer's ``state`` or of a parameter group, or one attribute. A group's numeric
+hyperparameters are excluded, because schedules set them and ``State`` stores them by name.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Cell(NamedTuple):
 
 
 class Cells:
-    """Reads and writes the cells of ``optimizers``, as outlines: plain descriptions (``outlines.py``).
+    """Converts the state entries of ``optimizers`` to serialisable descriptions and back (``outlines.py``).
 
     names:   the names of all parameters, including tensors outside the model
     frozen:  the parameters that are never updated, whose state is left alone
@@ -53,7 +53,8 @@ class Cells:
         self.state_tables = len(optimizers.states)
 
     def tables(self) -> list[dict[Any, Any]]:
-        """Return the dicts that contain cells: states, then attributes, then parameter groups."""
+        """Return the dicts in which the optimizers keep state: ``state``, attributes, then parameter
+        groups."""
         groups = (group for one in self.holders if one in self._optimizers.all for group in one.param_groups)
         return [*self._optimizers.states, *map(vars, self.holders), *{id(g): g for g in groups}.values()]
 
@@ -92,10 +93,10 @@ class Cells:
         return name if cell.parameter >= 0 else f"the optimizer's {name} ({cell.table})"
 
     def read(self, number_of: Callable[[Cell, str, Tensor], int]) -> dict[Cell, Outline]:
-        """Return an outline (a description in plain values) of each optimizer entry. Raises ConfigError if
-        the optimizer's state holds an unsupported type.
+        """Return a serialisable description of each optimizer entry, with tensors replaced by their indices
+        from ``number_of``. Raises ConfigError if the optimizer's state holds an unsupported type.
 
-        An attribute with an object that was made later, such as a compiled function, is left out.
+        An attribute that holds an object created after setup, such as a compiled function, is left out.
         """
         found = {}
         for cell, value in self.items():

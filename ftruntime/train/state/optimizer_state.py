@@ -1,12 +1,12 @@
-"""Keeps the whole state of a script's optimizers in tensors and plain values of a fixed size.
+"""Keeps the state of a script's optimizers in a fixed set of tensors plus a serialised remainder.
 
-Each tensor that an optimizer will ever have gets a *slot* (``optimizer_trial``). Until the optimizer has made
-the tensor, the slot holds a placeholder from which the optimizer never steps. Everything else, such as step
-counts and which slots are in use, is in ``values``.
+Trial steps (``optimizer_trial``) find every tensor that an optimizer will create, and each gets a *slot*.
+Until the tensor exists, its slot holds a placeholder that no optimizer step uses. Everything else, such as
+step counts and which slots are in use, is serialised in ``values``.
 
-``values`` lists only the cells (``optimizer_cells``) that differ from their usual form in the trial steps, so
-it is a few bytes for torch's optimizers. It is empty in a job's initial state, and also in trained states of
-earlier releases. ``begin_update`` tells these two cases apart by the number of the next step.
+``values`` lists only the entries whose structure differs from that in the trial steps, so it is a few bytes
+for torch's optimizers. It is empty in a job's initial state, and also in trained states of earlier releases.
+``begin_update`` tells these two cases apart by the number of the next step.
 """
 
 from __future__ import annotations
@@ -164,8 +164,8 @@ class OptimizerState:
         self.values = b"" if self._undecided else self._packed(self._outlines)
 
     def _take(self, cell: Cell, path: str, tensor: Tensor) -> int:
-        """Store an optimizer's ``tensor`` in the slot reserved for it, and return the slot's index. The
-        tensor is copied if its memory layout differs from the slot's."""
+        """Track an optimizer's ``tensor`` at the index reserved for it in the training state, and return that
+        index. The tensor is copied if its memory layout is not the expected one."""
         number = self._numbers.get(slot_key(cell, path, tensor))
         if number is None:
             raise ConfigError(
@@ -198,10 +198,10 @@ class OptimizerState:
         return pack({VALUES_NAME: content}, VALUES_NAME)
 
     def load(self, values: Any, numbers: Sequence[Options]) -> None:
-        """Put the slots' tensors into the optimizers, after an installed state has overwritten them.
+        """Rebuild the optimizers' state after a catch-up or a checkpoint has overwritten its tensors.
 
-        values:   the unpacked ``values`` of that state, or None if it has none
-        numbers:  the options of each of its parameter groups
+        values:   the deserialised non-tensor state of the optimizers, or None if there is none
+        numbers:  the hyperparameters of each parameter group
         """
         absent, unusual = ([], []) if values is None else values[VALUES_NAME]
         gone = {Cell(*cell) for cell in absent}
@@ -238,8 +238,8 @@ class OptimizerState:
         return resets
 
     def release_placeholders(self, being_copied: bool) -> None:
-        """Free the placeholders of parameters that are about to get their first step, so that the device
-        never holds the state twice. If the state is ``being_copied``, they stay until ``commit``."""
+        """Free the placeholder tensors for optimizer state that the next step will create, so that the device
+        never holds both. If the state is ``being_copied``, they stay until ``commit``."""
         if len(self._used) == len(self._slots) or self._on_host:
             return
         for number, slot in enumerate(self._slots):

@@ -1,9 +1,8 @@
-"""Learns which tensors optimizers will create, from trial steps that are then undone.
+"""Finds out which tensors optimizers will create, by running trial steps and then undoing them.
 
-Replicas exchange a state of fixed size, so they must know it before the first update. Nothing that a trial
-computes is kept: the optimizers initialise themselves again in their first real step. A *cell* is one entry
-of an optimizer (``optimizer_cells``). Its *outline* describes it in plain values, and refers by number to
-tensors of the state and to *constants*, which every process has for itself (``outlines``).
+Replicas exchange a state of fixed size, so they must know it before the first update. Nothing from a trial is
+kept: the optimizers initialise themselves again in their first real step. In this file, a *cell* is one entry
+of an optimizer (``optimizer_cells``), and an *outline* is its serialisable description (``outlines``).
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ MORE_STEPS: Final = 8  # for optimizers outside torch; Lookahead makes its slow 
 
 
 class Slot:
-    """Room in the state for one tensor of an optimizer, found at ``path`` inside ``cell``.
+    """Reserves room in the training state for the tensor at ``path`` inside the optimizer entry ``cell``.
 
     tensor:  the optimizer's tensor, or a placeholder while the optimizer has none; None during a first step
     """
@@ -47,7 +46,7 @@ class Slot:
 
 
 def slot_key(cell: Cell, path: str, tensor: Tensor) -> tuple[Any, ...]:
-    """Return what identifies the slot of ``tensor``. Each shape at one path has a slot of its own."""
+    """Return a key that identifies an optimizer's ``tensor`` by its entry, path, shape and dtype."""
     return cell, path, *((inner.shape, inner.dtype) for _, inner in inner_tensors(tensor))
 
 
@@ -70,14 +69,13 @@ def layout_of(tensor: Tensor) -> list[list[int]]:
 
 
 class Trial:
-    """Steps ``optimizers`` on made-up gradients of ``updated``, and undoes it. Raises ConfigError.
+    """Discovers what state ``optimizers`` create, by stepping them on dummy gradients of ``updated`` and
+    undoing the steps. Raises ConfigError.
 
-    slots:             one for each tensor that the optimizers had or have made; ``numbers`` maps a
-                       ``slot_key`` to the index of its slot
-    layouts:           the result of ``layout_of`` for each slot's tensor
-    initial:           the outlines of the cells as the script made them
-    last:              their outlines after the last trial step
-    usual:             the outlines of the parameters' states that were the same dict of tensors in every step
+    slots:             one record for each optimizer tensor; ``numbers`` maps a ``slot_key`` to its index
+    layouts:           the order of each such tensor's dimensions in memory
+    initial, last:     descriptions of the optimizers' entries before the first step and after the last
+    usual:             descriptions of the parameters' states that had the same tensors in every step
     only_tensors:      whether ``usual`` covers the states of all parameters
     added:             for each parameter group, the numeric options that the first step has added to it
     has_own_counters:  whether a step changes something that belongs to no parameter
@@ -177,8 +175,8 @@ class Trial:
                 )
 
     def _read(self, seen: Callable[[int, Tensor], object]) -> dict[Cell, Outline]:
-        """Return an outline (a description in plain values) of each optimizer entry, and reserve a slot for
-        each new tensor. ``seen(slot_index, tensor)`` is called for every tensor that is found."""
+        """Return a serialisable description of each optimizer entry, and reserve room in the training state
+        for each new tensor. ``seen(index, tensor)`` is called for every tensor that is found."""
         first: dict[tuple[Any, ...], int] = {}
         tensors = list(self._updated)
 

@@ -200,8 +200,8 @@ def fused_on_shards() -> Iterator[None]:
 
 
 def _step_leanly(optimizer: optim.Optimizer) -> None:
-    """Take one step, in about ``LEAN_PARTS`` parts. On a GPU, torch's default kernels would make temporary
-    tensors for all parameters at once. Short lists also keep DTensor's first step short."""
+    """Step the optimizer on about ``LEAN_PARTS`` subsets of the parameters in turn. This saves memory, as
+    foreach kernels make temporaries for all parameters at once, and it shortens DTensor's first step."""
     groups = optimizer.param_groups
     on_gpu = any(not param.is_cpu for group in groups for param in group["params"][:1])
     if not any(_takes_lists(group, on_gpu) for group in groups):

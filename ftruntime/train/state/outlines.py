@@ -1,8 +1,8 @@
-"""Describes nested Python values by *outlines*: plain values in which numbers stand for tensors and objects.
+"""Converts nested Python values to a serialisable form, an *outline*, with indices in place of tensors.
 
-An outline is a plain value, or a list that begins with one of the tags below. Tensors are numbered by the
-caller. Parameters, types, functions and other things that every process has for itself are *constants*, which
-all processes must register in the same order.
+An outline is a scalar, a string, or a list that begins with a type tag. The caller numbers the tensors.
+Objects that every process creates itself, such as parameters, types and functions, are called *constants*.
+They are also stored as indices, so all processes must register them in the same order.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ TensorNumber: TypeAlias = Callable[[str, Tensor], int]
 
 
 class NoOutline(Exception):
-    """A value is neither plain, nor a tensor, nor a constant. The arguments are its path and the value."""
+    """Raised for a value that cannot be serialised. The arguments are its path and the value."""
 
 
 class Outliner:
-    """Converts values to outlines and back.
+    """Converts nested Python values to serialisable descriptions (outlines) and back.
 
-    accepts:  decides whether an unknown value becomes a constant
+    accepts:  decides whether an unknown object is added to ``constants`` and described by its index there
     """
 
     def __init__(self) -> None:
@@ -45,12 +45,14 @@ class Outliner:
         self._labels: dict[int, str] = {}  # of parameters, by their id()
 
     def add_parameter(self, param: Tensor, name: str) -> None:
-        """Register a parameter as a constant, so that dicts may be keyed by it or by its ``id()``."""
+        """Register ``param``, so that references to it or to its ``id()``, as in dict keys, can be
+        serialised."""
         self._labels[id(param)] = name
         self._add(id(param), param)
 
     def forget(self, tensor: Tensor) -> None:
-        """Stop treating ``tensor`` as a constant."""
+        """Unregister ``tensor`` from ``constants``, so that it is serialised as changing state from now
+        on."""
         self.constants[self._numbers.pop(id(tensor))] = None
 
     def _add(self, key: Hashable, value: Any) -> int:
@@ -70,7 +72,8 @@ class Outliner:
         return self._labels.get(key if type(key) is int else id(key)) or str(key)
 
     def outline(self, value: Any, path: str, number_of: TensorNumber) -> Outline:
-        """Return the outline of ``value``. ``number_of`` gets each tensor with its path. Raises NoOutline."""
+        """Return ``value`` in serialisable form, each tensor as ``number_of(path, tensor)``. Raises
+        NoOutline."""
         kind = type(value)
         if kind in PLAIN:
             return [ADDRESS, self._numbers[value]] if kind is int and value in self._labels else value

@@ -16,8 +16,8 @@ def give(params: Sequence[nn.Parameter], grads: Sequence[Tensor | None]) -> None
 
 
 class OverlappedStep:
-    """Steps ``optimizer`` on one bucket after the other. ``views`` numbers the tensors of the state that each
-    bucket's step changes. First ``free`` is called with each number, to wait until that tensor is copied."""
+    """Steps ``optimizer`` bucket by bucket while a snapshot of the state is being copied. ``views`` has the
+    indices of the state tensors that each bucket changes, and ``free(index)`` waits until one is copied."""
 
     def __init__(
         self,

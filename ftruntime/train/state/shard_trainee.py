@@ -15,7 +15,8 @@ from .trainee import ALL_VIEWS, TorchTrainee
 
 
 class ShardTrainee(TorchTrainee):
-    """A trainee whose update is the function ``apply``. ``Job`` documents that and ``refresh``."""
+    """A trainee that calls a framework's ``apply`` to update its shards, and ``refresh`` after loading
+    state."""
 
     _coming: Update
 

@@ -23,7 +23,7 @@ HEAD: Final = 4  # float32 elements before the metrics, which have two each, and
 
 
 class Totals(NamedTuple):
-    """The sums of one step over all replicas."""
+    """Holds one step's loss, loss weight, sample counts and metrics, each summed over all replicas."""
 
     loss: float
     weight: float
@@ -50,10 +50,10 @@ class Tally:
 
 
 class TotalsFormat:
-    """Writes and reads the totals of a model with ``buffers``, and of the metrics and losses with ``names``.
+    """Packs a step's loss, counts, metrics (``names``) and ``buffers`` changes into a bucket, and unpacks it.
 
-    ``bucket_bytes`` has the size of one bucket. If that would exceed ``EXACT_BYTES``, above which a bucket
-    may be rounded for the network, the changes of buffers get a second one.
+    ``bucket_bytes`` has the bucket's size. Buckets above ``EXACT_BYTES`` may be sent in lower precision, so
+    the buffer changes get a second bucket if the first would exceed that.
     """
 
     def __init__(self, buffers: Buffers, names: Sequence[str] = ()) -> None:
@@ -68,7 +68,8 @@ class TotalsFormat:
         self.bucket_bytes = sizes if sum(sizes) > EXACT_BYTES else [sum(sizes)]
 
     def write(self, blocks: Sequence[Tensor], tally: Tally, layout: ReplicaLayout) -> None:
-        """Fill ``blocks`` with the sums over the replica. All of its ranks call this together."""
+        """Sum loss, counts, metrics and buffer changes over the replica into ``blocks``. All its ranks call
+        it."""
         bucket = blocks[0].new_zeros(self._head + self.buffers.elements, dtype=torch.float32)
         # ``fill_``, because assigning a number would copy it from the host, which waits for the device.
         if layout.counts_loss:
@@ -94,8 +95,8 @@ class TotalsFormat:
         return first[: 4 * self._head].view(torch.float32)
 
     def read(self, blocks: Sequence[Tensor], head: Tensor | None = None) -> tuple[Totals, Tensor]:
-        """Return the totals and the changes of buffers from the summed buckets. This waits for the device,
-        unless ``head`` is a copy of ``head_of`` on the host."""
+        """Unpack the summed loss, counts and metrics, and the buffer changes, from ``blocks``. This waits for
+        the device, unless ``head`` is a host copy of the result of ``head_of``."""
         bucket = torch.cat(list(blocks)).view(torch.float32)
         loss, weight, samples, damaged, *pairs = (self.head_of(blocks[0]) if head is None else head).tolist()
         sums = dict(zip(self.names, pairs[::2], strict=True))

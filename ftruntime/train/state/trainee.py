@@ -46,15 +46,14 @@ ALL_VIEWS = -1  # has no turn, so it is free when the whole copy is made
 class TorchTrainee:
     """Updates ``model`` with ``optimizer`` from summed gradients. ``Trainer`` documents the arguments.
 
-    It knows nothing of the loop that computes the gradients. Raises ConfigError for what cannot be trained.
+    It is independent of the loop that computes the gradients. Raises ConfigError for what cannot be trained.
 
-    totals:          the format of the buckets that follow the gradients; without it buffers are no state
-    params:          the trained parameters, in the order of the buckets
-    address:         replica and position of this rank
-    fixed_replicas:  if not 0, the weight is scaled as if this many replicas had contributed
-    norm_of_buckets: returns this rank's share of the squared norm of the model's buckets
-    on_contributed:  called with a step that has this replica's gradients, and the metrics that it has values
-                     for
+    totals:           packs loss, metrics and buffer changes into buckets; if None, buffers are not tracked
+    params:           the trained parameters, in the order of the buckets
+    address:          replica and position of this rank
+    fixed_replicas:   if not 0, gradients are averaged as if this many replicas had contributed
+    norm_of_buckets:  returns this rank's share of the squared norm of the model's buckets
+    on_contributed:   called with the step and its metric names when an update has this replica's gradients
     """
 
     dtype = "float32"
@@ -142,7 +141,8 @@ class TorchTrainee:
         return [local(part.tensor) for part in self.content.parts]
 
     def state(self) -> list[Any]:
-        """Return the views of the state (``State.views``), or of its copy while it is frozen."""
+        """Return the training state as byte buffers. Between ``freeze`` and ``thaw``, return those of its
+        copy."""
         if (frozen := self._frozen) is not None:
             return frozen.views
         if self._offload is not None:
@@ -171,7 +171,8 @@ class TorchTrainee:
 
     @property
     def more_bucket_bytes(self) -> list[int]:
-        """The sizes of the buckets that follow the model's: those of further losses, then the totals."""
+        """The sizes of the extra buckets: gradients of overlapping named losses, then loss and metric
+        sums."""
         return [
             *(self.losses.bucket_bytes if self.losses else ()),
             *(self._totals.bucket_bytes if self._totals else ()),
@@ -193,8 +194,8 @@ class TorchTrainee:
         self._ahead = (weakref.ref(sums[-1]), head, firsts)
 
     def _read_ahead(self, sums: Sequence[Any]) -> tuple[Tensor | None, Tensor | None]:
-        """Return what ``_begin_to_read`` has copied from ``sums``: the totals and each gradient's first
-        element. Both are None if it last ran on other sums, as it may at a replica that catches up."""
+        """Return the prefetched host copies of the loss totals and of each gradient's first element. Both are
+        None if ``_begin_to_read`` last ran on other buckets than ``sums``, as it may during a catch-up."""
         ahead = self._ahead
         return ahead[1:] if ahead is not None and ahead[0]() is sums[-1] else (None, None)
 
@@ -204,7 +205,8 @@ class TorchTrainee:
         return self._totals.read(blocks, self._read_ahead(sums)[0])
 
     def _combined(self, sums: Sequence[Any]) -> Sequence[Any]:
-        """Return the model's buckets. Named losses are each divided by their weight, and added up."""
+        """Return the gradient buckets. With named losses, divide each one's gradients by its weight and add
+        up."""
         if self.losses is None:
             return sums
         buckets = self.losses.combine(list(map(self.place.tensor, sums)), self._read_totals(sums)[0].weights)
@@ -220,7 +222,8 @@ class TorchTrainee:
 
     @record_function("fthsdp.install")
     def installed(self) -> None:
-        """Load a state that was written into the views into optimizers, buffers, schedulers and objects."""
+        """Reload optimizers, buffers, schedulers and script objects after the state's bytes were
+        overwritten."""
         if self._offload is not None:
             self._offload.forget()
         self.content.installed()
@@ -231,12 +234,14 @@ class TorchTrainee:
 
     @record_function("fthsdp.apply")
     def apply(self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float]) -> None:
-        """Apply one update from ``sums``. If the norm is not finite, every rank skips the optimizer."""
+        """Update the model from the summed gradients ``sums``. A non-finite norm skips the optimizer
+        everywhere."""
         self._update(sums, plan, scalars, (self._offload or self.optimizers).step, _nothing_is_copied)
 
     def turns(self) -> list[int]:
-        """Return the order in which a snapshot should copy the views of the state, which is that in which an
-        update changes them. The plain values change last, but are small and go first."""
+        """Return the indices of the state's byte buffers in the order in which a snapshot should copy them:
+        that in which an update changes them. The non-tensor values change last, but are small and go first.
+        """
         return [self._values_view, *self._other_views, *(view for views in self._views for view in views)]
 
     @record_function("fthsdp.apply")
@@ -316,7 +321,8 @@ class TorchTrainee:
         self.updating = False
 
     def _check_outside(self) -> None:
-        """Refuse an optimizer whose tensors are all outside the model and were given no gradients."""
+        """Raise ConfigError if the optimizer has trainable tensors outside the model and none has a
+        gradient."""
         if self.optimizers.all == self.optimizers.given:
             unused = [name for tensor, name in self.outside.items() if tensor.grad is None]
             if len(unused) == len(self.outside) and any(tensor.requires_grad for tensor in self.outside):
@@ -384,11 +390,12 @@ class TorchTrainee:
             set_options(group, {"lr": rate})
 
     def warm_up(self) -> None:
-        """Do nothing, because the optimizer and the body have both run before this process joined."""
+        """Do nothing: the optimizer and the training loop were warmed up before this process joined the
+        job."""
 
 
 def _nothing_is_copied(view: int) -> None:
-    """Do nothing. This is the ``free`` of an update during which no snapshot is being copied."""
+    """Return at once. It replaces the wait for a tensor's snapshot copy when no snapshot is being taken."""
 
 
 def _schedulers(given: Any, hooks: UpdateHooks) -> list[Any]:

@@ -1,8 +1,8 @@
 """Presents everything that training changes at one rank as bytes of a fixed size and order (design 3.1).
 
-The order is: parameters, tensors of the optimizers, buffers, tensors of the script's objects, and one block
-of plain values. That block has the numbers of the parameter groups, the rest of each object's state_dict, and
-after the first update the optimizers' own numbers and what the script may ask about the last update.
+The order is: parameters, optimizer tensors, buffers, tensors of the script's objects, and one block of
+serialised non-tensor ("plain") values. That block has the parameter groups' hyperparameters, the rest of each
+object's state_dict and, after the first update, the optimizers' counters and the last update's statistics.
 """
 
 from __future__ import annotations
@@ -33,15 +33,16 @@ VALUES_BYTES: Final = 64 << 10
 
 
 class State:
-    """Holds the state of one rank. Raises ConfigError.
+    """Holds one rank's parameters, optimizer state, buffers and script objects. Raises ConfigError.
 
-    Only ``commit`` and ``installed`` change it, so other threads may read it during a step's body.
+    Only ``commit`` and ``installed`` change it, so other threads may read it while gradients are computed.
 
     trained:       the parameters that get gradients, in the order of the buckets
     outside:       names of the tensors outside the model that the optimizers update
     objects:       schedulers and the script's own objects, with their names
-    values_bytes:  room for plain values; by default 64 KiB, or four times their first size if that is more
-    last_update:   plain values that describe the update which led to this state, or None
+    values_bytes:  room for non-tensor values; by default 64 KiB, or at least four times their initial size if
+                   they exceed that
+    last_update:   the statistics (loss, norm and so on) of the update that led to this state, or None
     """
 
     def __init__(
@@ -84,8 +85,8 @@ class State:
         return found + [None] * (len(self.parts) - len(found))
 
     def views(self) -> list[Any]:
-        """Return the memory of each non-empty tensor, then of the plain values: memoryviews on the host, and
-        byte tensors on a device."""
+        """Return the memory of each non-empty tensor, then of the serialised non-tensor values: memoryviews
+        on the host, and byte tensors on a device."""
         flat = [bytes_of(part.tensor) for part in self.parts if local(part.tensor).numel()]
         return [
             *(part.numpy().data if part.device.type == "cpu" else part for part in flat),
@@ -97,7 +98,8 @@ class State:
         return [part.name for part in self.parts if local(part.tensor).numel()] + [VALUES]
 
     def value_parts(self) -> dict[str, bytes]:
-        """Return the plain values in small parts, so that a comparison can name the one that differs."""
+        """Return the serialised non-tensor state by name, with one entry for each hyperparameter and stateful
+        object, so that a comparison of replicas can report which entry differs."""
         found = {
             f"{key} of parameter group {index}": pack(value, key)
             for index, group in enumerate(self._numbers)
@@ -150,7 +152,8 @@ class State:
         self._versions = [part.tensor._version for part in self._params]
 
     def installed(self) -> None:
-        """Load the bytes of ``views``, which were overwritten, into optimizers, buffers and objects."""
+        """Reload optimizers, buffers and script objects after a catch-up or restore has overwritten the
+        state."""
         numbers, *states = _unpacked(self.values)
         self.last_update = states.pop()[LAST_UPDATE] if states and _has(states[-1], LAST_UPDATE) else None
         of_optimizer = states.pop() if states and _has(states[-1], VALUES_NAME) else None
@@ -171,7 +174,8 @@ class State:
         self._used = used_bytes(self.values)
 
     def accept_writes(self) -> None:
-        """Stop counting past writes to tensors as changes. The caller verifies that the content is intact."""
+        """Record the tensors' versions, so ``changed`` ignores past writes. The caller verifies their
+        content."""
         self._follow_objects()
 
     def changed(self, tensors_too: bool = True) -> tuple[str, str] | None:
@@ -199,7 +203,8 @@ class State:
 
 
 def _parts_of(name: str, param: Tensor) -> list[Part]:
-    """Return the parts of a parameter. A quantised one has several, and each rank stores its own."""
+    """Return a parameter's tensors with their checkpoint paths. A quantised one has several, stored per
+    rank."""
     return [
         Part(name + suffix, (PER_RANK, "model", name + suffix) if suffix else ("model", name), tensor)
         for suffix, tensor in parameter_tensors(param)
@@ -207,7 +212,7 @@ def _parts_of(name: str, param: Tensor) -> list[Part]:
 
 
 def used_bytes(values: Bytes) -> int:
-    """Return how many bytes of a block of plain values are in use."""
+    """Return how many bytes of the length-prefixed buffer ``values`` are in use, including the prefix."""
     return 4 + int.from_bytes(values[:4].tobytes(), "little")
 
 
