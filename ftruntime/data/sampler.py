@@ -16,10 +16,10 @@ from .source import SampleId, sample_ids
 
 
 class LedgerSampler:
-    """Turns the ranges of a plan into sample ids, for the state that this replica holds.
+    """Turns a plan's sample ranges into sample ids, and tracks this replica's position in the data.
 
-    ``ledger`` is the complete position: the cursor of each stream in the held state. Taking
-    samples does not move it, because a round may be closed and tried again. Only ``follow`` does.
+    ``ledger`` is that position: one cursor for each data stream. Taking samples does not move it, because a
+    round may be closed and tried again. Only ``follow`` does.
 
     replicas, samples_per_step, max_stream_lag: as in the job's configuration; used by ``guess``.
     """
@@ -54,7 +54,7 @@ class LedgerSampler:
 
     @property
     def ledger(self) -> Ledger:
-        """The cursor of each stream: samples 0 .. cursor-1 are in the held state."""
+        """The cursor of each data stream: this replica's state was trained on samples 0 .. cursor-1."""
         return self._ledger
 
     def take(self, ranges: Sequence[SampleRange]) -> tuple[SampleId, ...]:
@@ -101,7 +101,7 @@ class LedgerSampler:
             ledger = advance(ledger, dealt)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the position in the data, as plain values that JSON can carry."""
+        """Return the position in the data as a JSON-serialisable dict."""
         return {"ledger": list(self._ledger)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

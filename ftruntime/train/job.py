@@ -1,4 +1,4 @@
-"""Runs one rank of a job for a framework that owns its gradients and its optimizer (docs/adapters.md).
+"""Runs one rank of a job for a framework that computes its own gradients and updates (docs/adapters.md).
 
     job = Job(shards, optimizer, loader, apply=update_the_model)
     for step in job.steps(until=1000):
@@ -73,7 +73,7 @@ class Inspected(NamedTuple):
 
 
 class Job:
-    """Trains the shards of one rank from gradients that the script hands in. Raises ConfigError.
+    """Trains one rank's parameter shards from gradients that the script submits. Raises ConfigError.
 
     All ranks of a replica construct it together. ``Trainer`` documents the arguments that are not listed. The
     attribute ``me`` has the rank's ``replica`` and ``position``, and ``layout`` has its pipeline ``stage``.
@@ -284,7 +284,7 @@ class Job:
 
     @property
     def step(self) -> int:
-        """The number of updates that the state contains."""
+        """The number of optimizer updates applied to this rank's training state so far."""
         end = self._process.phase.end
         return self.driver.device.state.step if end is None else end.step
 
@@ -322,7 +322,7 @@ class Job:
 
     @property
     def in_main_replica(self) -> bool:
-        """Whether the main rank is in this replica, for an export that needs all of its ranks.
+        """Whether this replica should export the model, for an export that needs all of its ranks.
 
         All ranks of the replica must read it together.
         """

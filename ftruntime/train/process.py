@@ -1,6 +1,6 @@
 """Makes a Trainer's process a member of the job: builds its configuration, initial state and driver.
 
-The class here runs one position. ``shrink`` has subclasses for replicas that may shrink or have shrunk.
+``RankProcess`` runs one rank. ``shrink`` has subclasses for replicas that can continue with fewer GPUs.
 """
 
 from __future__ import annotations

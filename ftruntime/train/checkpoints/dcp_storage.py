@@ -151,7 +151,7 @@ class TorchShelf:
         return content_of(self._names, state, self._position)
 
     def _contents(self, state: Bytes) -> dict[int, dict[str, Any]]:
-        """Return, by position, the state_dicts that this process writes, each with an index of its own."""
+        """Return the state_dicts that this process writes to a checkpoint, keyed by rank position."""
         return {self._position: self._content(state)}
 
     def _save(self, folder: Path, state: Bytes, name: str) -> None:

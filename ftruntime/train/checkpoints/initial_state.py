@@ -1,14 +1,12 @@
 """Gives all replicas the initial state of the first one, so that a script needs no seed.
 
-A job keeps its initial state as a checkpoint anyway. The first replica that has written one claims it for the
-job, and the others load it unless they already hold the same state. The folder of checkpoints contains:
+The first replica to checkpoint its initial state names that checkpoint in ``starts/KEY/N/claim.json``, in the
+folder of checkpoints. The others load it unless they already hold the same state. KEY is a hash of the job's
+name, id, token, shape, origin and phase.
 
-    starts/KEY/N/claim.json    names that checkpoint; KEY hashes name, id, token, shape, origin and phase
-    starts/KEY/N/REPLICA-LIFE  marks each process start that has used the claim
-
-A job never uses a life number twice. A process that finds its own mark therefore belongs to a new job, and
-continues with N + 1. Safety does not depend on any of this, because the store admits only replicas with equal
-states.
+Each start also creates a marker file ``starts/KEY/N/REPLICA-LIFE``. A job never uses a life number twice, so
+a process that finds its own marker belongs to a new job, and continues with N + 1. Safety does not depend on
+any of this, because the store admits only replicas with equal states.
 """
 
 from __future__ import annotations

@@ -37,8 +37,8 @@ warnings.filterwarnings("ignore", "torch.distributed is (disabled|unavailable|un
 class CheckpointReader:
     """Reads the checkpoint at ``path``, which ``ranks`` ranks have written. Its methods raise BadCheckpoint.
 
-    It keeps one stored index in memory at a time, and needs no other rank. If the head lists the checkpoint
-    (``is_listed``), files that were written under another checkpoint's name are refused.
+    It keeps one metadata file in memory at a time, and needs no other rank. If the head lists the checkpoint
+    (``is_listed``), it also verifies that the files were written under this checkpoint's name.
     """
 
     def __init__(self, path: Path, is_listed: bool = False) -> None:
@@ -72,8 +72,8 @@ class CheckpointReader:
         return map(self.index, ranks if self._format.indexes else [0])
 
     def fill(self, tensors: Mapping[str, Tensor], near: int) -> None:
-        """Read the stored values of ``tensors`` into them, by their flattened keys. The search for shards
-        begins in the index of the stored rank ``near``. Per-rank tensors are looked for only there."""
+        """Load ``tensors`` in place from the checkpoint, by their flattened keys. The search for shards
+        begins in the metadata that rank ``near`` wrote. Per-rank tensors are looked for only there."""
         search = ShardSearch(tensors)
         search.take(self.index(near), near)
         if self._format.indexes and not any(map(is_of_one_rank, search.missing)):
@@ -101,8 +101,8 @@ class CheckpointReader:
             read_pieces(self._folder, pieces)
 
     def _likely(self, search: ShardSearch, near: int) -> Iterator[int]:
-        """Yield the ranks whose indexes to read next, until ``search`` is complete: first those that the
-        stored layout names, and then all others, the nearest first."""
+        """Yield the ranks whose checkpoint metadata to search next for missing shards: first those that
+        should hold them according to the saved sharding, then all others by distance from ``near``."""
         if search.missing and self._format.has_layout:
             yield from search.holders(msgspec.json.decode(self._content(LAYOUT, 0), type=list[Stage]))
         for distance in range(1, self.ranks):

@@ -53,8 +53,8 @@ MAX_STREAMS: Final = 8
 
 
 class Blocks(NamedTuple):
-    """What the index adds to torch's entry for an item. It is stored as a plain tuple, so that loading the
-    index does not need this package.
+    """Holds the block checksums and data offset that are added to torch's metadata for one checkpoint item.
+    It is stored as a plain tuple, so that loading the metadata does not need this package.
 
     sums:      the checksums of the item's blocks, one after another
     elements:  the offset in the item at which the tensor's elements lie in order; 0 if that is not known

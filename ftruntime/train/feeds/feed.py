@@ -26,12 +26,12 @@ from .ramp import Ramp
 class Batch(NamedTuple):
     """The input of one forward pass.
 
-    content:  the collated batch, as the script sees it
-    samples:  the number of samples. 0 marks a filler, which must not be trained on and only keeps this
-              rank's collectives in step with the others
-    epoch:    the epoch of the first sample, counted from 0
-    damaged:  the samples that were skipped because they could not be read
-    repeated: if several steps train this batch, the number of its first sample, which then seeds it
+    content:   the collated batch, as the script sees it
+    samples:   the number of samples. 0 marks a dummy batch (*filler*), which must not be trained on and only
+               keeps this rank's collectives matched with the other ranks'
+    epoch:     the epoch of the first sample, counted from 0
+    damaged:   the samples that were skipped because they could not be read
+    repeated:  if several steps train this batch, its first sample's number, used as their common random seed
     """
 
     content: Any

@@ -54,8 +54,8 @@ class IteratedFeed(Feed):
         self._readers: dict[int, ShardReader] = {}  # by stream, the least recently used first
 
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:
-        """Set one stream for each replica, unless the script chose a number. The hash of the first batch of
-        shard 0 identifies the data."""
+        """Return ``config`` with one data stream for each replica, unless the script chose a number. A hash
+        of the first batch is added, so that replicas with different data cannot join."""
         config = replace(super().configure(config, ranks), streams=config.streams or config.replicas)
         self._shards = config.streams * ranks
         saved = self.state.values

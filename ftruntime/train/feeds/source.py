@@ -60,7 +60,7 @@ class SourceFeed(Feed):
             return 0
 
     def sample(self, position: int) -> dict[str, str]:
-        """Hash samples at growing distances in the first stream, which every job has."""
+        """Hash samples 0, 1, 3, 7, ... of stream 0 to identify the data. Only ``position`` 0 reads them."""
         indices = [] if position else [2**power - 1 for power in range(_AUDITED)]
         found = sampled(partial(self._source.tokens, 0), indices)
         return {f"sample {index} of stream 0": digest for index, digest in found.items()}

@@ -28,8 +28,8 @@ from .step import Step
 
 
 class Body:
-    """Prepares and completes each run of the body of the script's training loop. ``model`` is the module that
-    the body runs, and ``groups`` are its gradient buckets."""
+    """Loads the batches before each iteration of the script's training loop, and collects the gradients after
+    it. ``model`` is the module that the loop runs, and ``groups`` are its gradient buckets."""
 
     def __init__(self, trainee: TorchTrainee, layout: ReplicaLayout, feed: Feed, form: LoopForm) -> None:
         self._trainee = trainee
@@ -141,7 +141,7 @@ class Body:
         self.gradients.reshard()
 
     def complete(self, work: Work, step: Step) -> None:
-        """Check what the body has done, and hand the remaining buckets to the driver. Raises ConfigError."""
+        """Validate the finished step, and pass its remaining buckets to the driver. Raises ConfigError."""
         place = self._trainee.place
         self._form.check(step)
         if self._waits is not None:

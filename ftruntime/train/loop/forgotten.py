@@ -268,7 +268,8 @@ class _Flow:
 
 
 class _Followed(Tensor):
-    """Marks a tensor that ``flow`` tracks, or one computed from it. Its operations go through ``flow``."""
+    """A tensor subclass that reports its operations to ``flow``, to trace whether its values reach the
+    loss."""
 
     flow: ClassVar[_Flow]
 

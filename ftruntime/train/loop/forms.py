@@ -75,7 +75,7 @@ class LoopForm(Protocol):
 
 
 class DataForm:
-    """The usual loop form, in which the script reports each loss with its weight."""
+    """Supports the usual training loop, which reports each loss with its weight, as by ``step.backward``."""
 
     adopts_state = True
     collector: type[SubmittedGradients] = Gradients
@@ -121,7 +121,7 @@ class DataForm:
 
 
 class SubmittedForm(DataForm):
-    """The loop form of a ``Job``, whose script calls ``step.record`` and ``step.submit``."""
+    """Supports the training loop of a ``Job``, which calls ``step.record`` and ``step.submit``."""
 
     collector = SubmittedGradients
 

@@ -38,10 +38,10 @@ from .submitted import SubmittedGradients
 
 
 class Gradients(SubmittedGradients):
-    """Runs backward passes and fills the buckets. All ranks of the replica use it together.
+    """Runs backward passes and fills the gradient buckets. All ranks of the replica use it together.
 
-    The constructor checks ``model`` against ``layout`` (ConfigError), and makes the copies of each parameter
-    equal. The gradients of named ``losses`` are collected after each pass, inside ``around_named_pass``.
+    The constructor checks ``model`` against ``layout`` (ConfigError), and broadcasts replicated parameters.
+    With several named ``losses``, gradients are collected after each pass, inside ``around_named_pass``.
     """
 
     def __init__(
@@ -298,8 +298,8 @@ class Gradients(SubmittedGradients):
         self._being_read = {}
 
     def so_far(self) -> list[tuple[Tensor, Tensor, Number]] | None:
-        """Return this rank's gradients so far, as (parameter, elements, factor). Elements x factor, summed
-        over all ranks, is what the buckets would give if the step ended now. Returns None while FSDP holds
+        """Return this rank's accumulated gradients as (parameter, flat gradient, scale). Scaled and summed
+        over all ranks, they equal the buckets' sum if the step ended now. Returns None while FSDP holds
         unreduced gradients."""
         work = self._work
         assert work is not None

@@ -140,10 +140,10 @@ class Microbatches(NamedTuple):
 
 
 class WeightedStep(Step):
-    """A step whose body reports each loss with its weight.
+    """A step in which the script reports each loss with its weight, such as its number of tokens.
 
-    tally:            the sums of what the body has reported
-    checks_division:  whether a loss that is divided by the number of microbatches is refused
+    tally:            the running sums of the reported losses, weights and metrics
+    checks_division:  whether to raise ConfigError for a loss that is divided by the number of microbatches
     metric_names:     the names of the metrics and losses that the Trainer was given
     """
 

@@ -88,8 +88,8 @@ def _confirmed(store: Store, rank: int, prefix: str) -> bool:
 
 
 def counted(me: Environment, job: str, variables: Mapping[str, str] = os.environ) -> Environment:
-    """Return ``me`` with a life number that no earlier process of its replica has had, the same at all of its
-    ranks.
+    """Return ``me`` with ``life`` set to a restart number that this replica has not used before. All of its
+    ranks get the same number.
 
     Waits for the job's store, unless FTHSDP_LIFE is set. Raises ConfigError if the replica runs already.
     """

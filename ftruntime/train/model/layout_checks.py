@@ -1,4 +1,4 @@
-"""Refuses models whose parallelism does not fit the replica's mesh: they would get wrong gradients."""
+"""Raises ConfigError if a model's parallelism does not fit the mesh, which would give wrong gradients."""
 
 from __future__ import annotations
 

@@ -151,8 +151,8 @@ class Resumption:
     # -- what is there -------------------------------------------------------------------------
 
     def _find(self) -> Found:
-        """Return what is known of the job. If it seems to be running with other settings than this process's,
-        wait until a leader answers or the leases end, because a lease can outlive its process."""
+        """Read the job's status from the store. If it seems to be running with different settings, wait until
+        a leader answers or the leases expire, because a lease can outlive its process."""
         me = self._me
         told = False
         while True:

@@ -132,9 +132,9 @@ class ScriptProgram:
     def refuse_other_data(
         self, of_job: Program, of_replicas: Mapping[int, Program], is_running: bool
     ) -> None:
-        """Raise ConfigError if a sample differs from the job's. If the job ``is_running``, the replica may be
-        restarted after this error, because perhaps only this host's copy of the data differs. ``of_replicas``
-        has the program of each replica's last life."""
+        """Raise ConfigError if this script's sample hashes differ from the job's. If the job ``is_running``,
+        the error allows a restart, because only this host's copy of the data may be wrong. ``of_replicas``
+        has the hashes that each replica last published."""
         data = of_job.data
         if self.own.own_data and of_replicas:
             # The script may augment differently in each replica, unless two have shown that it does not.

@@ -59,9 +59,9 @@ class ScriptSettings:
         self.values = of_replica(given | _sampled_rates(trainee, schedule) | _in_state(trainee))
 
     def before_edit(self, trained: bool) -> dict[str, str]:
-        """Infer the settings of an earlier run that did not record them from its newly loaded state.
+        """Infer an earlier run's hyperparameters from its loaded checkpoint, if it did not record them.
 
-        If that state is ``trained``, only the options that no schedule changes are taken from it.
+        If the checkpoint is ``trained`` (past step 0), only values that no scheduler changes are used.
         """
         loaded = of_replica(_in_state(self._trainee))
         if trained:

@@ -40,8 +40,8 @@ class JointTrainee:
             self._link.masters_changed(frozen_too=False)
 
     def installed(self) -> None:
-        """Record that a position has installed its state, and finish once all have. Raises ConfigError if
-        they wrote different values into the buffers and ``state=`` that they share."""
+        """Record that a position has loaded its state; once all have, reload the optimizer and other objects.
+        Raises ConfigError if they loaded different values into the buffers and ``state=`` that they share."""
         self._installed.append(digest_of(self.trainee.place, unsharded_views(self.trainee)))
         if len(self._installed) == len(self.masters.positions):
             if len(set(self._installed)) > 1:

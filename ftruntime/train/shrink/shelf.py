@@ -58,8 +58,8 @@ def _placed(shard: Tensor, sharding: Sharding, position: int) -> Tensor:
 
 
 class _PositionNames(Names):
-    """The checkpoint names of the part of the state that belongs to one position. ``joint`` has the names for
-    the whole process."""
+    """Maps one position's state tensors to checkpoint keys, in a process that runs several positions.
+    ``joint`` has the keys for all of them."""
 
     def __init__(self, joint: Names, trainee: TorchTrainee, masters: Masters, position: int) -> None:
         vars(self).update(vars(joint))  # computing the names again would need a collective

@@ -28,9 +28,10 @@ class FrozenState:
             self.views.append((fetched if isinstance(view, Tensor) else fetched.copy()).data)
 
     def restore(self, parts: Sequence[Part], round_trips: bool) -> str:
-        """Copy the frozen bytes back into ``parts``. Returns the name of the first part that differed by more
-        than rounding, or "". In a 16-bit type, rounding could hide a real change, so it is tolerated only if
-        the script is known to convert weights and back (``round_trips``), as schedule-free optimizers do."""
+        """Copy the saved bytes back into the tensors ``parts``. Return the name of the first that differed by
+        more than rounding, or "". In 16-bit types rounding could hide a real change, so it is tolerated only
+        if weights are known to be transformed and restored (``round_trips``), as by schedule-free optimizers.
+        """
         changed = ""
         for part, view in zip((p for p in parts if local(p.tensor).numel()), self.views, strict=False):
             now = bytes_of(part.tensor)

@@ -33,8 +33,8 @@ def set_gradients(group: Group, sums: Tensor, divisor: float, clip: float) -> No
 
 
 def _block_of_gradients(group: Group) -> Tensor | None:
-    """Return the block in which FSDP has left all gradients of ``group``, laid out as the bucket is, or None
-    if they lie elsewhere."""
+    """Return one flat view of all gradients of ``group``, if FSDP has stored them contiguously at the same
+    offsets as in the bucket. Otherwise return None."""
     first = None
     address = item = end = 0
     for param, start, numel in group.pieces:

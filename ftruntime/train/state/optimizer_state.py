@@ -222,7 +222,7 @@ class OptimizerState:
     # -- an update -----------------------------------------------------------------------------
 
     def begin_update(self, step: int) -> bool:
-        """Reset the optimizers to the state in which the script made them, if ``step`` is a job's first.
+        """At step 0, remove the placeholder tensors by resetting the optimizers to how the script made them.
 
         Returns whether their tensors may have changed by that.
         """

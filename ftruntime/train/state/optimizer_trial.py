@@ -130,7 +130,7 @@ class Trial:
         self._make_variable({id(value) for value in loaded})
 
     def _make_variable(self, ids: set[int]) -> None:
-        """Treat the existing tensors whose ``id()`` is in ``ids`` as state, and no longer as constants."""
+        """Mark the optimizers' tensors whose ``id()`` is in ``ids`` as changing, so that they are saved."""
         for tensor in self._unchanged:
             if id(tensor) in ids:
                 self._cells.outliner.forget(tensor)
