@@ -37,7 +37,8 @@ def moving_averages(steps: Sequence[Step]) -> dict[str, str]:
 
 
 def _direction_of(move: Any, directions: Any) -> int | None:
-    """Return the index of the row of ``directions`` of which ``move`` is a positive fraction, or None."""
+    """Return the index of the row of ``directions`` that points the same way as the vector ``move`` and is
+    longer, or None."""
     with np.errstate(all="ignore"):
         fractions = directions @ move / (directions * directions).sum(1)
         sines = np.linalg.norm(move - fractions[:, None] * directions, axis=1) / np.linalg.norm(move)

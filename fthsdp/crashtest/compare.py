@@ -172,7 +172,8 @@ class Comparison:
         return findings
 
     def _follows(self, aspect: Aspect, outcomes: Outcomes) -> bool:
-        """Return whether a difference in ``aspect`` is only the effect of another one."""
+        """Return whether a difference in the property ``aspect`` is explained by another difference, as wrong
+        gradients are by wrong weights."""
         if aspect in INDEPENDENT:
             return False
         if self._differed & DIVERGING:

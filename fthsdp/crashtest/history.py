@@ -143,7 +143,7 @@ class Step:
         return max(self.views.values(), key=lambda view: view.is_complete)
 
     def view_of(self, replica: int) -> View:
-        """Return the view of ``replica``, or an empty one unless all its ranks have applied this step."""
+        """Return this step as ``replica`` logged it, or an empty ``View`` unless all its ranks applied it."""
         own = (view for view in self.views.values() if view.is_complete and view.first.replica == replica)
         return next(own, View())
 

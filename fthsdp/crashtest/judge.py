@@ -394,7 +394,7 @@ def _first_onset(run: Run, kinds: type | UnionType) -> int:
 
 
 def replica_left_out(run: Run) -> str:
-    """Return which replica has crashed and never returned, although the others have waited for it, or ""."""
+    """Return an error message if a crashed replica never rejoined although the others waited, or else ""."""
     crashes = [record for record in run.records if isinstance(record, Struck)]
     # Beside any other fault, a replica may have a good reason to stay away.
     if len(run.faults) != 1 or not isinstance(run.faults[0], v.Crash) or not crashes or run.submissions[1:]:

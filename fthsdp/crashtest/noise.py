@@ -20,7 +20,7 @@ Differences = Mapping[tuple[str, str], Mapping[int, float]]  # by part and name,
 
 
 def idle_generators(steps: Sequence[Step]) -> frozenset[str]:
-    """Return the generators from which the undisturbed job draws nothing while it trains."""
+    """Return the names of the random generators that the fault-free run does not use during training."""
     states: dict[str, set[tuple[int, ...]]] = {}
     for step in steps:
         for name, whole in step.view.tensors("generators").items():

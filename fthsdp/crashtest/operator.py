@@ -276,7 +276,7 @@ class Operator:
     # -- nodes ---------------------------------------------------------------------------------
 
     def _see_to_node(self, replica: int) -> None:
-        """Wait until ``replica`` is back. Repair its bad node if the launcher gives it up or has no spare."""
+        """Wait for ``replica`` to restart. Repair its node if the launcher stops retrying or has no spare."""
         (self._folder / REPAIRED).unlink(missing_ok=True)
         end = time.monotonic() + PATIENCE_S
         while (
@@ -306,7 +306,7 @@ class Operator:
         return given_up and self._tell("revive", "--replica", replica)
 
     def _correct_settings(self, replica: int) -> None:
-        """Check that a replica with other settings is refused for good, and revive it with the right ones."""
+        """Check that a misconfigured replica is never admitted, then restart it with the right settings."""
         if self._bring_back(replica):
             self._check(True, "")
         elif self._is_seen_again(replica, Update) and len(self._present.struck) == 1:
@@ -343,7 +343,7 @@ class Operator:
         self._check(shows_life, "the page does not show the job that is training")
 
     def _page_comes_to(self, is_right: Callable[[object], bool]) -> bool:
-        """Follow the live page as a browser does. Return whether a status passes ``is_right`` in time."""
+        """Read the status web page's event stream. Return whether a status satisfies ``is_right`` in time."""
         end = time.monotonic() + PATIENCE_S
         connection = http.client.HTTPConnection("127.0.0.1", self._page_port, timeout=PATIENCE_S)
         with contextlib.closing(connection), contextlib.suppress(OSError, http.client.HTTPException):

@@ -67,7 +67,7 @@ class Restores:
         self._held = held
 
     def findings(self) -> Iterator[Finding]:
-        """Check the first update of each process after a load, and the state with which each loop ends."""
+        """Yield the mismatches in each process's state after a load, and in each loop's final state."""
         reached: dict[str, str] = {}  # by start: the state that its last update has left
         for step in self._steps:
             for start, view in step.views.items():

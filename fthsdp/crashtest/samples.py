@@ -26,8 +26,8 @@ def has_trained_all_epochs(history: History) -> bool:
 
 
 def ledger_faults(run: Run, history: History) -> Iterator[Finding]:
-    """Yield a finding wherever a stream's samples are repeated, are skipped without an operator's order, or
-    are trained despite an order to skip them."""
+    """Yield a finding wherever the job repeats samples of a data stream, skips samples without being told to,
+    or trains samples that an operator told it to skip."""
     ordered, in_force = _skipped_places(run, history)
     cursors: dict[int, int] = {}
     for number, (stream, start, count) in _ranges(history):

@@ -117,7 +117,7 @@ class Scheduler:
         self._second: tuple[TestFault, Started] | None = None  # a submission beside the present one
 
     def run(self) -> Run:
-        """Submit the job until it ends well, stalls, or fails twice in a row without a fault."""
+        """Resubmit the job until it succeeds, stalls, or fails twice in a row without an injected fault."""
         run = self._run
         mirror(self._job.folder, self._work)
         self._home = mirror_home(run.folder)
@@ -233,8 +233,8 @@ class Scheduler:
         return stack.enter_context(contextlib.closing(started))
 
     def _settings_of(self, number: int) -> ProbeSettings:
-        """Return a submission's probe settings. If it can resume from a checkpoint, it gets a new seed, as a
-        script without seeds would."""
+        """Return the instrumentation settings for start ``number`` of the job. A start that can resume from a
+        checkpoint gets a new random seed, as an unseeded script would."""
         newest = self._newest_checkpoint()
         if newest is None:
             return dataclasses.replace(self._settings, submission=number)

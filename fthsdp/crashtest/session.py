@@ -51,7 +51,8 @@ class CaseOutcome(NamedTuple):
 
     @property
     def symptoms(self) -> frozenset[tuple[Aspect, str]]:
-        """What went wrong, without the steps and numbers that differ from case to case."""
+        """The failure's signature, for grouping cases: its findings without step numbers and other
+        figures."""
         found = set()
         for finding in self.verdict.findings:
             text = "" if finding.step is not None else re.sub(r"\d+", "#", finding.text)

@@ -97,7 +97,7 @@ def _variables_of(code: ModuleType | FunctionType) -> dict[str, Any]:
 
 
 def _parts(value: Any) -> list[tuple[str, Any]]:
-    """Return what ``value`` holds, without running any code of its class."""
+    """Return the items or attributes of ``value`` as (accessor, object), without running its class's code."""
     kind = type(value)
     if issubclass(kind, dict):
         items = list(dict.items(value)) if dict.__len__(value) <= ITEMS else []

@@ -214,7 +214,8 @@ class FileProbe:
         return any(path.is_relative_to(folder) for folder in self._recorder.settings.writable)
 
     def _prepare(self, path: Path, with_content: bool = False) -> None:
-        """Make sure that a change of ``path`` reaches no file of the user's. Raises PermissionError."""
+        """Protect the user's files before the job changes ``path``, by replacing symlinks with private
+        copies. Raises PermissionError if the job may not write there."""
         if "__pycache__" not in path.parts:
             make_private(path, self._recorder.folder, self._is_writable, with_content)
         if not self._is_writable(path.parent.resolve() / path.name):

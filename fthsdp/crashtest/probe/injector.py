@@ -75,8 +75,8 @@ class Injector(injector.Injector):
         return super().claim(index, point, step, part)
 
     def evaluation_seconds(self, step: int) -> float:
-        """Return for how long this rank must pause in ``step`` to imitate the evaluations that faults ask
-        for. Every rank of the replica pauses."""
+        """Return how long this rank must pause in ``step`` for injected ``evaluation`` faults, which imitate
+        a script that evaluates its model. Every rank of the replica pauses."""
         seconds = 0.0
         for index, fault in self.faults.items():
             if fault.kind == "evaluation" and fault.hits(self.address()) and step >= (fault.step or 0):

@@ -86,7 +86,7 @@ class StateFinder:
     def note_buffers(self, module: nn.Module) -> None:
         """Remember the buffers of a module before its first forward pass of a step changes them.
 
-        Otherwise other samples or other random numbers would be blamed on BatchNorm.
+        Otherwise a difference in samples or random numbers would be misreported as one in BatchNorm's state.
         """
         if module._buffers and module.training and id(module) not in self._before_forward:
             self._before_forward[id(module)] = _own_buffers(module)
