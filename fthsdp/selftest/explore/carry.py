@@ -161,7 +161,8 @@ class Carrier(UnderWay):
         return not self.left_behind(i) or any(replica == a for replica, _ in resets)
 
     def _tell_reset(self, new: list[int], i: int, seat: Seat) -> None:
-        """Queue an event that tells rank ``i`` that its connection to the processes in ``seat`` was reset."""
+        """Queue an event telling rank ``i`` that its connection to the replica instance ``seat`` was
+        reset."""
         number = new[seat * self.width]
         member = self.nodes.table[number].member if number else None
         notice = None if member is None else (member.replica, member.incarnation)
@@ -316,7 +317,7 @@ class Carrier(UnderWay):
         return self._start(new, r)
 
     def _die(self, new: list[int], seat: Seat) -> None:
-        """Remove all processes in ``seat``, and queue connection resets for their neighbours."""
+        """Kill all processes of the replica instance ``seat``, and queue connection resets for its peers."""
         member = self.nodes.table[new[seat * self.width]].member
         if not self.left_behind(seat * self.width):
             self._break_off(new, seat)
@@ -332,7 +333,7 @@ class Carrier(UnderWay):
             new[self.dead] = self.queues.push(new[self.dead], member)
 
     def _break_off(self, new: list[int], seat: Seat) -> None:
-        """Reset all connections between the incarnation in ``seat`` and other replicas."""
+        """Reset all connections between the replica instance ``seat`` and the other replicas."""
         replica = self.places[seat * self.width][0]
         for i, (other, _) in enumerate(self.places):
             if other != replica:

@@ -57,7 +57,7 @@ class ExploredJob(Carrier):
     # -- from a world ----------------------------------------------------------------------------
 
     def row(self, world: World) -> Row:
-        """Encode the state of ``world`` as a row, with the whole budget of faults unspent."""
+        """Encode the simulated job ``world`` as a tuple of integers, with its full budget of faults."""
         row = [0] * self.length
         for i, at in enumerate(self.places):
             if at in world.ranks and not self.left_behind(i):

@@ -12,7 +12,7 @@ SHOWN = ("round", "seq", "count", "index", "yes", "complete", "verdict", "step",
 
 
 def label(job: ExploredJob, row: Row, move: Move) -> str:
-    """Describe in one line what ``move`` does in the state ``row``."""
+    """Describe in one line what the transition ``move`` does in the encoded state ``row``."""
     nodes, places = job.nodes, job.places
     match move:
         case ("message", int(i), int(j)):

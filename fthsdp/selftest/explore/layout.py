@@ -19,12 +19,14 @@ CRASHES, RESTARTS, LOST, TIMERS, CLOSES, LAPSES, PARTITIONS, ZOMBIES, LOSSES, SH
 
 
 class Layout:
-    """Says where each part of a job's state lies in a row: the node of each rank (0: dead); the link between
-    each ordered pair; per seat, its leader's requests, answers and pending watch events, and requests of dead
-    incarnations that the store may still execute; the content of the store; per rank, pending connection
-    resets; starts per replica; the remaining fault budget; committed lineages that are no longer on the
-    chain; those that the store lost; members that died; partitioned pairs of replicas; whether the operator
-    has confirmed a rebuild; whether the last replica lacks a GPU; members that have ended well."""
+    """Gives the offset of each field in the tuple of integers that encodes a job's state.
+
+    The fields are: each rank's state (0: dead) and pending connection resets; the messages between each pair
+    of ranks; each leader's store requests, answers and watch events; dead leaders' requests that may still
+    run; the store's content; starts per replica; the remaining fault budget; commits that were rolled back,
+    or lost by the store; members that died, or finished; partitioned pairs of replicas; whether the operator
+    has confirmed a rebuild; and whether the last replica lacks a GPU.
+    """
 
     def __init__(self, bounds: Bounds) -> None:
         self.replicas, self.width = bounds.replicas, bounds.ranks

@@ -76,7 +76,7 @@ class Registers:
         return len(self.table[number].backups)
 
     def forget(self, number: int, heads: int, again: bool) -> tuple[int, tuple[Lineage, ...]]:
-        """Make the store lose its last ``heads`` heads, or everything if that is 0.
+        """Undo the last ``heads`` writes of the head in store state ``number``, or wipe it if that is 0.
 
         Return the number of its new content, and the commits that it lost. ``again`` allows another loss.
         """

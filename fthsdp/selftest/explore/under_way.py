@@ -73,7 +73,7 @@ class UnderWay(Layout):
         return [c for c in calls if c not in under_way]
 
     def progress(self, row: Row) -> list[Move]:
-        """Return the transitions from state ``row`` that need no fault or timeout, such as a delivery."""
+        """Return the transitions from state ``row`` that need no new fault, such as delivering a message."""
         found = [move for slot, move in self._queue_moves if row[slot]]
         pending, calls = self.nodes.pending, self.nodes.calls
         for i in range(self.size):

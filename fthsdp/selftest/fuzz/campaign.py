@@ -19,7 +19,7 @@ BATCH = 8  # cases in one task: less than a second
 def verdicts(
     seed: int, jobs: int, schedules: int | None, seconds: float | None, engine: str = LOCAL
 ) -> Iterator[Verdict]:
-    """Yield the verdicts of cases 0, 1, 2 and so on: ``schedules`` of them, or all that end in ``seconds``.
+    """Run fuzzing cases and yield their results in order, up to ``schedules`` cases or for ``seconds``.
 
     A seed gives the same verdicts with any ``jobs`` and ``engine``. Raises PoolError.
     """

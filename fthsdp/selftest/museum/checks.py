@@ -106,7 +106,7 @@ class Watcher:
             self.report("two lineages", f"round {after.round} goes on from what is not the end of the chain")
 
     def _committer(self, world: World, before: Head, after: Head) -> None:
-        """Check that every rank of the committing replica has the whole sum of the round."""
+        """Check that every rank of the committing replica has all of the round's all-reduced gradients."""
         for at, device in world.devices.items():
             if world.member(at[0]) == after.by and not device.whole(before.round):
                 self.report("nothing reduced", f"round {before.round} was committed, rank {at} lacks buckets")

@@ -171,7 +171,7 @@ def _hunt_each(chosen: list[Mutant], search: Search, witnesses_first: bool) -> I
 
 
 def _confront_each(pool: ProcessPoolExecutor, chosen: list[Mutant], search: Search) -> Iterator[Hunted]:
-    """Run each mutant's stored case (its witness), and search only for mutants that remain uncaught."""
+    """Rerun the stored case that caught each mutant before, and search anew only for those that pass it."""
     stored = witnesses()
     asked = [pool.submit(confront, stored[m.name], search.states) for m in chosen if m.name in stored]
     caught = set()
@@ -192,7 +192,7 @@ def _search_each(pool: ProcessPoolExecutor, chosen: list[Mutant], search: Search
 
 
 def _explore_unbent(states: int, job: int) -> None:
-    """Raise UserError if a small job fails without a mutant, since every mutant would then seem caught."""
+    """Raise UserError if model checking fails on unmutated code, since every mutant would seem caught."""
     # Imported late: it loads the protocol, which child processes must mutate before importing it.
     from .explored import caught_by_exploring
 
