@@ -174,8 +174,8 @@ def _effective(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
 
 
 def _left_by_failures(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
-    """Return the effective training time at the job's failure rate. If no failure struck in the runs, assume
-    that a failure costs one replica a restart, and at worst costs every replica one."""
+    """Return the effective training time at the job's failure rate. If the runs had no failure, assume that
+    each failure idles one replica for the time of a restart, or all replicas in the worst case."""
     struck = [_struck(job, run) for run in runs]
     lost = [max(0.0, 1 - run.effective - run.lost.get(SHRUNK, 0.0)) * run.seconds for run in runs]
     if not sum(struck) or not sum(lost):
@@ -342,8 +342,8 @@ def _stall_remedy(job: PlannedJob, seconds: float) -> str:
 
 
 def _levers(lost: dict[str, float]) -> list[Lever]:
-    """Return possible improvements, largest gain first. Most halve one cause, which halves its loss as long
-    as failures do not overlap."""
+    """Return possible improvements with their estimated gains, largest first. Most halve one cause of lost
+    time, such as the restart time. That halves its loss as long as failures do not overlap."""
     found = [
         Lever("half as many failures", (sum(lost.values()) - lost.get(MAINTENANCE, 0.0)) / 2),
         Lever("restarts that take half as long", lost[AWAY] / 2),

@@ -76,7 +76,7 @@ _PARTS = (
 
 
 def synchronous_of(job: PlannedJob, gap: float) -> float:
-    """Return the share of time that the job would train if each failure sent it to its last checkpoint."""
+    """Return the effective training time of synchronous training, with a failure every ``gap`` seconds."""
     checkpoints = job.checkpoints
     interval = checkpoints.minutes_between and 60 * checkpoints.minutes_between
     return synchronous_share(gap, away_seconds(job), checkpoint_seconds(job), interval)
@@ -119,7 +119,7 @@ def systems(job: PlannedJob, effective: float, missing: float, gap: float) -> li
 
 
 def with_absence(system: System, share: float) -> System:
-    """Take ``share`` of a system's training time away, for hosts in maintenance or in repair."""
+    """Return ``system`` with ``share`` of its training time counted as downtime for maintenance or repair."""
     lost = system.effective * share
     return msgspec.structs.replace(system, effective=system.effective - lost, away=system.away + lost)
 

@@ -189,8 +189,8 @@ def _silent_first(
 
 
 def faults_with_repairs(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
-    """Yield the failures of a job that has already run for as long as a repair takes. GPUs that would still
-    be in repair break at time 0. Otherwise an emulation of a few hours would never run out of spares."""
+    """Yield the job's failures, starting from a steady state: GPUs that would still be in repair from earlier
+    failures break at time 0. Otherwise an emulation of a few hours would never run out of spares."""
     usual_s = 3600 * job.failures.repair_hours
     before_s = max((event.out_seconds(usual_s) for event in job.recorded), default=usual_s)
     begin_s = _begin_seconds(job, seed) - before_s if job.recorded or job.burst_at is not None else 0.0

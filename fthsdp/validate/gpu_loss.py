@@ -89,7 +89,7 @@ class GpuLossEstimate(msgspec.Struct, frozen=True):
 
 
 def policies(job: PlannedJob) -> list[Policy]:
-    """Return the policies of shrinking for which the job's replicas are large enough."""
+    """Return the policies for continuing on fewer GPUs that are possible at the job's replica size."""
     sizes, gpus = sorted({*DOMAIN_GPUS, job.shrink.domain_gpus}), job.ranks_per_replica
     powers = sorted({0.0, job.shrink.extra_power})
     left_out = [Policy(size, by="domain") for size in sizes if 2 * size <= gpus]

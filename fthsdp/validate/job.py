@@ -319,8 +319,8 @@ class PlannedJob(Section, frozen=True, kw_only=True):
 
 
 def changed(job: PlannedJob, path: str, value: object) -> PlannedJob:
-    """Return ``job`` with another value at a ``path`` such as "layout.replicas". The size of the replicas and
-    ``min_replicas`` then follow from their number."""
+    """Return a copy of ``job`` with the setting ``path``, such as "layout.replicas", set to ``value``. A new
+    number of replicas resets the replica size and ``min_replicas`` to their derived defaults."""
     section, _, key = path.partition(".")
     values = {key: value}
     if path == "layout.replicas":

@@ -53,8 +53,8 @@ def gpu_bytes(job: PlannedJob) -> int:
 
 
 def host_bytes(job: PlannedJob) -> int:
-    """Return the peak memory of a host. A donor keeps frozen states there; a returning replica keeps the
-    state that it fetches, and the sums of the steps that the others train meanwhile."""
+    """Return a host's peak memory in bytes. A donor holds snapshots of the state; a returning replica holds
+    the state that it fetches, and the summed gradients of the steps that the others train meanwhile."""
     s = sizes(job)
     donor = FROZEN * s.state + (s.gradients if job.runtime.gradient_retention == "host" else 0)
     catcher = s.state + min(held_steps(job), job.runtime.window) * s.gradients

@@ -68,7 +68,8 @@ def _memory(point: Point) -> float:
 
 
 def _curves(swept: Swept, trains: bool) -> Figure:
-    """Return a chart over the first setting, with a curve for each combination of the others."""
+    """Plot training time (if ``trains``) or GPU memory against the first swept setting, with a curve for each
+    combination of the other settings."""
     groups: dict[tuple[Any, ...], list[Point]] = {}
     for point in swept.points:
         groups.setdefault(point.values[1:], []).append(point)
