@@ -10,6 +10,7 @@ divisor and the learning rate of every committed step. Prints a table; the pictu
 from __future__ import annotations
 
 import argparse
+import importlib.util
 import math
 import statistics
 import subprocess
@@ -213,6 +214,8 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=120)
     parser.add_argument("--out", type=Path, help="file for the picture, as curves.svg")
     arguments = parser.parse_args()
+    if arguments.out and importlib.util.find_spec("matplotlib") is None:
+        parser.error("--out needs matplotlib: pip install matplotlib")
     torch.set_num_threads(1)
     calm, rough = measure(arguments.steps)
     print(table(calm, rough))

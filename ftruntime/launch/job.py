@@ -83,6 +83,8 @@ class LaunchedJob:
 
     def __init__(self, options: Options, start_rank: StartRank | None = None) -> None:
         external = where(options.store) if options.store else None
+        if external is None and os.environ.get("FTHSDP_STORE"):
+            say("FTHSDP_STORE is ignored, because the launcher serves a store: name another with --store")
         _check(options)
         raise_file_limit()  # for nodes, and for clients of the meeting points
         self._options = options

@@ -82,6 +82,12 @@ subprocess.run([sys.executable, "-c", f"import time\\nwhile time.time() < {time.
     assert "life 1: done" in said
 
 
+@pytest.mark.slow
+def test_the_launcher_says_that_it_ignores_a_store_in_its_environment(tmp_path):
+    said = launch(tmp_path, "pass", FTHSDP_STORE="127.0.0.1:1").communicate(timeout=120)[1]
+    assert "FTHSDP_STORE is ignored" in said and "life 0: done" in said
+
+
 @pytest.mark.parametrize(("cpu_s", "computes"), [([2.0] * 8, False), ([0.0] * 7 + [10.0], True)])
 def test_many_waiting_ranks_do_not_add_up_to_one_that_computes(monkeypatch, cpu_s, computes):
     families = Families(SimpleNamespace(now=iter([0.0, 100.0]).__next__))
