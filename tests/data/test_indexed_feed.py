@@ -132,6 +132,9 @@ def test_a_checkpoint_past_all_epochs_of_other_data_is_refused():
     config, state = {"origin": Origin(first.steps, first.ledger)}, first.feeds[0][0].state.state_dict()
     with pytest.raises(ConfigError, match="160 samples in, past the last epoch"):
         FedJob(lambda: ALL, state=state, config=config, epochs=3)
+    # Each repetition counts, so the same epochs now reach past the checkpoint.
+    config["batch"] = "constant"
+    assert FedJob(lambda: Repeated(DataLoader(ALL), 2), state=state, config=config, epochs=3).run().values()
 
 
 def test_workers_prefetch_and_read_each_sample_once():

@@ -93,7 +93,7 @@ class IndexedFeed(Feed):
         if (self._ramp is not None or self.repeats > 1) and self._striping.block != config.samples_per_step:
             raise ConfigError("the checkpoint was trained with another batch: give the one that its job had")
         if config.origin.ledger and saved["order"] != order_id:
-            self._check_other_data(config, identity)
+            self._check_other_data(config, identity, slots)
         elif saved["total"] and (not self._total or slots > saved["total"]):
             ends = zip(config.origin.ledger, self._striping.ends(saved["total"]), strict=False)
             if passed := sum(max(cursor - end, 0) for cursor, end in ends):
@@ -113,12 +113,12 @@ class IndexedFeed(Feed):
                 'Repeated data needs the same batch in each step: give the Trainer batch="constant"'
             )
 
-    def _check_other_data(self, config: JobConfig, identity: str) -> None:
+    def _check_other_data(self, config: JobConfig, identity: str, slots: int) -> None:
         """Warn that the job's initial checkpoint was trained on other data. Reading still continues at the
         checkpoint's position in the data. Raises ConfigError if that position is past the last epoch."""
         ledger = config.origin.ledger
         what = f"the checkpoint was not trained on these {identity}, and is {sum(ledger)} samples in"
-        if self._total and exhausted(ledger, self._striping.ends(self._total)):
+        if self._total and exhausted(ledger, self._striping.ends(slots)):
             raise ConfigError(f"{what}, past the last epoch: load only its weights, and start a new job")
         say(f"fthsdp: {what}, which count as trained: this epoch will be incomplete")
 
