@@ -111,7 +111,8 @@ def shape(bench: Bench, members: int) -> Geometry:
 def reduce(
     ranks: Sequence[Rank], round: Round, catchers: Sequence[Rank] = (), tapped: bool = False
 ) -> list[Exchange]:
-    """All-reduce the computed gradients in a ring of ``ranks``. Those in ``catchers`` contribute zeros."""
+    """All-reduce the computed gradients in a ring of ``ranks``. Ranks that are also in ``catchers``
+    contribute zeros. ``tapped`` tells the devices that the sums will be forwarded to a catcher."""
     ring = shape(ranks[0].bench, len(ranks))
     exchanges = [
         rank.device.exchange(round, ring, index, tapped, rank in catchers) for index, rank in enumerate(ranks)

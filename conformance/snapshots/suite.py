@@ -75,7 +75,8 @@ def on_record(*steps: int) -> list[Checkpoint]:
 
 
 class SnapshotStoreConformance(Conformance):
-    """Tests checkpoint storage. Inherit from it, and provide the fixture ``kept``: an empty ``Kept``."""
+    """Tests checkpoint storage. Inherit from it, and provide the fixture ``kept``, which returns a ``Kept``:
+    an empty folder, a function that opens your storage there, and three states to save."""
 
     SEAMS: ClassVar = (Shelf,)
     SCOPE: ClassVar = "for Driver(shelf=...) only: Trainer does not take a checkpoint store"

@@ -65,9 +65,9 @@ class Topology:
         return Tier.ZONE if first // self._zone == second // self._zone else Tier.BUILDING
 
     def across(self, position: Position) -> tuple[Tier, ...]:
-        """Return the network tier (rack, zone, ...) that connects the ranks at ``position``, for each pair of
-        replicas in the first building. All buildings have the same layout, so positions with equal results
-        have rings with the same links."""
+        """For each pair of replicas, return the network tier (rack, zone, ...) between their ranks at
+        ``position``. Only the first building is looked at, because all have the same layout. Two positions
+        with the same tiers have rings with the same links."""
         first = self.first_building
         return tuple([self.tier((a, position), (b, position)) for a in first for b in first if a < b])
 

@@ -109,7 +109,7 @@ class OperatedLauncher(Launcher):
         return True
 
     def configure_again(self, replica: Replica, now: float) -> None:
-        """Start ``replica`` with the right configuration."""
+        """Restart a misconfigured ``replica`` with the job's configuration, as an operator would."""
         self._misconfigured.pop(replica, None)
         if replica in self._refused:
             self._refused.discard(replica)

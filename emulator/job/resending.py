@@ -31,7 +31,7 @@ class _Resending:
         self.address = process.address
 
     def again(self, _: object, now: float) -> None:
-        """Send queued messages until the link fails, and schedule a retry for the rest."""
+        """Retry the messages that a broken link has held up. If it stays broken, reset the connection."""
         process, to = self._process, self._to
         job, waiting = process.job, process.unsent[to]
         while waiting and process.alive:

@@ -27,8 +27,8 @@ class RankFailure(msgspec.Struct, tag="Failure"):
 
 
 class Usage(msgspec.Struct, tag=True):
-    """The peak memory of a process's fullest GPU, and the number of operations that it computed and
-    skipped."""
+    """Reports a rank's use of its mock GPUs: the peak memory of the fullest one, how many operators were
+    ``computed`` on the CPU, and how many were ``skipped``, giving only the shapes of their results."""
 
     rank: str
     peak_bytes: int

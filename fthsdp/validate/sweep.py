@@ -147,8 +147,8 @@ def _best(axes: Sequence[str], points: Sequence[Point]) -> dict[str, Any] | None
 
 
 def _trains(answers: Sequence[Answer]) -> float:
-    """Return the mean effective training time of ``answers``, or -1 if any fails a check of something
-    else."""
+    """Score one setting by the mean effective training time of its validation results. Return -1 if a result
+    fails any acceptance check other than the one on training time."""
     for each in answers:
         if each.effective is None or not all(c.ok for c in each.acceptance if c.name != TRAINING_TIME):
             return -1.0

@@ -23,7 +23,7 @@ from .external_sums import ExternalSums
 class Rounds:
     """Queues gradient computations and optimizer steps, and reports their progress to the protocol.
 
-    external:  the all-reduce back end, such as NCCL; if None, the built-in ring in ``chunks`` is used
+    external:  the back end that sums gradients between replicas, such as NCCL; None for the built-in ring
     """
 
     def __init__(self, parts: DriverParts, chunks: Chunks, external: ExternalSums | None) -> None:

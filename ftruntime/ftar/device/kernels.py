@@ -102,8 +102,8 @@ def read_flags(flags, lane):
 
 @device
 def await_operation(flags, lane, block, op, epoch, deadline_ns):
-    """Wait until operation ``op`` is published, and return True. Return False if the launch is aborted, or if
-    the host stops for longer than ``deadline_ns``."""
+    """Wait on the GPU until the CPU has queued operation number ``op``, and return True. Return False if the
+    launch is aborted, or if the CPU's heartbeat stands still for longer than ``deadline_ns``."""
     tail, aborted, pulse = read_flags(flags, lane)
     since_ns = broadcast_from(clock_ns(), lane, 0)
     now_ns = since_ns

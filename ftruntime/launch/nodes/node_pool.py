@@ -111,12 +111,12 @@ class RemoteRank:
 
 
 class NodePool:
-    """Places replicas on the nodes that connect to ``at``. It implements the launcher's ``Hosts`` interface.
+    """Listens for nodes at the address ``at``, and places replicas on them.
 
-    Raises OSError if it cannot listen at that address.
+    It implements the launcher's ``Hosts`` interface. Raises OSError if it cannot listen.
 
     store_port:  the port of the store on this host, or 0 if ``job.store`` is elsewhere
-    adopt:       is offered the ranks that an earlier launcher started; None if there was no earlier launcher
+    adopt:       a callback that takes over the running ranks of an earlier launcher, if there was one
     failed_at:   returns the Unix time of a replica's last failure, or 0
     """
 

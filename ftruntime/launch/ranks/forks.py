@@ -1,7 +1,7 @@
 """Starts processes as forks of a server that has done their imports, which saves seconds and memory for each.
 
-The server forks twice, so that its client adopts the new process, and can wait for it as for any child. The
-server of a job's ranks is its warm process (``warm_server.py``).
+The server forks twice, which orphans the new process. The client is a Linux subreaper meanwhile, so it
+becomes the parent and can wait for the process. For ranks, the server is ``warm_server.py``.
 """
 
 from __future__ import annotations

@@ -192,7 +192,8 @@ class Resumption:
         return Found(None, run, running) if running or not self._changes(run, Kind.SHARED) else Found()
 
     def _locate_phase(self) -> None:
-        """Find which of the script's Trainers the job has reached. Ignore ``begin_with`` in later phases."""
+        """Find the job's phase: which of the script's successive Trainers it has reached. After the first
+        phase, the checkpoint given with ``--begin-with`` is ignored."""
         head = self._found.head
         run = self._found.run
         path = self._me.begin_with
