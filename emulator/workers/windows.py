@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from .wire import Wire
 
 
-UpcomingEvents = Callable[[], Iterator[tuple[float, list[Any], list["Handler"]]]]
+UpcomingFaults = Callable[[], Iterator[tuple[float, list[Any], list["Handler"]]]]
 HEAVY = 2 * 2_000  # entries of a list of events that take much longer than an exchange
 
 
@@ -214,7 +214,7 @@ class EffectBounds:
                position, such as the hub's, get the smallest of these
     """
 
-    def __init__(self, coming: UpcomingEvents, distances: list[float]) -> None:
+    def __init__(self, coming: UpcomingFaults, distances: list[float]) -> None:
         self._coming, self._distances = coming, distances
         self._least = min(distances)
         self._known: dict[float, tuple[int, float]] = {}  # of each time: events looked at, least distance
