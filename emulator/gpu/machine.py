@@ -96,7 +96,7 @@ class Machine:
     races:       one data race for each pair of source lines, and for each line that frees memory too early
     ignores:     given the description of a race, returns whether to leave it out
     on_finding:  called with a line about each race
-    on_folded_peer: called with the peers of a send or recv that have no process, before the call fails
+    on_folded_peer: called with the ranks that a call needs and that have no process, before the call fails
     flops:       the FLOPs of matrix products and convolutions, whether computed or skipped
     recorder:    lists the operations of the first steps, to predict their time
     communicators: the groups of NCCL that have been used

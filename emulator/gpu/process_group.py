@@ -24,7 +24,7 @@ from ..timing import work as timing
 from .collectives import Collective, store
 from .exchange import POINT_TO_POINT, Absent, Exchange, Message, real_ranks
 from .in_flight import InFlight
-from .machine import Machine, PlainTorch, Unsupported, host_view, stream_key
+from .machine import INDEX_TYPES, Machine, PlainTorch, Unsupported, host_view, stream_key
 from .places import program_place
 from .refusals import check_for_nccl
 from .streams import Action
@@ -237,9 +237,12 @@ class MockGroup(_Group):  # type: ignore[misc]
 
     def broadcast(self, tensors: Tensors, opts: Any) -> Work:
         """Copy the root's tensors to all ranks. If the root has no process (it is folded), the nearest lower
-        rank that has one sends its own tensors instead."""
+        rank that has one sends its own tensors instead. That cannot do for integers, such as the size of a
+        pickled object, because they decide what the program does next."""
         root, process_of = opts.rootRank, self.exchange.process_of
-        if not real_ranks([self.exchange.ranks[root]]):
+        if self._is_folded(root):
+            if tensors[0].dtype in INDEX_TYPES:
+                self._unfold("a broadcast of objects or integers", root)
             instead = "the data of a real rank stood for it; --unfold the sender if the program needs its own"
             self._machine.substitute("a broadcast from a folded rank", instead)
         inputs, outputs = (tensors, []) if process_of[root] == process_of[self._own] else ([], tensors)
@@ -256,6 +259,11 @@ class MockGroup(_Group):  # type: ignore[misc]
         return self._run(call, inputs, outputs[0] if outputs else [], opts, Collective.gather)
 
     def scatter(self, outputs: Tensors, inputs: list[Tensors], opts: Any) -> Work:
+        if self._is_folded(opts.rootRank):  # Only the root has the inputs, so no other rank can stand for it.
+            with self._machine.lock, PlainTorch():
+                has_values = self._machine.access(outputs[0]).has_values
+            if has_values:
+                self._unfold("a scatter", opts.rootRank)
         call, own = _call("scatter", outputs, opts.rootRank), inputs[0] if inputs else []
         return self._run(call, own, outputs, opts, Collective.scatter, opts.rootRank, self._own)
 
@@ -316,6 +324,15 @@ class MockGroup(_Group):  # type: ignore[misc]
         except Absent as error:
             late = f"{'Ranks' if wait_all_ranks else 'Rank'} {error.rank}"
             raise dist.DistBackendError(f"{late} failed to pass monitoredBarrier: {error}") from None
+
+    def _is_folded(self, member: int) -> bool:
+        return not real_ranks([self.exchange.ranks[member]])
+
+    def _unfold(self, what: str, root: int) -> None:
+        """Have the rehearsal start again with a process for ``root``, or else raise Unsupported."""
+        rank = self.exchange.ranks[root]
+        self._machine.on_folded_peer([rank])
+        raise Unsupported(f"{what} from the folded rank {rank}", f"add --unfold {rank}")
 
     def _check_count(self, name: str, whole: int, part: int) -> None:
         if whole != part * self._size:

@@ -90,11 +90,12 @@ class Launch:
         new = dataclasses.replace(old, real_ranks=real, started_s=time.monotonic())
         if new.processes > MAX_PROCESSES or not starts_left:
             raise ConfigError(
-                f"send and recv reach the folded rank {max(ranks - {*old.real_ranks})}: name all their peers "
-                f"with --unfold, for at most {MAX_PROCESSES} processes in all, or rehearse fewer ranks"
+                f"the program needs the folded rank {max(ranks - {*old.real_ranks})}: name the peers of "
+                "send and recv and the roots of broadcast and scatter with --unfold, for at most "
+                f"{MAX_PROCESSES} processes in all, or rehearse fewer ranks"
             )
         options = " ".join(f"--unfold {rank}" for rank in real[1:])
-        say(f"rehearsal: starting again with the peers of send and recv, as with {options}")
+        say(f"rehearsal: starting again with the ranks that the program needs, as with {options}")
         for name in JOB_STATE:
             shutil.rmtree(old.folder / name, ignore_errors=True)
         (old.folder / FAULTS).unlink(missing_ok=True)

@@ -109,7 +109,7 @@ def _install(rehearsal: Rehearsal) -> Machine:
         report(rehearsal.folder, Finding(own_rank(), text))
 
     def unfold(ranks: list[int]) -> None:
-        say(f"rank {own_rank()} stops: the peer of a send or recv is folded")
+        say(f"rank {own_rank()} stops: a send, recv, broadcast or scatter needs a folded rank")
         report(rehearsal.folder, Unfold(ranks))
         os._exit(import_module("ftruntime.driver.process").FOR_GOOD)
 

@@ -208,6 +208,19 @@ def case_a_folded_job_passes_the_barrier_of_a_new_group_and_compiles_checkpointe
     rehearse(f"--fold -- {root}/barrier.py", 0, *said)
 
 
+def case_the_folded_roots_of_scatters_and_of_objects_are_unfolded():
+    Path(root, "roots.py").write_text(
+        "import torch, torch.distributed as dist\n"
+        "dist.init_process_group('gloo')\n"
+        "rank = dist.get_rank()\n"
+        "dist.scatter(torch.empty(1 << 20, device='cuda'), src=2)  # too large to have values\n"
+        "dist.scatter(part := torch.zeros(()), [*torch.arange(7.0, 11)] if rank == 1 else None, src=1)\n"
+        "dist.broadcast_object_list(objects := [f'from {rank}'], src=3)\n"
+        "assert (part, objects) == (7 + rank, ['from 3'])\n"
+    )
+    rehearse(f"--ranks 4 --fold -- {root}/roots.py", 0, r"3 of 4 had a process \(position 0, 1, 3\)")
+
+
 def case_imports_see_the_programs_arguments():
     Path(root, "datasets.py").write_text("import os, sys\nprint(sys.argv[1:], os.environ['RANK'])")
     Path(root, "train.py").write_text("import datasets")
