@@ -6,6 +6,7 @@ A killed process may leave a truncated journal, or none. A process that exited n
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from math import inf
 from typing import NamedTuple
 
 from conformance.checker import Entry
@@ -15,6 +16,9 @@ from .merge import Logs
 from .reboots import Life
 
 NO_LAUNCHER = "no launcher has logged how lives ended, so blast_radius was not judged"
+NO_SHARD = "has a journal without its 'shard' of a listed checkpoint, whose state was not judged"
+WITHOUT_POSITION = (*WITHOUT_LIFE, "start", "shrunk", "grows")
+STATES = ("initial", "installed", "applied")
 Rank = tuple[int, int, int]  # replica, incarnation and position
 
 
@@ -44,13 +48,20 @@ def find_gaps(logs: Logs, positions: Sequence[int]) -> Gaps:
     lost = {rank for rank in silent if rank[:2] in ended_well}
     skipped = [rank for rank, lineage in finished.items() if held[rank] != lineage]
     unfinished = [r for r in ranks if is_final and r[:2] in newest & ended_well and r not in finished]
+    unsaved = {rank for rank in _without_shard(logs, positions) if rank not in silent}
     missing = [
         *_line(lost, "has no journal, although its life ended well"),
         *_line(skipped, "ended with a state that its journal never reaches"),
+        *_line((rank for rank in unsaved if rank[:2] in ended_well), NO_SHARD),
     ]
+    holes = {hole for journal in logs.ranks for hole in _holes(journal)}
+    for kind in ("start", "parts", "resources"):
+        lacking = (rank for each, rank in holes if each == kind)
+        missing += _line(lacking, f"has a journal that lacks a '{kind}' entry")
     caveats = [
         *_line(silent - lost, "has no journal: it was killed early, or its journal is lost"),
         *_line(set(unfinished) - silent, "has a journal that ends before the job does"),
+        *_line((rank for rank in unsaved if rank[:2] not in ended_well), f"{NO_SHARD}: it may be cut off"),
         *_line(newest - exited if logs.launched else (), "has no end in the launcher's journal"),
     ]
     return Gaps(missing, caveats if logs.launched else [*caveats, NO_LAUNCHER])
@@ -62,7 +73,7 @@ def _states(entries: Iterable[Entry]) -> tuple[dict[Rank, str], dict[Rank, str]]
     finished: dict[Rank, str] = {}
     for entry in entries:
         kind = entry[0]
-        if kind in (*WITHOUT_LIFE, "start", "shrunk", "grows"):  # these name no position
+        if kind in WITHOUT_POSITION:
             continue
         rank = entry[2], entry[3], entry[4]
         held.setdefault(rank, "")
@@ -71,6 +82,48 @@ def _states(entries: Iterable[Entry]) -> tuple[dict[Rank, str], dict[Rank, str]]
         elif kind in LINEAGE_FIELD and kind != "shard":
             held[rank] = entry[LINEAGE_FIELD[kind]]
     return held, finished
+
+
+def _holes(journal: Iterable[Entry]) -> Iterator[tuple[str, Rank]]:
+    """Yield the kind and the rank of each entry that must precede one that ``journal`` has. Only a later
+    entry proves a hole, so a journal that is merely cut off has none."""
+    started: set[Life] = set()
+    with_parts: set[Rank] = set()
+    before: dict[Rank, str] = {}  # several processes may have appended to one file
+    for entry in journal:
+        kind = entry[0]
+        if kind == "start":
+            started.add((entry[2], entry[3]))
+        if kind in WITHOUT_POSITION:
+            continue
+        rank = entry[2], entry[3], entry[4]
+        if kind == "audit" and entry[7]:
+            with_parts.add(rank)
+        if rank[2] == 0 and rank[:2] not in started:
+            yield "start", rank
+        if kind in STATES and rank in with_parts and before[rank] != "parts":
+            yield "parts", rank
+        if kind != "resources" and before.get(rank) == "applied":
+            yield "resources", rank
+        before[rank] = kind
+
+
+def _without_shard(logs: Logs, positions: Sequence[int]) -> Iterator[Rank]:
+    """Yield the ranks whose life has listed a checkpoint in the store, although no journal has the shard of
+    their position. A rank logs its shard before that, but a machine that fails may lose a journal's end."""
+    written = logs.scratch.facts()
+    for entry in (entry for journal in logs.ranks for entry in journal if entry[0] == "shard"):
+        written.add(f"{entry[6]}/{entry[4]}", True)
+    first_step = inf  # that this run has committed; it may have inherited the checkpoints of others
+    listed: list[int] = []
+    for entry in logs.heads:
+        if entry[0] == "head" and entry[7] and entry[7]["outcome"] == "committed":
+            first_step = min(first_step, entry[7]["step_after"])
+        elif entry[0] == "listed":
+            _, _, steps, by = entry
+            for step in (step for step in steps if by and step >= first_step and step not in listed):
+                yield from ((by[0], by[1], at) for at in positions if not written.get(f"{step}/{at}"))
+            listed = steps
 
 
 def _line(found: Iterable[tuple[int, ...]], text: str) -> Iterator[str]:

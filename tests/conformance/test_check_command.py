@@ -6,14 +6,18 @@ import json
 import shutil
 import subprocess
 import sys
+import tarfile
 import tracemalloc
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from conformance.checker.overlap import KEPT, Overlap
 from conformance.checker.reader import LogReader, write
+from conformance.journals.gaps import find_gaps
 from conformance.journals.merge import Logs, merge
+from conformance.journals.run_log import read_logs
 from conformance.journals.scratch import Scratch
 from fthsdp.cli import main
 
@@ -87,6 +91,34 @@ def test_what_is_missing_from_the_journals_is_named(finished, tmp_path, name, da
     shutil.copytree(finished, tmp_path / "run")
     damage(tmp_path / "run" / "journals" / name)
     assert any(text in line for line in verdict(tmp_path / "run")[where])
+
+
+@pytest.fixture(scope="module")
+def stored(tmp_path_factory):
+    """An audited job of two runs, in which replica 0 has saved last."""
+    folder = tmp_path_factory.mktemp("stored")
+    with tarfile.open(Path(__file__).parents[1] / "released/stored-ba86b44e.tar.xz") as archive:
+        archive.extractall(folder, [each for each in archive if "/phases/" in each.name], filter="data")
+    return folder / "phases"
+
+
+@pytest.mark.parametrize("kind", ["start", "resources", "parts", "shard"])
+def test_one_entry_that_is_missing_within_a_journal_is_named(stored, tmp_path, kind):
+    shutil.copytree(stored, tmp_path / "run")
+    without_last([kind])(tmp_path / "run/journals/0-0-1.log")
+    (failure,) = verdict(tmp_path / "run")["failures"]
+    assert failure.startswith("incomplete: 0.2 rank 0") and f"'{kind}'" in failure
+
+
+def test_journal_that_is_cut_anywhere_or_shared_has_no_hole(stored):
+    logs = read_logs(stored)
+    entries = sorted((entry for journal in logs.ranks for entry in journal), key=lambda entry: entry[1])
+    logs.launcher = []  # no life has ended well
+    for end in range(len(entries) + 1):
+        logs.ranks = [entries[:end]]
+        assert not find_gaps(logs, [0]).missing
+    logs.ranks = [[entry for entry in entries if entry[0] != "shard"]]
+    assert "'shard' of a listed checkpoint" in find_gaps(logs, [0]).caveats[0]
 
 
 @pytest.mark.slow
