@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 from collections.abc import Callable
 from functools import cache, partial
 from importlib import import_module
@@ -34,6 +35,7 @@ from .workloads import distinct_bytes, guessed_product_flops
 PART = "torch.compile"
 FLEX_SIZES = re.compile(r"^ +(ZQ|HQ|Q_LEN|KV_LEN|QK_HEAD_DIM)(?: ?: tl.constexpr)? = (\w+)$", re.MULTILINE)
 LOOP_SIZE = re.compile(r"([xyz]|r\d_)numel$")
+LOAD_OR_STORE = re.compile(r"tl\.(?:load|store|atomic_\w+)\(((?:in|out|in_out)_ptr\d+) \+")
 FLEX_WRITES = {
     "flex": re.compile(r"out_ptr|arg_(LSE|MAX)"),
     "flex_backward": re.compile(r"out_ptr|arg_D[QV]"),
@@ -127,6 +129,7 @@ class _SkippedKernel:
         self._machine = machine
         self._name = name
         self._multiplies = "tl.dot" in source  # as a kernel of the program's own may
+        self._uses = Counter(LOAD_OR_STORE.findall(source))
         signature = re.search(r"^def \w+\((.*)\):", source, re.MULTILINE)
         self._parameters = [word.strip() for word in signature[1].split(",")] if signature else []
         self._flex_sizes = dict(FLEX_SIZES.findall(source)) if "arg_KV_NUM_BLKS" in self._parameters else {}
@@ -145,14 +148,24 @@ class _SkippedKernel:
             return
         with machine.lock, PlainTorch():
             accesses = [machine.access(tensor, "out_ptr" in name) for name, tensor in tensors.items()]
-            moved = sum(distinct_bytes(t) * (2 if "in_out" in name else 1) for name, t in tensors.items())
+            loops = [size for name, size in named.items() if LOOP_SIZE.match(name)]
+            visits = math.prod(loops) if loops else 0
+            moved = sum(self._moved_bytes(name, tensor, visits) for name, tensor in tensors.items())
             kind = "triton" if self._multiplies else "memory"
             flops = guessed_product_flops(list(tensors.values())) if self._multiplies else 0
             # A fused broadcast, as in pairwise distances, visits far more elements than its tensors hold.
-            visits = math.prod(size for name, size in named.items() if LOOP_SIZE.match(name))
             if visits > moved and not flops:
                 kind, flops = "arithmetic", 2 * visits
             skip_kernel(machine, self._name, accesses, Work(self._name, kind, flops, moved))
+
+    def _moved_bytes(self, name: str, tensor: Tensor, visits: int) -> int:
+        """Return the bytes of an argument that the kernel reads and writes in ``visits`` turns of its loops.
+
+        Inductor passes the whole tensor even to a lookup or a slice, but a load or a store touches only one
+        element in each turn. If the loops or the uses are not known, the whole tensor counts.
+        """
+        whole = distinct_bytes(tensor) * (2 if "in_out" in name else 1)
+        return min(whole, self._uses[name] * visits * tensor.itemsize) or whole
 
     def _flex_shape(self, named: dict[str, Any]) -> tuple[list[int], int] | None:
         """Return the shape of the query and the number of keys, if this is FlexAttention."""

@@ -260,6 +260,17 @@ def case_a_checkpointed_block_with_flex_attention_is_compiled_whole():
     assert all(attention(kind, kind, x.shape, 512, True) in works for kind in ("flex", "flex_backward"))
 
 
+def case_compiled_lookups_slices_and_indexed_writes_cost_only_their_rows():
+    @torch.compile
+    def touch(table, cache, ids):
+        cache[ids] = F.embedding(ids, table) + table[:1024]
+
+    table, cache = (torch.empty(65536, 1024, device="cuda") for _ in range(2))
+    touch(table, cache, torch.arange(1024, device="cuda"))
+    works = machine.recorder.take("", 0).works
+    assert [work.bytes // MIB for work in works if work.name.startswith("triton")] == [3 * 4], works
+
+
 def case_a_counter_in_a_large_compiled_graph_advances():
     @torch.compile
     def counted(x, counter):
