@@ -90,7 +90,7 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         seed = self.args.seed if self.args.data_seed is None else self.args.data_seed
         loader.generator = loader.generator or torch.Generator().manual_seed(seed)
         with final_refusals():
-            self._epochs = Epochs(loader, self.args)
+            self._epochs = Epochs(loader, self.args, self.job_options.get("job", "job"))
         self._losses = Losses(self, self._announce)
         self._starting = True
         with in_words_of_callbacks():

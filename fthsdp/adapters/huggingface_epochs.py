@@ -33,7 +33,7 @@ class Epochs:
     _places: int  # of an epoch, with its gaps
     _filled: int  # those of its rounds that have samples
 
-    def __init__(self, loader: Any, args: Any) -> None:
+    def __init__(self, loader: Any, args: Any, job: str = "job") -> None:
         self._args = args
         self.loader = loader
         self._batch: int = job_size(loader, args.gradient_accumulation_steps).global_batch
@@ -41,8 +41,8 @@ class Epochs:
         self.differences: list[str] = []
         # Every release has stored "train_loss", and only later ones "epochs".
         # They are read in this order, since a new job may store its first checkpoint in between.
-        began = stored_values("train_loss")
-        layouts = stored_values("epochs")
+        began = stored_values("train_loss", job)
+        layouts = stored_values("epochs", job)
         self.is_earlier = bool(began and not layouts)  # a job of a release that had no short steps
         phase = next(_PHASES) if "FTHSDP_REPLICA" in os.environ else 0  # alone, each trainer is a job
         self._layout = {"phase": phase, "round": self._round, "step": self._batch}
