@@ -20,6 +20,7 @@ FORMAT: Final = 1
 MESSAGE_CHARACTERS: Final = 1000
 HANG: Final = "hang"
 COMPUTES_DIFFERENTLY: Final = "ComputesDifferently"  # the replica gets other bits than the job
+NEXT_PHASE: Final = "next phase"  # no failure: the script has reached its next Trainer, which needs a restart
 
 
 class FailureRecord(msgspec.Struct, frozen=True):

@@ -11,7 +11,7 @@ import signal
 from collections.abc import Callable, Collection, Mapping
 
 from ftruntime.driver.process import AGAIN, FOR_GOOD
-from ftruntime.failure_record import FailureRecord
+from ftruntime.failure_record import NEXT_PHASE, FailureRecord
 from ftruntime.observe.holdup import Activity
 from ftruntime.observe.report import host_name
 from ftruntime.protocol.head import Head
@@ -68,6 +68,10 @@ class Inquest:
             reason += f": {error}"
         record = self._failure(replica, position)
         self._taken[replica] = {position: record}
+        if record is not None and record.kind == NEXT_PHASE:
+            if set(failed.values()) == {AGAIN}:
+                return LifeEnd(record.message, Ended.PHASE_OVER)
+            record = None  # the rank has died on its way out
         if record is None and head is not None and _may_repeat(status, joined, head.finished):
             record = FailureRecord(head.end.step, f"exit status {status}", reason)
             reason += f" (at step {record.step})"

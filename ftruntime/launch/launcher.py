@@ -369,6 +369,8 @@ class Launcher:
         # After a notice no GPU counts as lost, because a scheduler then kills healthy ranks.
         lost = {} if self.noticed else self._inquest.record_lost_gpus(number, replica.failed)
         end = self._inquest.life_end(number, replica.failed, lost, self.head, joined=bool(incarnation))
+        if end.how is Ended.PHASE_OVER:
+            replica.leaves = True
         if replica.status.growing and not lost and AGAIN in replica.failed.values():
             return end._replace(reason=GROWS)
         return end
@@ -406,7 +408,7 @@ class Launcher:
         """End the lease of a replica whose processes are all gone, and restart it if it is to come back."""
         number = replica.number
         verdict = self._supervisor.gone(number)
-        # A leave that was announced, as after a notice or to grow, is no failure.
+        # A leave that was announced, as after a notice, to grow or for the next phase, is no failure.
         has_left = replica.leaves and set(replica.failed.values()) == {AGAIN}
         if verdict.state is not ProcessState.DONE and replica.processes and not has_left:
             verdict = self._charge(replica, verdict)

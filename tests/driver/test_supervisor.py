@@ -117,3 +117,10 @@ def test_by_default_only_a_second_short_life_in_a_row_waits():
         supervisor.gone(0)
         rests.append(supervisor.next_rest_s(0, lasted_s))
     assert rests == [0.0, 1.0, 2.0, 0.0, 0.0]
+
+
+def test_short_phases_of_a_script_are_neither_delayed_nor_given_up():
+    made = Supervisor([0], Backoff(1.0, 1.0, 300.0, first_is_free=True), tries=2)
+    for _ in range(12):
+        verdict = live(made, 0, LifeEnd("it begins the next phase", Ended.PHASE_OVER), registered=True)
+        assert (verdict.state, made.next_rest_s(0, 1.0)) == (ProcessState.RESTING, 0.0)

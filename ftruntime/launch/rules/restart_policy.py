@@ -29,6 +29,10 @@ class RestartPolicy:
             return ""
         return f"given up after {self.immediate} lives in a row that failed at once; the last: {reason}"
 
+    def reset_backoff(self) -> None:
+        """Forget the earlier short lives, so that they do not delay the next restart."""
+        self._short = 0
+
     def next_backoff_exponent(self, ended_early: bool) -> int:
         """Record how the last life ended, and return n: the restart waits 2^n times the base delay."""
         self._short = min(MOST_DOUBLINGS, self._short + 1) if ended_early else 0

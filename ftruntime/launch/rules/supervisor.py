@@ -62,6 +62,7 @@ class Ended(enum.Enum):
     ERROR = "error"  # it exited with a status of its own
     KILLED = "killed"  # by a signal
     LEFT = "left"  # it asked to be restarted
+    PHASE_OVER = "phase over"  # it asked to be restarted for the script's next Trainer
     HUNG = "hung"  # the launcher ends the life, because it has no lease
     UNSTARTED = "unstarted"  # its process could not be started
 
@@ -186,6 +187,8 @@ class Supervisor:
         if replica.registered and not short:
             replica.policy.proved = True
             replica.suspicion = ""
+        if end.how is Ended.PHASE_OVER:  # or the delay would double with each short phase
+            replica.policy.reset_backoff()
         at_once = _failed_at_once(end.how, replica.registered, short)
         if replica.missing and end.how not in (Ended.HUNG, Ended.UNSTARTED):
             self._count_shrunk_life(replica, not end.lost_gpu and (at_once or not replica.registered))
@@ -317,6 +320,6 @@ class Supervisor:
 
 def _failed_at_once(how: Ended, registered: bool, short: bool) -> bool:
     """Return whether a life failed before it joined, or soon after with an error. A hang does not count."""
-    if how in (Ended.LEFT, Ended.HUNG):
+    if how in (Ended.LEFT, Ended.PHASE_OVER, Ended.HUNG):
         return False
     return not registered or (how is Ended.ERROR and short)

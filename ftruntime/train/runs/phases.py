@@ -22,6 +22,7 @@ from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.checkpoints.phase_ends import PhaseEnd, earlier_ends, own_end, write_earlier_ends, write_end
 from ftruntime.driver.process import AGAIN
+from ftruntime.failure_record import NEXT_PHASE, FailureRecord, write_failure
 from ftruntime.limits import hang_seconds
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
@@ -165,6 +166,7 @@ class Phase:
                 durable(folder / MAIN_IS_THROUGH)
         if self.end is not None:
             return Phase(me, (*self.earlier, end))
+        write_failure(FailureRecord(end.step, NEXT_PHASE, f"it begins phase {self.number + 1}"))
         largest(0)  # a barrier: the launcher ends all ranks when the first one exits
         if me.position == 0:
             say(f"replica {me.replica} restarts to begin phase {self.number + 1}")
