@@ -74,7 +74,7 @@ class Fetch:
     tag:            tells this fetch's timers from those of the process's other fetches
     window:         requests that may be unanswered at one donor
     range_timeout:  seconds; a range is late between one and two of them after it was asked for
-    max_strikes:    by how many a donor's late or corrupt ranges may outnumber its intact ones (see above)
+    max_strikes:    a donor is not asked once it has this many more late or corrupt ranges than intact ones
     """
 
     __slots__ = (

@@ -404,7 +404,7 @@ class Leader(Orders):
         out.append(Note("over", last.round, f"step {last.step}"))
 
     def _go(self, head: Head, out: list[Effect]) -> None:
-        """Exit if asked to leave or to restart with more GPUs, unless peers may need this replica (!)."""
+        """Exit if asked to leave or to restart with more GPUs, unless peers may train from its state (!)."""
         holder = head.plan.kind is not Kind.TRAIN and self.held.lineage == head.end.lineage
         needed = holder or self.run is not None or self.session.me in head.plan.contributors
         if self._leaving and not needed and head.status is Status.RUNNING:

@@ -63,7 +63,8 @@ class Outcome(Message, frozen=True, array_like=True, tag=True):
 
 
 class Seal(Message, frozen=True, array_like=True, tag=True):
-    """Tells the ranks to abort ``round``: they stop accepting and acknowledging chunks, and reply Sealed."""
+    """Tells the ranks to stop accepting and acknowledging chunks of ``round``, and to reply whether they have
+    all sums (``Sealed``). The round may still be committed."""
 
     round: Round
 

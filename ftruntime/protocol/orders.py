@@ -204,7 +204,8 @@ class Orders:
             run.move(RunState.COMPLETE)
 
     def _lag(self, run: Run, head: Head, out: list[Effect]) -> None:
-        """Wait a limited time for a committed round's missing gradients, or abort it during a rollback."""
+        """Wait a limited time for a committed round's missing sums. During a rollback, seal the round
+        instead, to learn whether all ranks can still apply it."""
         if run.state is not RunState.RUNNING:
             return
         if head.status is Status.RECOVERING:

@@ -46,7 +46,7 @@ class Members(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def has_unproven(self) -> bool:
-        """Whether any new replica has yet to show that it computes correct gradients. The check is cheap."""
+        """Whether any new replica has yet to show that its gradients match the job's. The check is cheap."""
         return any(record.proof is not None and not record.proof.admitted for record in self.records)
 
     def live_records(self, head: Head) -> list[Record]:

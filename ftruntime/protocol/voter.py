@@ -170,7 +170,8 @@ class Voter(Shard):
             self._tell(m.Late(timing), out)
 
     def _time_link(self, share: Share, ring: Ring) -> None:
-        """Time the link to the right neighbour, from the last chunk received to that neighbour's last ack."""
+        """Time the link to the right neighbour, from the last chunk received to that neighbour's last ack.
+        One window of chunks is sent in that time."""
         timing = self._timing
         if timing is not None and ring.right in share.plan.contributors:
             link = LinkTime(ring.progress_at - share.whole_at, self.position, ring.right.replica)
