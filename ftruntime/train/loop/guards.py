@@ -2,8 +2,8 @@
 
 The loop's body may run twice, or not at all in a replica that catches up, so it must only compute gradients.
 Changes are detected by tensor version counters. Writes through ``.data`` bypass those, so the norms of the
-gradients are compared too, and in a process's first steps also those of the state. The periodic comparison of
-replicas catches the rest (design 3.10).
+gradients are compared too, and in a process's first steps also those of the state. What that misses is left
+to the comparison of replicas (design 3.10).
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
 """Decides whether a starting process begins, joins or resumes a job, and loads its state (docs/resume.md).
 
 A *run* is a stretch of a job in which its size and the settings in its saved state are unchanged. If there is
-no job, or a stopped one has saved nothing, the process begins the job, from ``begin_with`` if given. If its
-settings match the current run, it joins that run. If they differ and the job is stopped, it begins a new run
-from the newest checkpoint. If the job is running and the process would compute different updates, it raises
-ConfigError. For scripts with several Trainers, see ``phases.py``.
+no job, or a stopped one has saved nothing, the process begins the job, from ``begin_with`` if given. If the
+size and those settings match the current run, it joins that run. If they differ and the job is stopped, it
+begins a new run from the newest checkpoint. Other changes, as of timeouts or ``max_norm``, begin no new run.
+If the job is running and the process would compute different updates, it raises ConfigError. For scripts with
+several Trainers, see ``phases.py``.
 
 A process that joins a run needs no checkpoint. If it cannot read the run's initial state, or would only
 replace it with a later one, it starts *stateless*, and gets its first state as any catcher does.

@@ -200,8 +200,9 @@ def fused_on_shards() -> Iterator[None]:
 
 
 def _step_leanly(optimizer: optim.Optimizer) -> None:
-    """Step the optimizer on about ``LEAN_PARTS`` subsets of the parameters in turn. This saves memory, as
-    foreach kernels make temporaries for all parameters at once, and it shortens DTensor's first step."""
+    """Take one step. If the optimizer uses foreach kernels, as by default on a GPU, give it about
+    ``LEAN_PARTS`` subsets of the parameters in turn, or more if there are many tensors. This saves memory, as
+    those kernels make temporaries for all parameters at once, and it shortens DTensor's first step."""
     groups = optimizer.param_groups
     on_gpu = any(not param.is_cpu for group in groups for param in group["params"][:1])
     if not any(_takes_lists(group, on_gpu) for group in groups):

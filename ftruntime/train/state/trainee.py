@@ -53,7 +53,7 @@ class TorchTrainee:
     address:          replica and position of this rank
     fixed_replicas:   if not 0, gradients are averaged as if this many replicas had contributed
     norm_of_buckets:  returns this rank's share of the squared norm of the model's buckets
-    on_contributed:   called with the step and its metric names when an update has this replica's gradients
+    on_contributed:   gets each step with this replica's gradients, and the metrics that it has values for
     """
 
     dtype = "float32"
