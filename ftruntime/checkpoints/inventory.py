@@ -94,8 +94,9 @@ def checkpoints_of(folder: Path) -> Path:
 def choose_checkpoints(folder: Path, given: str, command: Sequence[str] = ()) -> Path:
     """Return where the run in ``folder`` stores checkpoints: ``given``, or else the location used so far.
 
-    It saves a tiny checkpoint there first, so that wrong credentials stop the launch and not the first save.
-    Raises ConfigError and OSError.
+    Unless that is the default place in ``folder`` or a volume that is not mounted, it saves a tiny checkpoint
+    there first, so that wrong credentials stop the launch and not the first save. Raises ConfigError and
+    OSError.
     """
     place = location(given).resolve() if given else checkpoints_of(folder)
     here = _home(folder, place, command)

@@ -50,7 +50,7 @@ class StatefulLoader:
     def read(self, ranges: Sequence[SampleRange]) -> list[bytes]:
         """Return the tokens of all samples of ``ranges``, in order. A repeated call returns the same.
 
-        Raises ProtocolError if a range does not begin at its stream's cursor in this replica's ledger.
+        Raises ProtocolError unless each stream's ranges follow its cursor in the ledger without a gap.
         """
         return [self.sample(i) for i in self._sampler.take(ranges)]
 

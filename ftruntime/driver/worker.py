@@ -99,7 +99,7 @@ class Work:
     grads:         one output buffer for each bucket, for the gradient summed (not averaged) over the samples
     events:        for each bucket reported so far, the device event after which it is complete
     round:         the round that needs the gradients now; it changes when a retry reuses them
-    plan:          the plan that asked for it, or None in a warm-up and in a catcher's trial computation
+    plan:          the plan that asked for it, or None in a warm-up and in the test of a new replica
     not_finite:    the buckets in which a check found an infinity or a NaN
     discarded:     whether the gradients are only compared with others, so the pass must have no side effects
     repeated:      whether this is the discarded first of two passes that must give the same gradients

@@ -1,8 +1,9 @@
 """Records what a rank is doing during start-up, so that the launcher can tell which rank caused a hang.
 
-Until then ranks have no connections to each other in fthsdp, and the launcher kills a late life without
-warning. So a thread writes the rank's ``Activity`` to a file in advance, beside its failure record, and
-``launch/rules/blame.py`` judges these notes of all ranks. A start of usual length writes nothing.
+Until their replica has joined the job, ranks have no connections to each other in fthsdp, and the launcher
+kills a late life without warning. So a thread writes the rank's ``Activity`` to a file in advance, beside its
+failure record, and ``launch/rules/blame.py`` judges these notes of all ranks. A start of usual length writes
+nothing.
 """
 
 from __future__ import annotations
