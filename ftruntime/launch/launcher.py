@@ -528,7 +528,8 @@ class Launcher:
                 self._replicas[number].leaves = True
 
     def _follow_orders(self, before: Head, head: Head) -> None:
-        """Carry out new operator commands in ``head``: stop the job, or restart abandoned replicas."""
+        """Restart the abandoned replicas that an operator names in ``head``, and print a new order to
+        stop."""
         if head.steering.goal is not None and head.until != before.until:
             say(f"the job was told to stop after step {head.until}")
         if head.steering.revive is not None and head.steering.revive != before.steering.revive:

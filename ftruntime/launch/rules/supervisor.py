@@ -237,10 +237,7 @@ class Supervisor:
 
     def next_rest_s(self, number: Replica, now: float, warm_up_s: float = 0.0) -> float:
         """Return the seconds to wait before restarting replica ``number``, and update its backoff. The delay
-        grows after short lives; ``warm_up_s`` is subtracted from the length of the last one.
-
-        ``warm_up_s`` of that life do not count as time in which it worked.
-        """
+        grows after short lives; ``warm_up_s`` is subtracted from the length of the last one."""
         replica = self[number]
         backoff = self._backoff
         short = replica.age_s(now) < backoff.short_s + warm_up_s
