@@ -2,7 +2,7 @@
 
 A block returns to the pool when its last view is gone, including views in queued frames and in other threads.
 So memory is never overwritten while it is read. In particular, a chunk of an abandoned round cannot change
-while it is being sent.
+while it is being sent (!).
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ def _give_back_of(view: Bytes) -> weakref.finalize[Any, Any] | None:
 
 def _fresh(size: int) -> Block:
     """Allocate a block of ``size`` bytes. A large one is mapped, so that the thread that writes it faults its
-    pages in. A bytearray is zeroed under the GIL, which takes most of a second for a gigabyte."""
+    pages in. A bytearray is zeroed under the GIL, which takes most of a second for a gigabyte (!)."""
     return bytearray(size) if size < MAPPED else mapped(size)
 
 

@@ -188,7 +188,7 @@ class Failure(Exception):
     """Raised when this rank cannot complete an all-reduce. ``report`` has the error class, the reason and the
     replicas that it blames.
 
-    whole:  whether this rank has the complete result anyway. Another member may rely on this copy
+    whole:  whether this rank has the complete result anyway. Another member may rely on this copy (!)
     """
 
     def __init__(self, report: ErrorReport) -> None:
@@ -213,8 +213,8 @@ class AllReduce(Protocol):
 
     def all_reduce(self, wanted: Summing) -> None:
         """Sum the gradients of all ring members. Return only once this rank and at least one other member
-        hold the complete result, so that it survives the loss of either. Raises Failure, after which the next
-        round may begin."""
+        hold the complete result (!), so that it survives the loss of either. Raises Failure, after which the
+        next round may begin."""
 
     def close(self) -> None:
         """Release all resources."""

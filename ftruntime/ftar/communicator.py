@@ -3,7 +3,7 @@
 Slots stay registered and connections stay up between rounds. Receive slots are reused only after the local
 kernel has ended, and the peer that wrote to them has confirmed that its writes are over (``Quiet``) or has
 lost its write permission (``grants.py``). A broken connection is replaced only between rounds: within one,
-late bytes of the old connection could overwrite those of the new one.
+late bytes of the old connection could overwrite those of the new one (!).
 """
 
 from __future__ import annotations
@@ -235,9 +235,9 @@ class Communicator:
     # -- a round -------------------------------------------------------------------------------
 
     def _clear_slots(self, retrying: tuple[MemberId, ...], given_up: Callable[[], bool]) -> None:
-        """Wait until no remote write of an earlier round can reach the receive slots, or else switch to other
-        slots. After a failed round, ``retrying`` has the members of the retry; a previous writer that is not
-        among them is not waited for."""
+        """Wait until no remote write of an earlier round can reach the receive slots (!), or else switch to
+        other slots. After a failed round, ``retrying`` has the members of the retry; a previous writer that
+        is not among them is not waited for."""
         until = self._clock() + self._quiet
         idle = 0
         while (writer := self.grants.current) is not None:

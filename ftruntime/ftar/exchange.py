@@ -146,7 +146,7 @@ class Exchange(abc.ABC):
 
     def probed_from(self, peer: MemberId, round: Round, now: float) -> None:
         """Record that ``peer`` already waits for this rank in a later ``round``. The peer will be kept
-        informed of which replica this rank waits for, so that it does not blame this rank for the delay."""
+        informed of which replica this rank waits for, so that it does not blame this rank (!)."""
         self.replay(now)
         self._ahead[peer] = (round, None)
 

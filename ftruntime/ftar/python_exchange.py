@@ -232,7 +232,7 @@ class PythonExchange(Exchange):
 
     def _is_free(self, slot: int) -> bool:
         """Return whether the kernel may fill send slot ``slot``. It may not while a write from that slot is
-        in flight, even if the receiver has already acknowledged the chunk."""
+        in flight, even if the receiver has already acknowledged the chunk (!)."""
         return slot not in self._busy and slot not in self.held.values()
 
     def _send(self, send: f.Send) -> None:
@@ -255,8 +255,8 @@ class PythonExchange(Exchange):
 
     def _acknowledge(self, ack: m.Ack) -> None:
         """Acknowledge chunks to the left neighbour, normally with a one-sided write. Such a write may not be
-        delivered until this rank polls again. So the round's last acknowledgement, and any repeated one, is
-        sent as a message instead, because no later one would make up for it."""
+        delivered until this rank polls again. So the round's last acknowledgement (!), and any repeated one,
+        is sent as a message instead, because no later one would make up for it."""
         again = ack.count == self._credited
         self._credited = ack.count
         say = self._wire.tell if again or ack.count == self.ring.total else self._wire.credit

@@ -50,7 +50,7 @@ def is_there(wanted: Summing, bucket: int) -> bool:
     """Return whether the device has computed the gradient of ``bucket``, and its output buffer is free.
 
     Until then, this rank must tell waiting neighbours that it is still computing, and must not start its own
-    timeouts. Raises Failure if the device has failed.
+    timeouts (!). Raises Failure if the device has failed.
     """
     return bucket < wanted.ready and _has_passed(wanted.begins) and _has_passed(wanted.event(bucket))
 

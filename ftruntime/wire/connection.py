@@ -59,7 +59,8 @@ def tune(sock: socket.socket) -> None:
 @functools.cache
 def allowed(limit: str, folder: Path = Path("/proc/sys/net/core")) -> int:
     """Return the kernel's maximum socket buffer size ``limit``, such as "wmem_max", or 0 if it is unknown. If
-    it is small (208 KiB by default), set no size: that would stop the kernel's auto-tuning to megabytes."""
+    it is small (208 KiB by default), set no size: that stops the kernel's auto-tuning to
+    megabytes (!)."""
     try:
         return int((folder / limit).read_text())
     except (OSError, ValueError):

@@ -90,7 +90,7 @@ class Listener:
 
     def _admit(self, connection: Connection) -> None:
         """Start authenticating a new connection. If too many handshakes are pending, drop the oldest, which
-        is probably a stranger's: the job's own processes finish within a round trip."""
+        is probably a stranger's: the job's own processes finish within a round trip (!)."""
         if len(self._unproved) >= UNPROVED:
             next(iter(self._unproved.values())).give_up()
         handshake = Handshake(

@@ -1,7 +1,7 @@
 """Sends memory over a socket without copying it, by splicing its pages through a pipe.
 
 The kernel reads those pages later, when the NIC or a receiver on the same host asks for them. So the memory
-may be unmapped but must not change until the *receiver* has read it, even if the send call has returned.
+may be unmapped but must not change until the *receiver* has read it, even if the send call has returned (!).
 """
 
 from __future__ import annotations

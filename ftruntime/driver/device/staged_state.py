@@ -1,7 +1,7 @@
 """Collects the pieces (*ranges*) of a state that this rank is fetching, without copying them.
 
 If a donor is slow, a second one may send the same range at the same time. Each transfer therefore has its own
-receive buffer, so that late bytes cannot overwrite a range whose checksum was already verified.
+receive buffer, so that late bytes cannot overwrite a range whose checksum was already verified (!).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Chunks that are ready together and adjacent in memory are *joined*: sent in one frame under the first one's
 number, and summed in one call. The protocol still sees them one by one. A resent chunk is never joined, so
-that no frame mixes new chunks with duplicates.
+that no frame mixes new chunks with duplicates (!).
 """
 
 from __future__ import annotations

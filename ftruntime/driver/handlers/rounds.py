@@ -81,7 +81,7 @@ class Rounds:
 
     def _tell_ready(self, round: Round, buckets: range) -> None:
         """Queue a ``BucketReady`` event for each of ``buckets``. Delivering them at once could overtake the
-        queued events of earlier buckets, which a retry has reused from the failed round."""
+        queued events of earlier buckets, which a retry has reused from the failed round (!)."""
         for bucket in buckets:
             self._parts.soon(e.BucketReady(round, bucket, self._gradients.is_finite(bucket)))
 

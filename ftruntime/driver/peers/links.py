@@ -208,7 +208,7 @@ class Links:
 
     def _close_earlier_connection(self, who: PeerIdentity) -> None:
         """Close any earlier connection from ``who``, whose late bytes could overwrite chunks that are already
-        summed. A sender in the same replica is then reported as lost, since messages there must not be
+        summed (!). A sender in the same replica is then reported as lost, since messages there must not be
         lost."""
         for connection, former in self._incoming.values():
             if _sender(former) == _sender(who):

@@ -50,7 +50,7 @@ class ReplicaAssembly:
 
     def update_endpoints(self, endpoints: Iterable[RankEndpoint]) -> None:
         """Record which ranks have published an endpoint. Stop waiting if a later life of this replica has
-        published one: the store then rejects this life's endpoints, and this life exits when it registers."""
+        published one: the store then rejects this life's endpoints, and it exits when it registers (!)."""
         lives = [(s.life, s.position) for s in endpoints if s.replica == self._replica]
         here = {position for life, position in lives if life == self._life}
         if any(life > self._life for life, _ in lives):

@@ -93,7 +93,8 @@ class Engine:
 
     def _warm_up(self) -> None:
         """Launch each kernel variant once with no work, to compile and load it. CUDA loads code only when all
-        running kernels have ended, so a first launch during a round could deadlock with a waiting kernel."""
+        running kernels have ended (!), so a first launch during a round could deadlock with a waiting
+        kernel."""
         slots = [self.sent.view(self.dtype)] * 4
         for wire in self._constants:
             self._launch(wire, self.sent, self.sent, (0, 0, 0))
@@ -166,7 +167,7 @@ class Engine:
     def buffers(self, bucket: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the input and output tensors for the all-reduce of ``bucket``, whose gradient must be ready.
         An unaligned or unpadded gradient is copied to the output and summed in place, because loading another
-        kernel variant during a round could deadlock."""
+        kernel variant during a round could deadlock (!)."""
         own = self._grads[bucket]
         kept = self._sums[bucket]
         size = self._geometry.buckets[bucket]
@@ -246,7 +247,7 @@ class Engine:
         return self.complete_up_to(len(self.first) - 2)
 
     def allocate_slots(self) -> torch.Tensor:
-        """Allocate a set of slots, and wait for queued device work. That work may still write to the same
+        """Allocate a set of slots, and wait for queued device work (!). That work may still write to the same
         memory, and is not ordered with a neighbour's remote writes, so it could overwrite a received
         chunk."""
         made = allocate(self.slots * self.chunk_bytes, self.device).view(self.slots, -1)

@@ -2,7 +2,7 @@
 
 If the polling loop made these calls, it could deadlock: any CUDA call can block while another thread
 synchronises the device, which waits for FTAR's kernel, which waits for the polling loop. So no code that
-feeds or aborts a kernel may wait for this thread. On a CPU no thread is needed.
+feeds or aborts a kernel may wait for this thread (!). On a CPU no thread is needed.
 """
 
 from __future__ import annotations

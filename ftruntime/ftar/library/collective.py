@@ -5,7 +5,7 @@ with a rendezvous, which identifies absent members and costs a few round trips. 
 rebuilt whenever a round fails at any member or the members change.
 
 Each round ends with a one-element collective as a barrier, so it succeeds only when every member has the full
-result. One crash after a commit therefore cannot lose the step.
+result (!). One crash after a commit therefore cannot lose the step.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Library(Protocol):
 class Nccl:
     """Creates abortable NCCL process groups, with one GPU for each member, whose errors kill no process.
 
-    The groups run without torch's watchdog thread, and ``Collective`` enforces the timeout instead. On a
+    The groups run without torch's watchdog thread (!), and ``Collective`` enforces the timeout instead. On a
     timeout or an error, that watchdog would sleep for a minute and then set a process-wide flag, which makes
     the monitor of the replica's own process group abort the process.
     """
@@ -306,7 +306,7 @@ def _set_timeout(group: Group, seconds: float) -> None:
 
 @contextlib.contextmanager
 def _temporary_variable(name: str, value: str) -> Iterator[None]:
-    """Set an environment variable only inside the block, so that other process groups do not read it."""
+    """Set an environment variable only inside the block, so that other process groups do not read it (!)."""
     before = os.environ.get(name)
     os.environ[name] = value
     try:

@@ -145,8 +145,8 @@ class Rendezvous:
 
     def _delete_old_keys(self, round: Round, group: Round) -> None:
         """Delete the rendezvous keys of old rounds from this member's store. The previous round's keys stay,
-        even if it failed, because a late member may still read them. So do those of the process group created
-        in round ``group``, which NCCL or gloo may read for as long as that group exists."""
+        even if it failed (!), because a late member may still read them. So do those of the process group
+        created in round ``group``, which NCCL or gloo may read for as long as that group exists."""
         for key in self._own.list_keys():
             said = WORDS.match(key)
             if said is not None and int(said[2]) < (group if said[1] and group else self._last):

@@ -281,8 +281,9 @@ class NixlWire:
             self._events.append(Heard(self._written, ack))
 
     def feel(self, peer: MemberId) -> None:
-        """Send a ping, which fails if ``peer`` was killed. Pings have no sequence number, because they can
-        pile up at a peer that is not polling, and must not push real messages out of its reorder buffer."""
+        """Send a ping, which fails if ``peer`` was killed. Pings have no sequence number (!), because they
+        can pile up at a peer that is not polling, and must not push real messages out of its reorder
+        buffer."""
         known = self._peers.get(peer)
         if known is not None:
             self._notify(peer, known, PING)
@@ -391,7 +392,7 @@ class NixlWire:
         self._update_card(received)
 
     def _register(self, slots: torch.Tensor) -> None:
-        """Register ``slots`` with nixl once, until ``close``. Replaced slots are reused later, and
+        """Register ``slots`` with nixl once, until ``close`` (!). Replaced slots are reused later, and
         registering them again would change their remote key, which a neighbour that knows them rejects."""
         at = slots.data_ptr()
         if at not in self._registered:

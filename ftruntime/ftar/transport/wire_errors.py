@@ -62,7 +62,7 @@ def error_class(status: str) -> ErrorClass:
 def is_dead(status: str, replaced: bool = False) -> bool:
     """Return whether the transport's error ``status`` proves that the peer's process has ended, so that it
     can no longer write into this rank's memory. A lost connection proves that only if the peer's replica has
-    since restarted (``replaced``), because a new life starts only after the previous one has ended."""
+    since restarted (``replaced``), because a new life starts only after the previous one has ended (!)."""
     return _name(status) in DEAD or (replaced and error_class(status) is ErrorClass.PEER_LOST)
 
 

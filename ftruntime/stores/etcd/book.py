@@ -54,7 +54,8 @@ class Book:
     # -- reading -------------------------------------------------------------------------------
 
     def opened(self, kv: Any) -> bytes:
-        """Verify the MAC of the etcd entry ``kv`` and return its body. Call it even if the body is unused."""
+        """Verify the MAC of the etcd entry ``kv`` and return its body. Call it even for an unused
+        body (!)."""
         return self._seal.open(kv.key.decode(errors="replace"), kv.value)
 
     def written(self, kv: Any) -> Written:
