@@ -14,7 +14,7 @@ from faultinject.vocabulary import CheckpointDamaged
 from ftruntime.checkpoints.catalogue import RECORDED, sums_of
 
 from .history import Whole, whole_of
-from .records import Operation, Record, Rested, Update, Wrote
+from .records import Exported, Operation, Record, Rested, Update, Wrote
 
 # The header of a tensor's elements in an archive of ``torch.save``. It ends with the lengths of what follows.
 ELEMENTS: Final = re.compile(rb"PK\x03\x04.{22}(.{4})(?=\w+/data/0)", re.DOTALL)
@@ -69,7 +69,7 @@ def saves(records: Sequence[Record], with_optimizer: bool) -> list[Save]:
                 ]
                 found[key] = Save([*paths, Path(record.path)], key, None, record.step)
                 writing.setdefault(key, set()).add((record.pid, record.thread))
-        elif not (isinstance(record, Operation) or getattr(record, "point", "").startswith("checkpoint.")):
+        elif not _is_within_save(record):
             writer = (record.pid, record.thread if isinstance(record, Rested) else 0)
             for key in [key for key, writers in writing.items() if writer in writers]:
                 writing[key].remove(writer)
@@ -77,6 +77,10 @@ def saves(records: Sequence[Record], with_optimizer: bool) -> list[Save]:
                     found[key] = found[key]._replace(finished_at=place)
                     del writing[key]
     return [save for key, save in found.items() if key in whole or not with_optimizer]
+
+
+def _is_within_save(record: Record) -> bool:
+    return isinstance(record, Operation | Exported) or getattr(record, "point", "").startswith("checkpoint.")
 
 
 def step_in_name(file: Path, updates: int) -> int:
@@ -91,19 +95,26 @@ def step_in_name(file: Path, updates: int) -> int:
 
 def exports(records: Sequence[Record], folder: Path) -> set[Path]:
     """Return the files that the script has left after its last update, relative to ``folder``."""
-    paths = [Path(record.path) for record in after_training(records) if isinstance(record, Wrote)]
+    last = max((place for place, record in enumerate(records) if isinstance(record, Update)), default=0)
+    paths = [Path(record.path) for record in records[last:] if isinstance(record, Wrote)]
     return {path.relative_to(folder) for path in paths if path.is_relative_to(folder) and has_content(path)}
 
 
-def after_training(records: Sequence[Record]) -> Sequence[Record]:
-    last = max((place for place, record in enumerate(records) if isinstance(record, Update)), default=0)
-    return records[last:]
-
-
-def exported_weights(records: Sequence[Record], folder: Path) -> dict[str, Whole]:
-    """Return the weights that the first rank has last written to each path, relative to ``folder``."""
-    written = (each for each in records if isinstance(each, Wrote) and not each.position)
-    return {each.path.removeprefix(str(folder)): whole_of([each.weights]) for each in written if each.weights}
+def exported_weights(records: Sequence[Record], folder: Path) -> dict[str, Whole | None]:
+    """Return the weights that were last written or renamed to each path, relative to ``folder``. They are
+    None if they cannot be compared, as when only other ranks than the first write them."""
+    found: dict[Path, Whole | None] = {}
+    for each in records:
+        if isinstance(each, Exported) and each.position:
+            found.setdefault(Path(each.path), None)
+        elif isinstance(each, Exported):
+            found[Path(each.path)] = whole_of([each.weights]) if each.weights else None
+        elif isinstance(each, Wrote) and each.source:
+            for path in [path for path in found if path.is_relative_to(each.source)]:
+                found[each.path / path.relative_to(each.source)] = found.pop(path)
+        elif isinstance(each, Wrote) and each.has_optimizer:
+            found.pop(Path(each.path), None)
+    return {str(path).removeprefix(str(folder)): weights for path, weights in found.items()}
 
 
 def has_content(path: Path) -> bool:

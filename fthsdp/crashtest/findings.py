@@ -20,6 +20,7 @@ class Aspect(enum.StrEnum):
     """The properties of a run that a crash test checks and reports separately."""
 
     END = "the job finishes"
+    EXPORTS = "exported weights"
     LOSS = "nothing saved is lost"
     WEIGHTS = "weights"
     OPTIMIZER = "optimizer state"

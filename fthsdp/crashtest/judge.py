@@ -28,10 +28,10 @@ from ftruntime.observe import short
 
 from . import compare, noise, restarts, samples
 from .averages import moving_averages
-from .checkpoints import after_training, exported_weights, exports, has_content, kind_of_file, saves_optimizer
+from .checkpoints import exported_weights, exports, has_content, kind_of_file, saves_optimizer
 from .compare import Comparison, scheduled_rate_differs
 from .findings import UNDISTURBED, Aspect, Finding, Held, Leeway, describe
-from .history import History, Step, history_of
+from .history import History, Step, Whole, history_of
 from .records import AWAITED_STEPS, Ended, Refused, Saved, Struck, Update, Wrote
 from .restores import Restores, replicas_differ
 from .run import Run
@@ -108,7 +108,7 @@ class Judge:
         self.saves_optimizer = saves_optimizer(undisturbed.records)
         self._tolerance = tolerance
         self._exports = exports(undisturbed.records, undisturbed.folder)
-        self._exported = exported_weights(after_training(undisturbed.records), undisturbed.folder)
+        self._exported = _last_exports(undisturbed, self.expected)
         steps = self.expected.steps
         self._averages = moving_averages(steps)
         paths: set[str] = set()
@@ -123,18 +123,26 @@ class Judge:
 
     def learn_from(self, second: Run) -> None:
         """Learn from a second undisturbed run which values vary anyway, and how much rounding to allow."""
-        steps = _same_plans(second, history_of(second.records), self.expected.steps)
+        history = history_of(second.records)
+        steps = _same_plans(second, history, self.expected.steps)
         unsteady = self.leeway.unsteady | frozenset(noise.unrepeatable(self.expected.steps, steps))
         self.leeway = dataclasses.replace(self.leeway, unsteady=unsteady)
         self._exports &= exports(second.records, second.folder)
-        self._exported = dict(
-            self._exported.items() & exported_weights(second.records, second.folder).items()
-        )
+        again = _last_exports(second, history)
+        self._exported = {
+            path: one if one == again.get(path) else None for path, one in self._exported.items()
+        }
         if self._tolerance is None:
             comparison = self._comparison(self.expected.steps, UNDISTURBED)
             comparison.differences(steps)
             tolerances = noise.tolerances(comparison.measured, len(self.expected.steps))
             self.leeway = dataclasses.replace(self.leeway, noise=tolerances)
+
+    @property
+    def unjudged_exports(self) -> list[str]:
+        """The names of the undisturbed job's files of exported weights that no case can compare."""
+        paths = (path for path, one in self._exported.items() if one is None or self.expected.is_elastic)
+        return sorted({Path(path).name for path in paths})
 
     def tolerance(self, other_order: bool) -> float:
         """Return the relative tolerance. ``other_order`` says that the run may sum in a different order."""
@@ -163,8 +171,9 @@ class Judge:
         )
         findings += _not_finite(run, history)
         findings += self._bad_end(run, history)
-        if not (findings or history.is_elastic or run.submissions[-1].cut):  # which explain other weights
-            findings += self._other_exports(run)
+        explains_exports = findings or history.is_elastic or run.submissions[-1].cut
+        exported = [] if explains_exports else list(self._export_differences(run, history))
+        findings += [Finding(Aspect.EXPORTS, None, problem) for problem in exported if problem]
         findings += [Finding(Aspect.OPERATOR, None, problem) for problem in told if problem]
         for finding in dict.fromkeys(findings):
             if self.leeway.is_allowed(finding):
@@ -177,6 +186,7 @@ class Judge:
         verdict.exercised[Aspect.OPERATOR] = told.count("")
         if run.has_acted() and any(each.struck for each in run.submissions):
             verdict.exercised[Aspect.END] = 1
+            verdict.exercised[Aspect.EXPORTS] = int(set(exported) == {""})
         return verdict
 
     # -- what must be equal to the bit -----------------------------------------------------------
@@ -303,15 +313,24 @@ class Judge:
 
     # -- the end -------------------------------------------------------------------------------
 
-    def _other_exports(self, run: Run) -> Iterator[Finding]:
-        """Yield a finding for each file of exported weights that differs from the undisturbed run's. This
-        catches wrong weights that a job loads after its last save, which no recorded update would show."""
+    def _export_differences(self, run: Run, history: History) -> Iterator[str | None]:
+        """Yield how each file of exported weights differs from the undisturbed run's: "" if it is equal, and
+        None if it was not seen. This catches wrong weights that a job loads after its last save, which no
+        recorded update would show."""
         tolerance = self.tolerance(self._may_reorder())
-        for path, mine in exported_weights(run.records, run.folder).items():
-            theirs = self._exported.get(path, mine)
-            if mine.distance(theirs) > tolerance * theirs.norm:
-                text = describe(f"the content of {Path(path).name}", mine, theirs, UNDISTURBED).text
-                yield Finding(Aspect.END, None, text)
+        written = exported_weights(run.records, run.folder)
+        last = _last_exports(run, history)
+        elsewhere = [one for path, one in last.items() if one and path not in self._exported]
+        for path, theirs in self._exported.items():
+            if theirs is None:
+                continue
+            mine = written.get(path)
+            # A script that saves into two places in turn may end in the other one after a restart.
+            candidates = filter(None, [mine] if path in last else [mine, *elsewhere])
+            if any(one.distance(theirs) <= tolerance * theirs.norm for one in candidates):
+                yield ""
+            else:
+                yield mine and describe(f"the content of {Path(path).name}", mine, theirs, UNDISTURBED).text
 
     def _bad_end(self, run: Run, history: History) -> Iterator[Finding]:
         if why := why_unfinished(run):
@@ -341,6 +360,11 @@ class Judge:
             if (kind_of_file(path.parent), path.name) not in left:
                 text = f"the job ends without {path.name}, which {UNDISTURBED} writes after its last step"
                 yield Finding(Aspect.END, None, text)
+
+
+def _last_exports(run: Run, history: History) -> dict[str, Whole | None]:
+    """Return the weights that the run has exported after its last step, by path."""
+    return exported_weights(run.records[history.steps[-1].place :] if history.steps else [], run.folder)
 
 
 def _recovered_steps(run: Run, history: History) -> list[Step]:

@@ -235,7 +235,6 @@ class Wrote(Record):
     step:    the updates that the checkpoint contains
     source:  the path from which the file is renamed, if it is
     thread:  identifies the thread that writes, unless that is the main one
-    weights: all matrices that ``torch.save`` writes, unless they come with an optimizer
     """
 
     path: str
@@ -244,6 +243,14 @@ class Wrote(Record):
     source: str = ""
     thread: int = 0
     has_optimizer: bool = False
+
+
+@dataclass(kw_only=True)
+class Exported(Record):
+    """The script begins to write weights without an optimizer. ``weights`` summarises all their matrices, and
+    is None if they cannot be compared."""
+
+    path: str
     weights: Summary | None = None
 
 

@@ -10,7 +10,8 @@ from typing import Final, NamedTuple
 
 from .findings import NAMED, Aspect, Finding
 
-UNITS: Final = {Aspect.END: "case", Aspect.LOSS: "restart", Aspect.OPERATOR: "check"}  # the others: steps
+# The other aspects count steps.
+UNITS: Final = {Aspect.END: "case", Aspect.EXPORTS: "case", Aspect.LOSS: "restart", Aspect.OPERATOR: "check"}
 
 
 @dataclass
@@ -55,6 +56,7 @@ class Report:
     exercised:  for each aspect, the checks that were made after a fault and passed
     recovered:  the steps of all cases that followed a fault
     unjudged:   the names of the state that was seen and could not be compared
+    unjudged_exports: the same of the files of exported weights
     reference:  steps in which the job was found equal to the reference script
     """
 
@@ -71,6 +73,7 @@ class Report:
     results: list[Result] = field(default_factory=list)
     allowed: list[Finding] = field(default_factory=list)
     unjudged: list[str] = field(default_factory=list)
+    unjudged_exports: list[str] = field(default_factory=list)
 
     @property
     def is_vacuous(self) -> bool:
@@ -83,11 +86,13 @@ class Report:
         return not self.failures and not self.is_vacuous
 
     def status(self, aspect: Aspect) -> str:
-        """Return "FAILED", "allowed to differ", "held" or "not exercised"."""
+        """Return "FAILED", "allowed to differ", "not compared", "held" or "not exercised"."""
         if aspect in self.failed:
             return "FAILED"
         if any(finding.aspect is aspect for finding in self.allowed):
             return "allowed to differ"
+        if aspect is Aspect.EXPORTS and self.unjudged_exports:
+            return "not compared"
         return "held" if self.exercised[aspect] else "not exercised"
 
     def allow(self, findings: list[Finding]) -> None:
@@ -104,13 +109,18 @@ class Report:
         self.exercised += other.exercised
         self.recovered += other.recovered
         self.failed |= other.failed
+        self.unjudged_exports = sorted({*self.unjudged_exports, *other.unjudged_exports})
         self.reference += other.reference
 
     def line(self, aspect: Aspect) -> str:
         """Return the report's text for one checked property, such as "FAILED" or "held in 12 steps"."""
-        if (status := self.status(aspect)) != "held":
-            return status
+        status = self.status(aspect)
         count = self.exercised[aspect]
+        if status == "not compared":
+            others = f"; the others were equal in {count:,} of {self.cases:,} cases" if count else ""
+            return f"{status}: {_listed(self.unjudged_exports)}{others}"
+        if status != "held":
+            return status
         if aspect not in UNITS and count < self.recovered:
             return f"held in {count:,} of {self.recovered:,} steps; the others could not be compared"
         plural = "s" if count > 1 else ""
@@ -123,9 +133,8 @@ class Report:
         lines = [line for failure in self.failures for line in (*failure.lines(), "")]
         lines += [*self.table(), *(f"allowed: {finding}" for finding in self.allowed)]
         if self.unjudged:
-            more = f", and {len(self.unjudged) - NAMED} more" if self.unjudged[NAMED:] else ""
-            names = ", ".join(self.unjudged[:NAMED])
-            lines.append(f"not compared, because it cannot be read or differs without a fault: {names}{more}")
+            names = _listed(self.unjudged)
+            lines.append(f"not compared, because it cannot be read or differs without a fault: {names}")
         return "\n".join([*lines, *self.notes, self.summary()])
 
     def summary(self) -> str:
@@ -143,3 +152,7 @@ class Report:
         if not self.cases:
             return "no fault was injected"
         return f"{self.cases - self.unstruck_cases} of {self.cases} cases passed{unstruck}"
+
+
+def _listed(names: list[str]) -> str:
+    return ", ".join(names[:NAMED]) + (f", and {len(names) - NAMED} more" if names[NAMED:] else "")

@@ -41,7 +41,7 @@ def as_json(report: Report, error: str = "") -> str:
         "steps_after_faults": report.recovered,
         "lines": lines,
         "cases": [_case(result) for result in _results(report)],
-        "not_compared": report.unjudged,
+        "not_compared": report.unjudged + report.unjudged_exports,
         "notes": report.notes,
     }
     return json.dumps(content, indent=2) + "\n"

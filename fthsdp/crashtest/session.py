@@ -201,6 +201,7 @@ class CrashTest:
             self.judge.learn_from(run)
         leeway = self.judge.leeway
         self.report.unjudged = sorted(leeway.unsteady.union(*(update.unread for update in updates)))
+        self.report.unjudged_exports = self.judge.unjudged_exports
         tolerance = max((by_step[-1] for (_, name), by_step in leeway.noise.items() if not name), default=0.0)
         if tolerance > self.judge.tolerance(False):
             note = f"the undisturbed runs round differently, so the tolerance rises to {tolerance:.2g}"

@@ -50,7 +50,7 @@ def test_correct_plain_loop_passes_every_kind_and_leaves_its_folder_alone(tested
     report = tested("python plain.py", cases=9)
     assert report.ok and report.cases == 9 and not report.unstruck_cases
     unseen = {aspect for aspect in Aspect if report.status(aspect) == "not exercised"}
-    assert unseen == {Aspect.SUMS, Aspect.REPLICAS, Aspect.OPERATOR}
+    assert unseen == {Aspect.EXPORTS, Aspect.SUMS, Aspect.REPLICAS, Aspect.OPERATOR}
     assert sorted(SCRIPTS.iterdir()) == before
 
 
@@ -236,10 +236,11 @@ def test_fixture_fails_the_test_with_the_report(crashtest):
 
 @pytest.mark.real_time
 def test_trainer_equals_its_plain_loop_and_survives(tested):
-    report = tested(LAUNCH, reference="converted.py plain", cases=2, only=["crash", "all_replicas_crash"])
+    kinds = ["crash", "all_replicas_crash"]
+    report = tested(f"{LAUNCH} export", reference="converted.py plain", cases=2, only=kinds)
     assert report.ok and report.reference == 16
     assert report.status(Aspect.REPLICAS) == report.status(Aspect.GRADIENTS) == "held"
-    assert report.status(Aspect.SUMS) == "held"
+    assert report.status(Aspect.SUMS) == "held" and report.line(Aspect.EXPORTS) == "not compared: final.pt"
 
 
 @pytest.mark.real_time

@@ -20,13 +20,14 @@ from fthsdp.crashtest.records import (
     Attempt,
     Batch,
     Configured,
+    Exported,
     Reached,
     Saved,
     Struck,
     Update,
-    Wrote,
     append,
 )
+from fthsdp.crashtest.report import Report
 from fthsdp.crashtest.run import Run, Submission
 
 STEPS = 8
@@ -375,8 +376,8 @@ def plain_run(folder, faults=(), off_from=STEPS, exported=1.0):
         Update(index=n, step=n, weights={"w": summarise(n + (n >= off_from) / 2)}) for n in range(STEPS)
     ]
     records[4:4] = [STRUCK] * len(faults)
-    export = Wrote(path=str(folder / "final.pt"), index=STEPS - 1, weights=summarise(exported))
-    return Run(folder, faults, [Submission()], [*records, export])
+    export = Exported(path=str(folder / "final.pt"), weights=summarise(exported))
+    return Run(folder, faults, [Submission(struck=list(faults))], [*records, export])
 
 
 @pytest.mark.parametrize(
@@ -392,5 +393,16 @@ def test_export_must_have_the_same_weights_unless_they_vary_anyway(tmp_path):
     judge = Judge(plain_run(tmp_path))
     wrong = plain_run(tmp_path, (KILLED,), exported=2.0)
     assert "the content of final.pt differs" in judge.judge(wrong).findings[0].text
+    right = judge.judge(plain_run(tmp_path, (KILLED,)))
+    assert Report(exercised=right.exercised).line(Aspect.EXPORTS) == "held in 1 case"
     judge.learn_from(plain_run(tmp_path, exported=3.0))
-    assert judge.judge(wrong).findings == []
+    assert judge.judge(wrong).findings == [] and not judge.judge(wrong).exercised[Aspect.EXPORTS]
+    assert Report(unjudged_exports=judge.unjudged_exports).line(Aspect.EXPORTS) == "not compared: final.pt"
+
+
+@pytest.mark.parametrize("moved", [False, True])
+def test_older_weights_in_an_export_fail_unless_the_last_ones_are_in_another_place(tmp_path, moved):
+    run = plain_run(tmp_path, (KILLED,), exported=2.0)
+    run.records.insert(2, run.records.pop())
+    run.records += [Exported(path=str(tmp_path / "other.pt"), weights=summarise(1.0))] * moved
+    assert bool(Judge(plain_run(tmp_path)).judge(run).findings) != moved

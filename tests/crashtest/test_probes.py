@@ -128,12 +128,33 @@ def test_export_in_another_format_is_no_checkpoint(job):
     (job.folder / "net.onnx").write_text("weights")
     job.files._audit("open", (job.folder / "net.onnx", "w", WRITING))
     assert exports(job.records, job.folder) == {Path("net.onnx")} and not saves(job.records, False)
+    assert exported_weights(job.records, job.folder) == {"/net.onnx": None}
 
 
 def test_exported_matrices_are_recorded_and_a_log_of_losses_is_not(job):
     job.files._torch_save(Mock(), {"weight": torch.ones(2, 2)}, job.folder / "final.pt")
     job.files._torch_save(Mock(), torch.ones(2), job.folder / "losses.pt")
     assert list(exported_weights(job.records, job.folder)) == ["/final.pt"]
+
+
+@pytest.mark.parametrize("managed", [False, True], ids=["plain", "trainer"])
+def test_safetensors_are_recorded_like_torch_save_and_only_named_under_a_trainer(job, monkeypatch, managed):
+    library = pytest.importorskip("safetensors.torch")
+    monkeypatch.setattr(library, "serialize_file", library.serialize_file)  # undoes the next line
+    job.files._wrap_safetensors()
+    job.training.managed = managed
+    model = nn.Linear(2, 3).bfloat16()
+    library.save_file(model.state_dict(), job.folder / "model.safetensors")
+    job.files._torch_save(Mock(), model, job.folder / "net.pt")
+    one, other = exported_weights(job.records, job.folder).values()
+    assert one == other and (one is None) == managed
+
+
+def test_export_is_followed_through_a_rename_and_does_not_end_its_save(job):
+    job.files._torch_save(Mock(), {"weight": torch.ones(2, 2)}, job.folder / "new/final.pt")
+    assert saves(job.records, False)[0].finished_at is None
+    job.files._audit("os.rename", (job.folder / "new", job.folder / "done", None))
+    assert list(exported_weights(job.records, job.folder)) == ["/done/final.pt"]
 
 
 @pytest.mark.parametrize("event", ["shutil.rmtree", "os.rename"])

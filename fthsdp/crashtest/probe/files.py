@@ -7,6 +7,7 @@ code, so they are wrapped.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import errno
 import os
 import pickle
@@ -22,7 +23,7 @@ import torch
 
 from ftruntime.after_import import when_imported
 
-from ..records import HOME, LIBRARY_CACHES, SAVED, SAVING, Read, Refused, Summary, Wrote
+from ..records import HOME, LIBRARY_CACHES, SAVED, SAVING, Exported, Read, Refused, Wrote
 from .copies import is_readable
 from .injector import Injector
 from .links import make_private
@@ -72,8 +73,11 @@ class FileProbe:
         if not (is_named or self._training.managed) and _has_optimizer(obj):
             path = _absolute(getattr(f, "name", None))  # of a file that is open already
         if path is not None:
-            weights = None if self._training.managed or _has_optimizer(obj) else _matrices(obj)
-            self._guarded(self._saving, path, is_named, _has_optimizer(obj), weights)
+            self._guarded(self._saving, path, is_named, _has_optimizer(obj))
+        # A distributed checkpoint saves its tensors one by one into an open file.
+        target = path or (None if isinstance(obj, torch.Tensor) else _absolute(getattr(f, "name", None)))
+        if target and not _has_optimizer(obj) and (matrices := _matrices(obj)):
+            self._export(target, matrices if is_named else None)  # an open file may get further content
         save(obj, f, *args, **kwargs)
         if path is not None:
             self._saved()
@@ -84,24 +88,33 @@ class FileProbe:
     def _save_safetensors(
         self, save: Callable[..., None], /, data: Any, filename: Any, **kwargs: Any
     ) -> None:
-        self._guarded(self._saving, _absolute(filename), truncates=False, has_optimizer=False)
+        path = Path(os.path.abspath(filename))
+        self._guarded(self._saving, path, truncates=False, has_optimizer=False)
+        # A library may have imported ``save_file`` before any probe, and here the tensors are already raw.
+        library = sys.modules["safetensors.torch"]
+        matrices = None
+        with contextlib.suppress(Exception):  # it cannot load every type that it can save
+            matrices = _matrices(library.load(library.serialize(data)))
+        self._export(path, matrices)
         save(data, filename, **kwargs)
         self._saved()
 
-    def _saving(
-        self, path: Path, truncates: bool, has_optimizer: bool, weights: Summary | None = None
-    ) -> None:
+    def _export(self, path: Path, matrices: list[torch.Tensor] | None) -> None:
+        """Record that the script writes ``matrices``, or weights that cannot be seen if that is None."""
+        managed = self._training.managed
+        is_trainers = managed and threading.current_thread() is not threading.main_thread()
+        if matrices == [] or is_trainers or LIBRARY_CACHE.search(str(path)):
+            return
+        record = Exported(path=str(path))
+        if matrices and not managed and all(map(_is_plain, matrices)):
+            record.weights = combined(list(map(summarise, matrices)))
+        self._recorder.write(record)
+
+    def _saving(self, path: Path, truncates: bool, has_optimizer: bool) -> None:
         self._prepare(path, with_content=True)
         if not (path.resolve().is_relative_to(self._recorder.folder) or path.is_char_device()):
             self._refuse(path)
-        self._change(
-            path,
-            "write",
-            is_checkpoint=True,
-            truncates=truncates,
-            has_optimizer=has_optimizer,
-            weights=weights,
-        )
+        self._change(path, "write", is_checkpoint=True, truncates=truncates, has_optimizer=has_optimizer)
 
     def _saved(self) -> None:
         if not self._training.managed and (step := self._saves.moment()[1]) >= 0:
@@ -135,6 +148,8 @@ class FileProbe:
         if event == "open" and args[2] & WRITING:
             self._prepare(path, with_content=True)
             self._change(path, "write", self._is_checkpoint(path), truncates=bool(args[2] & os.O_TRUNC))
+            if path.suffix == ".safetensors" or EXPORT.search(self._name_in_job(path) or path.name):
+                self._export(path, None)
         elif event == "open":
             if self._is_checkpoint(path) and path.is_file():
                 self._reading(path)
@@ -182,7 +197,6 @@ class FileProbe:
         *,
         truncates: bool = False,
         has_optimizer: bool = False,
-        weights: Summary | None = None,
         source: Path | None = None,
     ) -> None:
         """Record that the job is about to change ``path``, and inject the faults that are due. A save may
@@ -206,7 +220,7 @@ class FileProbe:
         if self._injector.active("disk_full"):
             raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)} (injected)", str(path))
         if not (self._training.managed and name):  # of a Trainer, only the script's own exports
-            self._saves.record_file(path, source, has_optimizer, weights)
+            self._saves.record_file(path, source, has_optimizer)
         for fault in self._injector.active("disk_slow"):
             time.sleep(fault.seconds)
 
@@ -237,13 +251,16 @@ class FileProbe:
         raise PermissionError(errno.EACCES, "outside the crash test's scratch folder", str(path))
 
 
-def _matrices(content: Any) -> Summary | None:
-    """Return one combined summary of the floating-point tensors in ``content`` with two or more dimensions,
-    or None. Vectors are skipped because they may be logged losses."""
-    plain = (each for each in tensors_in(content) if type(each) in (torch.Tensor, torch.nn.Parameter))
-    dense = (each for each in plain if each.layout is torch.strided and not each.is_nested)
-    found = [each for each in dense if each.ndim > 1 and each.is_floating_point() and is_readable(each)]
-    return combined(list(map(summarise, found))) if found else None
+def _matrices(content: Any) -> list[torch.Tensor]:
+    """Return the floating-point tensors with two or more dimensions in ``content``, which may be a model.
+    Vectors are skipped because they may be logged losses."""
+    tensors = content.parameters() if isinstance(content, torch.nn.Module) else tensors_in(content)
+    return [each for each in tensors if each.ndim > 1 and each.is_floating_point()]
+
+
+def _is_plain(tensor: torch.Tensor) -> bool:
+    is_dense = tensor.layout is torch.strided and not tensor.is_nested
+    return type(tensor) in (torch.Tensor, torch.nn.Parameter) and is_dense and is_readable(tensor)
 
 
 def _has_optimizer(content: Any, depth: int = 3) -> bool:

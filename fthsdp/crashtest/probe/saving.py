@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from ..records import Operation, Rested, Summary, Wrote
+from ..records import Operation, Rested, Wrote
 from .recorder import Recorder
 from .training import TrainingProbe
 
@@ -75,9 +75,7 @@ class Saves:
         self._recorder.write(Operation(step=step, number=self._operations[step], text=text))
         return self._operations[step]
 
-    def record_file(
-        self, path: Path, source: Path | None, has_optimizer: bool, weights: Summary | None
-    ) -> None:
+    def record_file(self, path: Path, source: Path | None, has_optimizer: bool) -> None:
         """Record that the script writes a file of a checkpoint, or renames ``source`` to it."""
         index, step = self.moment()
         self._training.is_past_warm_up |= index >= 0
@@ -85,7 +83,6 @@ class Saves:
         self._writing_pid = os.getpid()
         thread = threading.get_ident() if threading.get_ident() in self._writers else 0
         record = Wrote(path=str(path), index=index, step=step, thread=thread, has_optimizer=has_optimizer)
-        record.weights = weights
         record.source = str(source or "")
         self._recorder.write(record)
 

@@ -36,3 +36,5 @@ for step in job.steps(until=STEPS):
     for x in step:
         loss = (model(x) - x).square().mean()
         step.backward(loss * min(1, counter / 10) if "counter" in BUGS else loss)
+if "export" in BUGS and job.is_main:
+    torch.save(model.state_dict(), "final.pt")
