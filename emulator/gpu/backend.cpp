@@ -1,13 +1,16 @@
 // The parts of torch's CUDA back end that cannot be replaced from Python: device guard, hooks, allocators,
 // generator, and the kernels that make tensors. Decisions are forwarded to one callback (backend.py).
 #include <ATen/EmptyTensor.h>
+#include <ATen/ExpandUtils.h>
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <ATen/ops/cat_cpu_dispatch.h>
 #include <ATen/ops/cat_meta_dispatch.h>
 #include <ATen/ops/copy_native.h>
 #include <ATen/ops/empty.h>
+#include <ATen/ops/empty_like.h>
 #include <ATen/ops/fill_cpu_dispatch.h>
+#include <ATen/ops/zeros.h>
 #include <ATen/record_function.h>
 #include <c10/core/CPUAllocator.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
@@ -261,7 +264,7 @@ void call_cpu_kernel(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
 }
 
 // Large weights are zeros on the host, and pages that nobody has written take no memory. The kernels below keep it
-// so through copies, casts and concatenations. Their results are exactly those of torch's kernels.
+// so through copies, casts, concatenations and arithmetic. Their results are exactly those of torch's kernels.
 constexpr size_t LARGE_BYTES = 1 << 20;
 const uintptr_t PAGE = sysconf(_SC_PAGESIZE);
 
@@ -354,6 +357,30 @@ Tensor host_cat(const at::ITensorListRef& given, int64_t dim) {
   return whole;
 }
 
+// Wraps torch's kernel of an elementwise operator with two operands. If the first is hollow and the second is hollow
+// or small, a small sample tells whether the result is all zeros, as when weights are scaled or averaged.
+struct HostArithmetic final : c10::OperatorKernel {
+  c10::SafeKernelFunction usual;
+  explicit HostArithmetic(c10::SafeKernelFunction usual) : usual(std::move(usual)) {}
+  void operator()(const c10::OperatorHandle& op, c10::DispatchKeySet keys, torch::jit::Stack* stack) {
+    auto arguments = stack->end() - op.schema().arguments().size();
+    Tensor self = arguments[0].toTensor(), other = arguments[1].toTensor();
+    bool large = other.nbytes() >= LARGE_BYTES;
+    if (!is_hollow(self) || !self.is_non_overlapping_and_dense() || (large && !is_hollow(other)) ||
+        !at::is_expandable_to(other.sizes(), self.sizes()) || (other.is_alias_of(self) && !other.is_same(self)))
+      return usual.callBoxed(op, keys, stack);
+    torch::jit::Stack sample(arguments, stack->end());
+    sample[0] = large || !other.dim() ? at::zeros({1}, self.options()) : at::zeros(other.sizes(), self.options());
+    if (large) sample[1] = at::zeros({1}, other.options());
+    usual.callBoxed(op, keys, &sample);
+    auto result = sample[0].toTensor().contiguous();
+    auto* bytes = static_cast<const char*>(result.const_data_ptr());
+    if (!is_zero(bytes, bytes + result.nbytes())) return usual.callBoxed(op, keys, stack);
+    stack->erase(arguments, stack->end());
+    stack->push_back(op.schema().is_mutable() ? self : at::empty_like(self, result.options()).zero_());
+  }
+};
+
 // A CUDA build warns that its kernels are replaced.
 struct Quiet final : c10::WarningHandler {
   c10::WarningUtils::WarningHandlerGuard guard{this};
@@ -392,6 +419,11 @@ void mock_install(int count, decltype(callback) handler) {
   c10::SetCPUAllocator(new HostAllocator, UINT8_MAX);
   auto* host = new torch::Library(torch::Library::IMPL, "aten", c10::DispatchKey::CPU, __FILE__, __LINE__);
   host->impl("copy_", host_copy).impl("zero_", host_zero).impl("cat", host_cat);
+  for (std::string name : {"add", "add_", "sub", "sub_", "mul", "mul_", "div", "div_"}) {
+    auto op = c10::Dispatcher::singleton().findSchemaOrThrow(("aten::" + name).c_str(), "Tensor");
+    auto kernel = std::make_unique<HostArithmetic>(op.getComputedKernelForDispatchKey(c10::DispatchKey::CPU));
+    host->impl((name + ".Tensor").c_str(), torch::CppFunction::makeFromBoxedFunctor(std::move(kernel)));
+  }
   auto* own = new torch::Library(torch::Library::DEF, "mock_gpu", std::nullopt, __FILE__, __LINE__);
   own->def("host_view(Tensor tensor) -> Tensor", host_view);
   own->def("note_collective(str title, Tensor[] inputs) -> ()", note_collective);

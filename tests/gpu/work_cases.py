@@ -235,7 +235,7 @@ def case_an_operator_of_another_library_runs_by_its_cpu_or_meta_kernel_or_is_ref
         torch.ops.other.nowhere(x)
 
 
-def case_copies_and_casts_of_weights_take_no_memory_of_the_host():
+def case_copies_casts_and_multiples_of_weights_take_no_memory_of_the_host():
     def peak_bytes():
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
@@ -243,7 +243,7 @@ def case_copies_and_casts_of_weights_take_no_memory_of_the_host():
     weight = nn.Linear(16384, 16384, dtype=torch.bfloat16).weight.data
     copies = [weight.float(), weight.clone(), weight.T.contiguous(), weight.pin_memory(), weight.cuda().cpu()]
     copies += [torch.cat([weight, torch.ones(1, 16384)]), torch.stack([weight] * 2), torch.zeros(GIB)]
-    copies.append(copy.deepcopy(weight))
+    copies += [copy.deepcopy(weight), weight * 2, (weight + copies[0]) / 2, weight.mul_(torch.ones(16384))]
     assert peak_bytes() - before < 64 * MIB
     assert copies[5][-1].sum() == 16384 and not copies[5][-2].any()
 
@@ -253,6 +253,11 @@ def case_a_large_tensor_of_the_host_keeps_any_value_that_it_has():
         source = torch.zeros(4 * MIB)
         ctypes.c_float.from_address(source.data_ptr() + 4 * place).value = 3  # behind torch's back
         assert source.double()[place] == source.double().sum() == torch.cat([source, source]).sum() / 2 == 3
+    zeros = torch.zeros(MIB, 2)
+    assert (zeros + torch.arange(2)).sum() == MIB and (zeros / zeros).isnan().all()
+    assert (zeros * zeros.double()).dtype == torch.float64 and zeros.sub_(
+        torch.ones(MIB, 2)
+    ).sum() == -2 * MIB
     ones = torch.ones(4 * MIB)
     ones[7:-9].copy_(torch.zeros(4 * MIB - 16))
     assert ones.sum() == 16 and torch.ones(2, MIB)[:, ::2].zero_()._base.sum() == MIB
