@@ -330,7 +330,8 @@ class Judge:
             if any(one.distance(theirs) <= tolerance * theirs.norm for one in candidates):
                 yield ""
             else:
-                yield mine and describe(f"the content of {Path(path).name}", mine, theirs, UNDISTURBED).text
+                subject = f"the content of {Path(path).name}"
+                yield describe(subject, mine, theirs, UNDISTURBED).text if mine else None
 
     def _bad_end(self, run: Run, history: History) -> Iterator[Finding]:
         if why := why_unfinished(run):
