@@ -176,15 +176,21 @@ def _faults_table(what: str, found: Mapping[str, int]) -> Table:
     return table
 
 
-def invariants_table(invariants: Mapping[str, Mapping[str, int]], expected: frozenset[str]) -> Table:
-    """How often each invariant was checked. ``expected``: those that the run should have exercised."""
+def invariants_table(
+    invariants: Mapping[str, Mapping[str, int]], expected: frozenset[str], is_whole: bool = True
+) -> Table:
+    """Tabulate how often each invariant was checked. ``expected`` has those that the run should have
+    exercised, and ``is_whole`` is False if entries of its log are known to be missing."""
     table = _table("invariants")
     table.add_column("invariant")
     table.add_column("checked", justify="right")
     table.add_column("violated", justify="right")
     table.add_column("")
     for name, found in invariants.items():
-        table.add_row(name, f"{found['checked']:,}", f"{found['violated']:,}", verdict(name, found, expected))
+        text = verdict(name, found, expected)
+        if text == "held" and not is_whole:
+            text = "unknown: the log has gaps"
+        table.add_row(name, f"{found['checked']:,}", f"{found['violated']:,}", text)
     return table
 
 

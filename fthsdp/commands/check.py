@@ -83,7 +83,7 @@ def check_run(folder: Path, as_json: bool) -> int:
     unprobed = seen.probes < 2 and result.invariants["exactly_once"].checked and meta["replicas"] > 1
     caveats = meta["caveats"] + result.caveats + ([BY_NUMBER] if unprobed else [])
     try:
-        _print(result, seen.audited, caveats, as_json)
+        _print(result, seen.audited, not meta["missing"], caveats, as_json)
     except OSError as error:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # or Python's last flush would fail too
         raise UserError(f"the verdict cannot be written: {error.strerror}") from None
@@ -122,7 +122,7 @@ def _discount(result: Result, names: tuple[str, ...]) -> None:
             result.failures = [line for line in result.failures if not line.startswith(f"{name}:")]
 
 
-def _print(result: Result, audited: bool, caveats: list[str], as_json: bool) -> None:
+def _print(result: Result, audited: bool, is_whole: bool, caveats: list[str], as_json: bool) -> None:
     unseen = [name for name, found in result.invariants.items() if not found.checked]
     if as_json:
         verdict = {"ok": result.ok, "steps_committed": result.steps_committed, "failures": result.failures}
@@ -131,7 +131,7 @@ def _print(result: Result, audited: bool, caveats: list[str], as_json: bool) -> 
         return
     from rich.console import Console
 
-    Console().print(invariants_table(result.as_json(), result.expected))
+    Console().print(invariants_table(result.as_json(), result.expected, is_whole))
     for line in result.failures:
         click.echo(line)
     for found in result.invariants.values():

@@ -108,6 +108,8 @@ def test_one_entry_that_is_missing_within_a_journal_is_named(stored, tmp_path, k
     without_last([kind])(tmp_path / "run/journals/0-0-1.log")
     (failure,) = verdict(tmp_path / "run")["failures"]
     assert failure.startswith("incomplete: 0.2 rank 0") and f"'{kind}'" in failure
+    printed = CliRunner().invoke(main, ["check", str(tmp_path / "run")]).output
+    assert "unknown: the log has gaps" in printed and "held" not in printed
 
 
 def test_journal_that_is_cut_anywhere_or_shared_has_no_hole(stored):
