@@ -1,0 +1,43 @@
+"""``.ci/tests`` on planted tests, in the environment that tox gives it."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+PLANTED = """
+import pathlib, pytest
+
+{mark}
+def test_planted():
+    with open("runs", "a") as runs:
+        runs.write("x")
+    assert len(pathlib.Path("runs").read_text()) > {failures}
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mark", "failures", "passes"),
+    [("@pytest.mark.real_time", 1, True), ("@pytest.mark.real_time", 2, False), ("", 1, False)],
+    ids=["marked, fails once", "marked, fails again", "not marked"],
+)
+def test_only_a_test_of_real_timeouts_may_pass_at_its_second_run(tmp_path, mark, failures, passes):
+    (tmp_path / ".ci").mkdir()
+    script = shutil.copy(Path(__file__).parents[1] / ".ci/tests", tmp_path / ".ci")
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = real_time\n")
+    (tmp_path / "test_planted.py").write_text(PLANTED.format(mark=mark, failures=failures))
+    environment = {
+        **os.environ,
+        "TOX_ENV_DIR": str(tmp_path / "tox"),
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+        "PYTEST_PLUGINS": "xdist.plugin",
+    }
+    done = subprocess.run([script], env=environment, capture_output=True, text=True, check=False)
+    assert (done.returncode == 0) == passes, done.stdout + done.stderr
+    assert ("passed only when they ran again ==\ntest_planted.py::test_planted" in done.stdout) == passes
+    assert (tmp_path / "runs").read_text() == ("xx" if mark else "x")
