@@ -112,8 +112,13 @@ def test_finished_chunks_bypass_the_slots_of_registered_sums():
 def test_a_late_write_lands_in_reserved_memory(writes):
     with ring(3, chunk_bytes=128) as members:
         members.budgets[B].value, right = writes, members.all[C]
-        stuck = lambda p: p.written == writes and p.arrived >= writes + 2 and p.idle_ns > 5e6  # noqa: E731
-        members.reduce(1, SIZES, given_up=lambda: stuck(members.all[B].loop.progress()))
+
+        def has_a_stuck_write():
+            at = members.all[B].loop.progress()
+            can_write = at.joined and at.ready  # or B is idle only because C's thread is late
+            return can_write and at.written == writes and at.arrived >= writes + 2 and at.idle_ns > 5e6
+
+        members.reduce(1, SIZES, given_up=has_a_stuck_write)
         found = members.reduce(2, SIZES, members=(A, C), seed=2)
         (writer,) = right.grants.reserved
         old = right.grants._sums[writer][0] if writes else right.grants.reserved[writer]
