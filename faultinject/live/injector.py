@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import operator
 import os
 import signal
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -179,11 +181,19 @@ class Injector:
     def crash(self) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
-    def freeze(self, seconds: float) -> None:
-        """Stop every Python thread, by sleeping in a call that keeps the interpreter lock."""
+    def freeze(self, seconds: float, acts_on_waking: Written | None = None) -> None:
+        """Stop every Python thread, by sleeping in a call that keeps the interpreter lock. The fault
+        ``acts_on_waking`` is marked as having acted before any thread runs again."""
+        libc = ctypes.PyDLL(None)
+        on_waking = []
+        if acts_on_waking is not None:
+            marker = acted_file(self.folder, self.index_of(acts_on_waking))
+            on_waking.append(partial(libc.creat, bytes(marker), 0o644))
         end = time.monotonic() + seconds
         while (left := end - time.monotonic()) > 0:  # a signal ends the call early
-            ctypes.PyDLL(None).poll(None, 0, 1 + int(1000 * left))
+            sleep = partial(libc.poll, None, 0, 1 + int(1000 * left))
+            # No Python runs between these calls. If any did, another thread could end the process there.
+            list(map(operator.call, [sleep, *on_waking]))
 
     def doom_device(self, kind: str, fault: Written | None = None) -> None:
         """Make the device hang, or fail with one of ``DEVICE_ERRORS``, when it is next used. At that moment

@@ -66,5 +66,7 @@ def _follow(injector: Injector, pipe: int) -> None:
     except (FileNotFoundError, ValueError):
         injector.crash()
     else:
-        injector.freeze(fault.delay or 0.0)
-        injector.acted(fault)  # only now: a zombie that never wakes is just a crash
+        if fault.delay:
+            injector.freeze(fault.delay, acts_on_waking=fault)  # a zombie that never wakes is just a crash
+        else:
+            injector.acted(fault)

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import ctypes
+import os
 import subprocess
 import sys
+import threading
 import time
+from functools import partial
 
 import pytest
 
 from faultinject.live import effects
 from faultinject.live.driver import _is_range
-from faultinject.live.injector import Injector
+from faultinject.live.injector import Injector, acted_file
 from ftruntime.launch.hook import SITE
 from ftruntime.protocol import messages as m
 from ftruntime.wire import Frame
@@ -73,3 +77,18 @@ def test_only_the_frames_of_ranges_are_taken_for_ranges():
 def test_the_effects_load_in_a_python_without_libraries():
     program = "import _fthsdp; assert _fthsdp.load('faultinject.live.effects').EFFECTS['zombie']"
     subprocess.run([sys.executable, "-S", "-c", program], cwd=SITE, check=True)
+
+
+@pytest.mark.real_time
+def test_a_zombie_has_acted_when_any_thread_runs_again(tmp_path):
+    """Its driver may end the process at once, since it finds itself fenced."""
+    injector = Injector([{"kind": "zombie"}], tmp_path, lambda: (0, 0), {})
+    marker = acted_file(tmp_path, 0)
+    marker.parent.mkdir(exist_ok=True)
+    exists = partial(ctypes.PyDLL(None).access, bytes(marker), os.F_OK)  # keeps the interpreter lock
+    frozen = threading.Thread(target=injector.freeze, args=(0.5, injector.faults[0]))
+    before = time.monotonic()
+    frozen.start()
+    while frozen.is_alive():
+        assert time.monotonic() < before + 0.5 or exists() == 0
+    assert marker.exists()
