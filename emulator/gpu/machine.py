@@ -62,7 +62,10 @@ class PlainTorch:
 
 
 class Access(NamedTuple):
-    """Describes a read or write of a tensor. ``block`` is None if it is empty or in pageable host memory."""
+    """Describes a read or write of a tensor.
+
+    block:  the allocation that holds the tensor; None if it has no elements or is in pageable host memory
+    """
 
     tensor: Tensor
     block: Block | None

@@ -16,17 +16,17 @@ OUTPUT: Final = "output.txt"
 
 @dataclass
 class Submission:
-    """Describes how one submission (one start of the job's command) ended.
+    """Records one start of the job's command (a *submission*): how it began, ran and ended.
 
     struck:    the faults that began in it
     cut:       it was ended because it had trained the steps that are tested
     stalled:   it was ended because nothing had happened for too long
     damaged:   a checkpoint was damaged before it
-    doubtful:  a Trainer's checkpoints from this step on were damaged or moved, and may be of no use; or 0
-    new_store: it began without the store of an earlier submission, which knew the steps that were lost
+    doubtful:  the first step whose Trainer checkpoint may be unusable after damage or a move; 0 for none
+    new_store: the job's folder had no store when it began, so it cannot know of earlier, unsaved steps
     stopped:   an operator has stopped it
     hasty:     after a preemption notice, it exited in less than half of the grace period
-    sent_back: the step to which an operator has sent the job back, in it or after it
+    sent_back: the step to which an operator has sent the job back, while it ran or after its exit
     skipped:   the step whose samples an operator has ordered to be skipped
     checks:    an error message for each check by the simulated operator, or "" if it passed
     """

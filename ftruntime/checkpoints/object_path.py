@@ -201,7 +201,7 @@ class ObjectPath:
 
 
 def as_object(path: object) -> ObjectPath | None:
-    """Return ``path``, a result of ``location``, typed as an ObjectPath if it is one, and otherwise None."""
+    """Return ``path`` if it is in an object store, and None if it is a local path."""
     return path if isinstance(path, ObjectPath) else None
 
 

@@ -32,7 +32,8 @@ class Base(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Target(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Identifies a state that a catcher fetches. All ranges of one fetch belong to it (design 3.5)."""
+    """Identifies the state that a catcher fetches. It arrives in pieces (*ranges*) from several donors, and
+    all must be of this one state (design 3.5)."""
 
     step: Step
     lineage: Lineage

@@ -31,7 +31,8 @@ class Batch(NamedTuple):
                keeps this rank's collectives matched with the other ranks'
     epoch:     the epoch of the first sample, counted from 0
     damaged:   the samples that were skipped because they could not be read
-    repeated:  if several steps train this batch, its first sample's number, used as their common random seed
+    repeated:  None, unless several steps train this batch. Then it is the batch's lowest sample number, which
+               seeds those steps so that they draw the same random numbers
     """
 
     content: Any
