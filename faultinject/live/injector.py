@@ -193,7 +193,8 @@ class Injector:
         while (left := end - time.monotonic()) > 0:  # a signal ends the call early
             sleep = partial(libc.poll, None, 0, 1 + int(1000 * left))
             # No Python runs between these calls. If any did, another thread could end the process there.
-            list(map(operator.call, [sleep, *on_waking]))
+            # A tested job's Python may be 3.10, which lacks ``operator.call``.
+            list(map(operator.methodcaller("__call__"), [sleep, *on_waking]))
 
     def doom_device(self, kind: str, fault: Written | None = None) -> None:
         """Make the device hang, or fail with one of ``DEVICE_ERRORS``, when it is next used. At that moment

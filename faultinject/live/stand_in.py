@@ -60,6 +60,7 @@ def _stand_in_for(rank: int) -> NoReturn:
 
 
 def _follow(injector: Injector, pipe: int) -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # one would end the freeze early
     os.read(pipe, 1)  # it returns when the stand-in is gone
     try:
         fault = injector.faults[int(_notice(injector).read_text())]
