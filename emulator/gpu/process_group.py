@@ -7,6 +7,7 @@ have called it.
 
 from __future__ import annotations
 
+import traceback
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -24,7 +25,7 @@ from ..timing import work as timing
 from .collectives import Collective, store
 from .exchange import POINT_TO_POINT, Absent, Exchange, Message, real_ranks
 from .in_flight import InFlight
-from .machine import INDEX_TYPES, Machine, PlainTorch, Unsupported, host_view, stream_key
+from .machine import Machine, PlainTorch, Unsupported, host_view, stream_key
 from .places import program_place
 from .refusals import check_for_nccl
 from .streams import Action
@@ -33,6 +34,7 @@ Tensors: TypeAlias = list[Tensor]
 Finish: TypeAlias = Callable[[timedelta | None], object]  # gets the timeout of a wait
 _Group: Any = dist.ProcessGroup  # its stubs declare overloads that torch itself never calls
 _Work: Any = dist.Work
+OBJECT_SENDERS = ("broadcast_object_list", "scatter_object_list")
 TIMED_AS = {"reduce": "broadcast", "gather": "all_gather", "scatter": "reduce_scatter"}
 
 
@@ -237,12 +239,13 @@ class MockGroup(_Group):  # type: ignore[misc]
 
     def broadcast(self, tensors: Tensors, opts: Any) -> Work:
         """Copy the root's tensors to all ranks. If the root has no process (it is folded), the nearest lower
-        rank that has one sends its own tensors instead. That cannot do for integers, such as the size of a
-        pickled object, because they decide what the program does next."""
+        rank that has one sends its own tensors instead. That cannot do for pickled objects, of which
+        only the root knows the size."""
         root, process_of = opts.rootRank, self.exchange.process_of
         if self._is_folded(root):
-            if tensors[0].dtype in INDEX_TYPES:
-                self._unfold("a broadcast of objects or integers", root)
+            # torch sends objects as plain tensors, so only the caller tells them apart.
+            if any(frame.f_code.co_name in OBJECT_SENDERS for frame, _ in traceback.walk_stack(None)):
+                self._unfold("a broadcast of objects", root)
             instead = "the data of a real rank stood for it; --unfold the sender if the program needs its own"
             self._machine.substitute("a broadcast from a folded rank", instead)
         inputs, outputs = (tensors, []) if process_of[root] == process_of[self._own] else ([], tensors)

@@ -215,6 +215,7 @@ def case_the_folded_roots_of_scatters_and_of_objects_are_unfolded():
         "rank = dist.get_rank()\n"
         "dist.scatter(torch.empty(1 << 20, device='cuda'), src=2)  # too large to have values\n"
         "dist.scatter(part := torch.zeros(()), [*torch.arange(7.0, 11)] if rank == 1 else None, src=1)\n"
+        "dist.broadcast(torch.tensor(rank), src=2)  # substituted, as the summary says\n"
         "dist.broadcast_object_list(objects := [f'from {rank}'], src=3)\n"
         "assert (part, objects) == (7 + rank, ['from 3'])\n"
     )
