@@ -137,6 +137,15 @@ def test_exported_matrices_are_recorded_and_a_log_of_losses_is_not(job):
     assert list(exported_weights(job.records, job.folder)) == ["/final.pt"]
 
 
+def test_a_model_in_a_dict_is_recorded_and_a_copied_file_is_named(job):
+    model = nn.Linear(2, 3)
+    job.files._torch_save(Mock(), model, job.folder / "bare.pt")
+    job.files._torch_save(Mock(), {"model": model, "epoch": 1}, job.folder / "nested.pt")
+    job.files._audit("open", (job.folder / "copy.pt", "w", WRITING))
+    found = exported_weights(job.records, job.folder)
+    assert found["/bare.pt"] and found["/nested.pt"] == found["/bare.pt"] and found["/copy.pt"] is None
+
+
 @pytest.mark.parametrize("managed", [False, True], ids=["plain", "trainer"])
 def test_safetensors_are_recorded_like_torch_save_and_only_named_under_a_trainer(job, monkeypatch, managed):
     library = pytest.importorskip("safetensors.torch")

@@ -34,6 +34,7 @@ from .training import TrainingProbe, wrap
 
 CHECKPOINT: Final = re.compile(r"checkpoint|ckpt|\.(pt|pth|safetensors|distcp)$", re.IGNORECASE)
 EXPORT: Final = re.compile(r"\.(onnx|gguf|pt2)$|(model|weight|final|export).*\.(bin|np[yz]|pkl)$")
+WEIGHT_SUFFIXES: Final = (".pt", ".pth", ".safetensors")
 LOG_FILE: Final = re.compile(r"\.(log|txt|csv|jsonl|lock|py|pyc|yaml|png|jpg)$|tfevents")
 LIBRARY_CACHE: Final = re.compile(rf"/{HOME}/(\.triton|\.cache/({'|'.join(LIBRARY_CACHES)}))/")
 REMOVALS: Final = ("os.remove", "os.rmdir", "shutil.rmtree")
@@ -148,7 +149,7 @@ class FileProbe:
         if event == "open" and args[2] & WRITING:
             self._prepare(path, with_content=True)
             self._change(path, "write", self._is_checkpoint(path), truncates=bool(args[2] & os.O_TRUNC))
-            if path.suffix == ".safetensors" or EXPORT.search(self._name_in_job(path) or path.name):
+            if path.suffix in WEIGHT_SUFFIXES or EXPORT.search(self._name_in_job(path) or path.name):
                 self._export(path, None)
         elif event == "open":
             if self._is_checkpoint(path) and path.is_file():
@@ -252,10 +253,17 @@ class FileProbe:
 
 
 def _matrices(content: Any) -> list[torch.Tensor]:
-    """Return the floating-point tensors with two or more dimensions in ``content``, which may be a model.
-    Vectors are skipped because they may be logged losses."""
-    tensors = content.parameters() if isinstance(content, torch.nn.Module) else tensors_in(content)
+    """Return the floating-point tensors with two or more dimensions in ``content``, which may be a model or
+    a dict with models. Vectors are skipped because they may be logged losses."""
+    if isinstance(content, dict):
+        content = {key: _parameters_of(value) for key, value in content.items()}
+    tensors = tensors_in(_parameters_of(content))
     return [each for each in tensors if each.ndim > 1 and each.is_floating_point()]
+
+
+def _parameters_of(content: Any) -> Any:
+    """Return the parameters of ``content`` if it is a model, and otherwise ``content`` itself."""
+    return list(content.parameters()) if isinstance(content, torch.nn.Module) else content
 
 
 def _is_plain(tensor: torch.Tensor) -> bool:
