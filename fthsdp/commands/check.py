@@ -43,8 +43,8 @@ def check_run(folder: Path, as_json: bool) -> int:
     time.monotonic() of the launcher's machine. The clocks of the job's machines need not agree.
     A job of more than some thousand steps must have run with --history.
 
-    Exit status: 0 all invariants held; 1 one did not, a journal is missing, or no step was committed;
-    2 bad input.
+    Exit status: 0 all invariants held; 1 one did not, a journal or an entry is missing, or no step was
+    committed; 2 bad input.
 
     \b
     Examples:
