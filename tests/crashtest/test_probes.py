@@ -137,10 +137,18 @@ def test_exported_matrices_are_recorded_and_a_log_of_losses_is_not(job):
     assert list(exported_weights(job.records, job.folder)) == ["/final.pt"]
 
 
-def test_a_model_in_a_dict_is_recorded_and_a_copied_file_is_named(job):
+def test_quantised_weights_and_a_file_renamed_to_an_export_are_named(job):
+    job.files._torch_save(Mock(), {"weight": torch.ones(2, 2, dtype=torch.int8)}, job.folder / "int8.pt")
+    job.files._torch_save(Mock(), {"tokens": torch.ones(2, 2, dtype=torch.int64)}, job.folder / "tokens.pt")
+    job.files._audit("open", (job.folder / "net.tmp", "w", WRITING))
+    job.files._audit("os.rename", (job.folder / "net.tmp", job.folder / "net.onnx", None))
+    assert exported_weights(job.records, job.folder) == {"/int8.pt": None, "/net.onnx": None}
+
+
+def test_a_model_in_a_container_is_recorded_and_a_copied_file_is_named(job):
     model = nn.Linear(2, 3)
     job.files._torch_save(Mock(), model, job.folder / "bare.pt")
-    job.files._torch_save(Mock(), {"model": model, "epoch": 1}, job.folder / "nested.pt")
+    job.files._torch_save(Mock(), {"nets": {"all": [model]}, "epoch": 1}, job.folder / "nested.pt")
     job.files._audit("open", (job.folder / "copy.pt", "w", WRITING))
     found = exported_weights(job.records, job.folder)
     assert found["/bare.pt"] and found["/nested.pt"] == found["/bare.pt"] and found["/copy.pt"] is None

@@ -32,9 +32,10 @@ from .saving import Saves
 from .tensors import combined, summarise, tensors_in
 from .training import TrainingProbe, wrap
 
-CHECKPOINT: Final = re.compile(r"checkpoint|ckpt|\.(pt|pth|safetensors|distcp)$", re.IGNORECASE)
+WEIGHT_SUFFIXES: Final = ("pt", "pth", "safetensors")
+CHECKPOINT: Final = re.compile(rf"checkpoint|ckpt|\.({'|'.join(WEIGHT_SUFFIXES)}|distcp)$", re.IGNORECASE)
+PACKED_TYPES: Final = (torch.int8, torch.uint8, torch.int32)  # in which quantised weights are stored
 EXPORT: Final = re.compile(r"\.(onnx|gguf|pt2)$|(model|weight|final|export).*\.(bin|np[yz]|pkl)$")
-WEIGHT_SUFFIXES: Final = (".pt", ".pth", ".safetensors")
 LOG_FILE: Final = re.compile(r"\.(log|txt|csv|jsonl|lock|py|pyc|yaml|png|jpg)$|tfevents")
 LIBRARY_CACHE: Final = re.compile(rf"/{HOME}/(\.triton|\.cache/({'|'.join(LIBRARY_CACHES)}))/")
 REMOVALS: Final = ("os.remove", "os.rmdir", "shutil.rmtree")
@@ -77,7 +78,7 @@ class FileProbe:
             self._guarded(self._saving, path, is_named, _has_optimizer(obj))
         # A distributed checkpoint saves its tensors one by one into an open file.
         target = path or (None if isinstance(obj, torch.Tensor) else _absolute(getattr(f, "name", None)))
-        if target and not _has_optimizer(obj) and (matrices := _matrices(obj)):
+        if target and not _has_optimizer(obj) and (matrices := _matrices(obj)) != []:
             self._export(target, matrices if is_named else None)  # an open file may get further content
         save(obj, f, *args, **kwargs)
         if path is not None:
@@ -94,8 +95,9 @@ class FileProbe:
         # A library may have imported ``save_file`` before any probe, and here the tensors are already raw.
         library = sys.modules["safetensors.torch"]
         matrices = None
-        with contextlib.suppress(Exception):  # it cannot load every type that it can save
-            matrices = _matrices(library.load(library.serialize(data)))
+        if not self._training.managed:  # a Trainer's exports are only named, which needs no copy
+            with contextlib.suppress(Exception):  # it cannot load every type that it can save
+                matrices = _matrices(library.load(library.serialize(data)))
         self._export(path, matrices)
         save(data, filename, **kwargs)
         self._saved()
@@ -149,7 +151,7 @@ class FileProbe:
         if event == "open" and args[2] & WRITING:
             self._prepare(path, with_content=True)
             self._change(path, "write", self._is_checkpoint(path), truncates=bool(args[2] & os.O_TRUNC))
-            if path.suffix in WEIGHT_SUFFIXES or EXPORT.search(self._name_in_job(path) or path.name):
+            if self._is_named_like_weights(path):
                 self._export(path, None)
         elif event == "open":
             if self._is_checkpoint(path) and path.is_file():
@@ -159,6 +161,9 @@ class FileProbe:
             self._prepare(target)
             moves_checkpoint = any(file.is_relative_to(path) for file in self._saves.paths.copy())
             self._change(target, "rename to", moves_checkpoint or self._is_checkpoint(target), source=path)
+            # The records of a save follow its rename. Any other file is known only by its new name.
+            if not moves_checkpoint and self._is_named_like_weights(target):
+                self._export(target, None)
         elif path.exists() == (event in REMOVALS):
             self._prepare(path / "entry" if event == "shutil.rmtree" else path)  # it refuses a link
             self._protect(path)
@@ -179,6 +184,10 @@ class FileProbe:
         if "FTHSDP_CHECKPOINTS" in os.environ:
             return bool(name)
         return bool(CHECKPOINT.search(name)) and not LOG_FILE.search(name)
+
+    def _is_named_like_weights(self, path: Path) -> bool:
+        name = self._name_in_job(path) or path.name
+        return path.suffix.removeprefix(".") in WEIGHT_SUFFIXES or bool(EXPORT.search(name))
 
     def _reading(self, path: Path) -> None:
         training = self._training
@@ -252,18 +261,18 @@ class FileProbe:
         raise PermissionError(errno.EACCES, "outside the crash test's scratch folder", str(path))
 
 
-def _matrices(content: Any) -> list[torch.Tensor]:
-    """Return the floating-point tensors with two or more dimensions in ``content``, which may be a model or
-    a dict with models. Vectors are skipped because they may be logged losses."""
-    if isinstance(content, dict):
-        content = {key: _parameters_of(value) for key, value in content.items()}
-    tensors = tensors_in(_parameters_of(content))
-    return [each for each in tensors if each.ndim > 1 and each.is_floating_point()]
+def _matrices(content: Any) -> list[torch.Tensor] | None:
+    """Return the floating-point tensors with two or more dimensions in ``content``. Vectors are skipped
+    because they may be logged losses.
 
-
-def _parameters_of(content: Any) -> Any:
-    """Return the parameters of ``content`` if it is a model, and otherwise ``content`` itself."""
-    return list(content.parameters()) if isinstance(content, torch.nn.Module) else content
+    Return None if it holds only quantised matrices. No tolerance fits those, since a tiny difference can
+    change an element by a whole unit.
+    """
+    matrices = [each for each in tensors_in(content, with_models=True) if each.ndim > 1]
+    floating = [each for each in matrices if each.is_floating_point()]
+    if not floating and any(each.is_quantized or each.dtype in PACKED_TYPES for each in matrices):
+        return None
+    return floating
 
 
 def _is_plain(tensor: torch.Tensor) -> bool:
@@ -275,14 +284,11 @@ def _has_optimizer(content: Any, depth: int = 3) -> bool:
     """Return whether ``content`` is or holds the ``state_dict`` of an optimizer."""
     if isinstance(content, dict) and "param_groups" in content:
         return True
-    parts = (
-        content.values()
-        if isinstance(content, dict)
-        else content
-        if isinstance(content, list | tuple)
-        else ()
-    )
-    return depth > 0 and any(_has_optimizer(part, depth - 1) for part in parts)
+    if isinstance(content, dict):
+        content = list(content.values())
+    if depth == 0 or not isinstance(content, list | tuple):
+        return False
+    return any(_has_optimizer(part, depth - 1) for part in content)
 
 
 def _absolute(path: Any) -> Path | None:

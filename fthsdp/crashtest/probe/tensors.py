@@ -25,10 +25,14 @@ SHOWN: Final = 60  # characters of a value that a report may show
 GENERATORS: Final = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 
 
-def tensors_in(content: Any, depth: int = DEPTH) -> Iterator[Tensor]:
-    """Yield the tensors in nested lists, mappings and dataclasses."""
+def tensors_in(content: Any, depth: int = DEPTH, *, with_models: bool = False) -> Iterator[Tensor]:
+    """Yield the tensors in nested lists, mappings and dataclasses, and ``with_models`` also the parameters
+    of any model among them."""
     if isinstance(content, Tensor):
         yield content
+        return
+    if with_models and isinstance(content, torch.nn.Module):
+        yield from content.parameters()
         return
     if isinstance(content, Mapping):
         content = [content[key] for key in sorted(content, key=str)]
@@ -36,7 +40,7 @@ def tensors_in(content: Any, depth: int = DEPTH) -> Iterator[Tensor]:
         content = [getattr(content, field.name, None) for field in dataclasses.fields(content)]
     if depth and isinstance(content, list | tuple):
         for part in content:
-            yield from tensors_in(part, depth - 1)
+            yield from tensors_in(part, depth - 1, with_models=with_models)
 
 
 def row_digests(batch: Any) -> list[int]:
