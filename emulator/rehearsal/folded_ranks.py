@@ -23,7 +23,6 @@ from queue import SimpleQueue
 from msgspec.structs import replace
 
 from conformance.journals.run_log import FAULTS, INJECTED
-from faultinject.live.injector import Written
 from ftruntime.driver import Settings
 from ftruntime.driver.process import AGAIN, OWN_FAULT
 from ftruntime.launch.ranks.parent_death import bound
@@ -129,11 +128,9 @@ class FoldedInjector(RehearsalInjector):
             append_line(self.rehearsal.folder / FAULTS, entry)
         super().crash()
 
-    def freeze(self, seconds: float, acts_on_waking: Written | None = None) -> None:
+    def freeze(self, seconds: float) -> None:
         """Block this rank's thread, while the other ranks of the process go on."""
         time.sleep(seconds)
-        if acts_on_waking is not None:
-            self.acted(acts_on_waking)
 
 
 def main() -> None:

@@ -181,20 +181,15 @@ class Injector:
     def crash(self) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
-    def freeze(self, seconds: float, acts_on_waking: Written | None = None) -> None:
-        """Stop every Python thread, by sleeping in a call that keeps the interpreter lock. The fault
-        ``acts_on_waking`` is marked as having acted before any thread runs again."""
-        libc = ctypes.PyDLL(None)
-        on_waking = []
-        if acts_on_waking is not None:
-            marker = acted_file(self.folder, self.index_of(acts_on_waking))
-            on_waking.append(partial(libc.creat, bytes(marker), 0o644))
-        end = time.monotonic() + seconds
-        while (left := end - time.monotonic()) > 0:  # a signal ends the call early
-            sleep = partial(libc.poll, None, 0, 1 + int(1000 * left))
-            # No Python runs between these calls. If any did, another thread could end the process there.
-            # A tested job's Python may be 3.10, which lacks ``operator.call``.
-            list(map(operator.methodcaller("__call__"), [sleep, *on_waking]))
+    def freeze(self, seconds: float) -> None:
+        """Stop every Python thread of this process for ``seconds``."""
+        _freeze_process(seconds)
+
+    def freeze_as_zombie(self, fault: Written) -> None:
+        """Freeze for the delay of ``fault``, and mark it as having acted before any thread runs again. A
+        zombie that never wakes is just a crash."""
+        marker = acted_file(self.folder, self.index_of(fault))
+        _freeze_process(fault.delay, partial(ctypes.PyDLL(None).creat, bytes(marker), 0o644))
 
     def doom_device(self, kind: str, fault: Written | None = None) -> None:
         """Make the device hang, or fail with one of ``DEVICE_ERRORS``, when it is next used. At that moment
@@ -231,3 +226,14 @@ class Injector:
                     if "ftruntime.stores.serve" in child.cmdline():
                         return int(child.pid)
         return None
+
+
+def _freeze_process(seconds: float, *on_waking: Callable[[], object]) -> None:
+    """Sleep in a C function that keeps the interpreter lock, and then call the C functions ``on_waking``."""
+    libc = ctypes.PyDLL(None)
+    end = time.monotonic() + seconds
+    while (left := end - time.monotonic()) > 0:  # a signal ends the call early
+        sleep = partial(libc.poll, None, 0, 1 + int(1000 * left))
+        # No Python runs between these calls. If any did, another thread could end the process there.
+        # A tested job's Python may be 3.10, which lacks ``operator.call``.
+        list(map(operator.methodcaller("__call__"), [sleep, *on_waking]))

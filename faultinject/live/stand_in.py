@@ -68,6 +68,6 @@ def _follow(injector: Injector, pipe: int) -> None:
         injector.crash()
     else:
         if fault.delay:
-            injector.freeze(fault.delay, acts_on_waking=fault)  # a zombie that never wakes is just a crash
+            injector.freeze_as_zombie(fault)
         else:
             injector.acted(fault)

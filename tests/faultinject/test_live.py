@@ -83,11 +83,11 @@ def test_the_effects_load_in_a_python_without_libraries():
 def test_a_zombie_has_acted_when_any_thread_runs_again(tmp_path, monkeypatch):
     """Its driver may end the process at once, since it finds itself fenced."""
     monkeypatch.delattr("operator.call")  # as in Python 3.10, which a tested job may have
-    injector = Injector([{"kind": "zombie"}], tmp_path, lambda: (0, 0), {})
+    injector = Injector([{"kind": "zombie", "delay": 0.5}], tmp_path, lambda: (0, 0), {})
     marker = acted_file(tmp_path, 0)
     marker.parent.mkdir(exist_ok=True)
     exists = partial(ctypes.PyDLL(None).access, bytes(marker), os.F_OK)  # keeps the interpreter lock
-    frozen = threading.Thread(target=injector.freeze, args=(0.5, injector.faults[0]))
+    frozen = threading.Thread(target=injector.freeze_as_zombie, args=(injector.faults[0],))
     before = time.monotonic()
     frozen.start()
     while frozen.is_alive():
