@@ -44,7 +44,8 @@ class FailureRecord(msgspec.Struct, frozen=True):
 
 def write_failure(record: FailureRecord) -> None:
     """Write ``record`` for the launcher, if there is one. Errors are ignored, so that a full disk cannot hide
-    the failure. Only another hang replaces the record of a hang, since later errors are its consequences."""
+    the failure. A recorded hang is overwritten only by another hang, since later errors follow from it.
+    """
     if path := os.environ.get(VARIABLE):
         earlier = _read(Path(path))
         if earlier is not None and earlier.kind == HANG and record.kind != HANG:

@@ -1,10 +1,10 @@
 """Checks the format version of stored files, and builds the error messages for a version that is too new.
 
 A file without a number has format 1, because the first release numbered few of its files. A change to a
-file's meaning needs a higher number, and lower numbers must stay readable. A new kind of entry in a journal
-needs none: every release refuses a kind that it does not know, by name. JSON has the number under a key. From
-format 2 on, a binary log of length-prefixed blocks begins with ``header(number)``, which the first release
-reads as a block of impossible length.
+file's meaning needs a higher number, and lower numbers must stay readable. A new kind of journal entry needs
+no new number, because every release rejects an unknown kind and names it. A JSON file stores the number under
+a key. From format 2 on, a binary log of length-prefixed blocks begins with ``header(number)``, which the
+first release reads as a block of impossible length.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ HEADER_BYTES: Final = _HEADER.size
 
 
 def refusal(number: object, known: int, key: str = "format") -> str:
-    """Return an error text to append to a file's name if its format ``number`` is unreadable, or else "".
+    """Return why format ``number`` cannot be read, or "" if it can. Callers prefix the file's name.
 
     known: the highest format that the reader supports
     """

@@ -12,10 +12,10 @@ SampleId: TypeAlias = tuple[int, int]  # (stream, index)
 
 
 class SampleSource(Protocol):
-    """The interface of a corpus without an end: every index from 0 on, of every stream, has a sample.
+    """The interface of an infinite corpus: every stream has a sample at every index from 0 on.
 
-    The same (stream, index) gives the same bytes in every process and in any order of calls, and
-    calls may come from several threads at once.
+    The same (stream, index) gives the same bytes in every process and in any order of calls, and calls may
+    come from several threads at once.
     """
 
     def tokens(self, stream: int, index: int) -> bytes:

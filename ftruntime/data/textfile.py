@@ -19,11 +19,11 @@ _SMALLEST_DOCUMENT = 16  # a UTF-8 sequence has at most 4 bytes, so no cut leave
 class TextFileCorpus:
     """Reads UTF-8 text files as a corpus. It splits them into documents, and deals those to the streams.
 
-    Document d of D is sample d // streams of stream d % streams, and after the last one the first
-    comes again: each pass over the corpus reads every document once. Only the places of the documents
-    are kept in memory, 20 bytes each. A document ends at a line end, at a blank line if it can.
+    Document d is sample d // streams of stream d % streams. The corpus wraps around after the last document,
+    and each pass reads every document once. Only the documents' locations stay in memory, at 20 bytes each. A
+    document ends at the end of a line, preferably a blank one.
 
-    document_bytes: the longest document, in bytes
+    document_bytes: the maximum size of a document, in bytes
     cached:         how many documents to keep in memory
     Raises ConfigError for a file that is missing, empty, or not text.
     """

@@ -16,18 +16,19 @@ from ftruntime.stores import Where
 class Settings(msgspec.Struct, frozen=True):
     """Describes one rank's process to its driver.
 
-    life:         how often its launcher has started this replica before
-    interface:    where it listens and dials from (``wire.local_address``); "": where it reaches the store
-    bulk_bps:     bytes a second that catch-up may take at most; 0: no limit
-    journal:      file for the event log of this process; None: none is written
-    audit:        write digests, gradients and sums into the journal, for the checker; for small models
-    checkpoints:  folder of checkpoints; None: none are written
-    observe:      the settings for its logs, metrics and status reports
-    positions:    the positions that run, if ranks that behave alike are run only once; empty: all
-    layout:       the layout of its replica, if that has shrunk because it lacks GPUs
+    life:         how many times the launcher has started this replica before
+    interface:    the network interface to listen and dial on (``wire.local_address``); "" selects the one
+                  that reaches the store
+    bulk_bps:     the bandwidth limit for catch-up, in bytes per second; 0 means no limit
+    journal:      the file for this process's event log, or None to write no log
+    audit:        whether the journal includes digests, gradients and sums for the checker; for small models
+    checkpoints:  the checkpoint folder, or None to write no checkpoints
+    observe:      the settings for logs, metrics and status reports
+    positions:    the positions that run, if ranks that behave alike are run only once; empty means all
+    layout:       the replica's layout, if the replica has shrunk because it lacks GPUs
     description:  the encoded settings that other processes see (``protocol/description.py``); by default they
                   are those of ``config``
-    stateless:    the trainee does not hold the job's initial state, so the replica fetches or restores one
+    stateless:    whether the trainee lacks the job's initial state, so the replica must fetch or restore one
     """
 
     config: JobConfig

@@ -29,7 +29,7 @@ _encode = msgspec.msgpack.Encoder().encode
 class Journal:
     """Appends compressed entries to ``path``, after removing a partly written last one. Raises OSError.
 
-    limit_bytes:  a larger file is renamed to ``path``.1, replacing the one before
+    limit_bytes:  the size above which the file is rotated to ``path``.1, replacing any older such file
     """
 
     def __init__(self, path: Path, limit_bytes: float = math.inf) -> None:

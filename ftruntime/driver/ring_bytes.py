@@ -63,7 +63,7 @@ def follows(spot: Spot, before: Spot) -> bool:
 class RingBytes:
     """Holds one ring member's input and output buffers for the all-reduce of one round.
 
-    grads:  this member's gradient for each bucket. With None it sends zeros, of ``item`` bytes an element
+    grads:  this member's gradient for each bucket, or None to send zeros with ``item`` bytes per element
     sums:   the result, complete once all received chunks are processed; in a ring of one it is ``grads``
     """
 

@@ -65,7 +65,9 @@ class UpdatesInParts(Protocol):
 
 @runtime_checkable
 class ComputesNorm(Protocol):
-    """An optional interface of a trainee whose ranks share parameters, which must count once in the norm."""
+    """An optional interface for a trainee whose ranks share parameters. It lets each shared parameter count
+    only once in the gradient norm.
+    """
 
     def square_norm(self, sums: Sequence[Any], /) -> float:
         """Return this rank's share of the squared norm of the summed gradients."""
@@ -73,7 +75,9 @@ class ComputesNorm(Protocol):
 
 @runtime_checkable
 class ComparedInParts(Protocol):
-    """An optional interface of a trainee that splits its state finely, to name where replicas differ."""
+    """An optional interface for a trainee that splits its state into small named parts, so that a report can
+    say in which part replicas differ.
+    """
 
     def compared(self) -> Sequence[tuple[str, Any]]:
         """Return the name and the bytes of each part of the state that replicas compare."""
@@ -108,11 +112,11 @@ class Work:
     scales:        if not None, the training loop may store here a factor by which a float32 bucket on a GPU
                    must still be multiplied. The bucket can then serve as ``param.grad`` at its usual scale
     attest:        if not None, the training loop must call it with a fingerprint of the pass (``Result``),
-                   which replicas compare. That covers all samples or, if ``attests_early``, perhaps only the
-                   first microbatch; ``attests_state`` adds a checksum of the state
+                   which replicas compare. The fingerprint covers all samples, but with ``attests_early`` it
+                   may cover only the first microbatch. ``attests_state`` adds a checksum of the state
     before_ready:  a hook of the training loop that reads each finished bucket and returns the event to await
     began_s:       when the training thread started the pass, on the monotonic clock
-    waited_s:      returns, once the gradients are ready, how long it waited for other ranks of the replica
+    waited_s:      returns how long the finished pass waited for other ranks of the replica
     """
 
     def __init__(

@@ -69,7 +69,7 @@ class Communicator:
     me:       this rank's replica and its incarnation
     loop:     the C++ polling loop, used in rounds whose members all have one; else Python drives ``wire``
     tier_of:  gives the network distance of a peer, which sets the first congestion window
-    direct:   whether a GPU offers ``sum_buffers``, which saves a copy and costs two more buffers of sums
+    direct:   whether to offer ``sum_buffers`` on a GPU too. This saves a copy, but needs two more sum buffers
     quiet:    seconds to wait for the writes of an earlier round to end, before its slots are replaced
 
     Only one thread may call it. Raises WireError if ``loop`` cannot register the slots.
@@ -279,9 +279,10 @@ class Communicator:
             idle = 0 if moved else idle + 1
 
     def _hand_over_late_writes(self, exchange: Exchange) -> None:
-        """Deal with writes of earlier rounds that are still in flight. Tell a Python ``exchange`` which send
-        slots the writes to its right neighbour still read. Disconnect from the targets of all other such
-        writes, which are probably lost."""
+        """Deal with writes of earlier rounds that are still in flight. If ``exchange`` runs in Python, tell
+        it which send slots are still being read by writes to its right neighbour. Disconnect from every other
+        peer that has such a write pending, because that peer is probably lost.
+        """
         kept = {exchange.right} if isinstance(exchange, PythonExchange) else set()
         for peer in {write.peer for write in self._late_writes.values()} - kept:
             self._part(peer)
@@ -353,8 +354,9 @@ class Communicator:
         return self.wire.poll()
 
     def _handle_outside_round(self, event: WireEvent) -> bool:
-        """Process what ``event`` says about other rounds' writes and messages, and about lost peers. Return
-        False if the running round must see the event too."""
+        """Handle ``event`` if it concerns a lost peer, or a write or message of another round. Return True if
+        the event is fully handled, and False if the running round must see it too.
+        """
         if isinstance(event, Heard):
             return self._handle_message_outside_round(event)
         if not isinstance(event, Gone):

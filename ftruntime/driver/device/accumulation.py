@@ -17,8 +17,9 @@ from ftruntime.driver.worker import Work
 
 class Accumulation:
     """Adds the gradients of an ``earlier`` attempt at the same step to each newly computed bucket, and then
-    passes the bucket to ``ready``. It runs on the training thread, which has finished that attempt by
-    then."""
+    passes the bucket to ``ready``. It runs on the training thread, so the earlier attempt has already
+    finished.
+    """
 
     def __init__(
         self,

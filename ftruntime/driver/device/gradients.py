@@ -30,7 +30,7 @@ class GradientCallbacks(NamedTuple):
 
     ready:    gets the indices of the buckets that have just become ready, in order
     timed:    gets the time at which the last bucket was finished; None if the work is not timed
-    differs:  if given, the gradients are computed twice, and it gets a bucket whose two results differ
+    differs:  gets a bucket whose two results differ. Passing this callback makes the computation run twice
     attest:   gets a fingerprint of the computation, if one was requested to check that a catcher agrees
     """
 

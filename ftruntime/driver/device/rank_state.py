@@ -91,8 +91,9 @@ class RankState:
 
     def checksum(self, done: Callable[[bytes, tuple[str, ...]], object]) -> None:
         """Checksum each part of the state in the background, and pass the checksums and the parts' names to
-        ``done`` on the event loop. Changes of the state wait for this. That delays no optimizer step, because
-        the round cannot commit without the checksums either."""
+        ``done`` on the event loop. State changes wait for the checksums. No optimizer step is delayed,
+        because the round cannot commit without the checksums either.
+        """
         last_change = self.last_change  # wait for the last update, but not for later computation (!)
 
         def compute() -> None:

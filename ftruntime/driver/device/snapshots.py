@@ -107,9 +107,10 @@ class Snapshots:
         self._threads.transfer(cut)
 
     def copy_for_checkpoint(self, done: Callable[[Bytes | None, str], object], why_not: str = "") -> None:
-        """Copy the current state before it can change, and pass it to ``done`` on the copying thread.
+        """Copy the current state before it can change, and pass the copy to ``done`` on the copying thread.
 
-        If ``why_not`` is given or memory runs out, ``done`` gets None and the reason, still in call order.
+        ``why_not`` is a reason to skip the copy. If it is given or memory runs out, ``done`` gets None and
+        the reason. Either way, the callbacks run in the order of the calls.
         """
         make = None if why_not else self._state.begin_copy().make
 

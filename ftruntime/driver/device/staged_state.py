@@ -26,8 +26,9 @@ def bounds(size: int, ranges: int, index: int) -> slice:
 
 
 def check_ranges(size: int, c: CatchUp) -> None:
-    """Raise ConfigError if ``c`` cuts a state of ``size`` bytes into so few ranges that a donor's connection
-    could overflow. The ranges that are requested at once may fill at most half of its send queue."""
+    """Raise ConfigError if the ranges of a state of ``size`` bytes could overflow a donor's send queue. The
+    ``c.outstanding`` ranges that are requested at once may fill at most half of that queue.
+    """
     needed = -(-size * c.outstanding // (QUEUED // 2))
     if c.ranges < needed:
         raise ConfigError(

@@ -52,7 +52,9 @@ class BulkPause:
         self._begin()
 
     def _begin(self) -> None:
-        """Pause state transfers, but only until a timer fires, because the round may be waiting for them."""
+        """Pause state transfers. A timer limits the pause, because the round may be waiting for a
+        transfer.
+        """
         if self._end_timer is None and self._serving():
             self._account(PER_SECOND_SENT)
             self._end_timer = self._loop.after(min(LONGEST_S, self._credit_s), self._end)
@@ -64,8 +66,9 @@ class BulkPause:
         self._pause(False)
 
     def _account(self, per_second: float) -> None:
-        """Add ``per_second`` to the budget of pause time for each second since a pause last began or ended.
-        The budget is capped at two pauses' worth, because a first pause may have begun too early."""
+        """Update the budget of pause time, which has changed at the rate ``per_second`` since a pause last
+        began or ended. The budget is capped at two full pauses, because the first may have begun too early.
+        """
         now = self._loop.now()
         credit_s = self._credit_s + per_second * (now - self._changed_at)
         self._credit_s = min(max(credit_s, 0.0), 2 * LONGEST_S)

@@ -60,7 +60,7 @@ class CheckpointWriter:
         return self._shelf is not None
 
     def save(self, name: str, done: Callable[[str], object]) -> None:
-        """Write the present state as part of checkpoint ``name``. ``done`` gets "" or the reason why not."""
+        """Write the current state as a shard of checkpoint ``name``. ``done`` gets an error text or ""."""
         shelf = self._shelf
         if shelf is None:
             self._loop.soon(lambda: done(NO_FOLDER))
@@ -110,7 +110,9 @@ class CheckpointWriter:
         self._tasks.put(read)
 
     def _once_in_time(self, done: Callable[[str], object]) -> Callable[[str], None]:
-        """Wrap ``done`` so that it is called once: by the caller, or with an error at the deadline."""
+        """Wrap ``done`` so that it runs only once. If the wrapper is not called before a deadline, ``done``
+        gets a timeout error.
+        """
         waiting = [done]
 
         def end(reason: str) -> None:

@@ -89,8 +89,9 @@ class EventJournal:
         self._append("fault", {"kind": "drain", "replica": self._who()[0]})
 
     def paused(self, paused: bool) -> None:
-        """Record the start or end of ``job.pause()`` as a fault, which explains a failed round and a time
-        without steps to the checker."""
+        """Record the start or end of ``job.pause()`` as a fault, so that the checker accepts a failed round
+        and a period without steps.
+        """
         if self._log is not None and self._position == 0:
             fault = {"kind": "script_pause", "replica": self._who()[0]}
             self._log(["fault" if paused else "heal", self._log.now(), fault])

@@ -39,7 +39,8 @@ class ExternalSums:
     NCCL, once the rank has registered and has a member id.
 
     card_of:   returns the card that another member has published, or None if there is none yet
-    patience:  seconds to wait for a card. The rank fails if the back end ignores ``give_up`` twice as long
+    patience:  seconds to wait for a card. If the back end ignores ``give_up`` for twice this time, the rank
+               fails
     card:      this rank's own card; empty until there is a back end
     Called on the control thread.
     """
@@ -72,9 +73,10 @@ class ExternalSums:
         self._thread.start()
 
     def sum(self, wanted: Summing, here: Set[MemberId], memory: ExternalRound | None = None) -> None:
-        """Queue the all-reduce ``wanted``; its outcome goes to ``SumCallbacks.summed``. ``here`` has the
-        members connected now, even if reported lost before. ``memory``, if given, allocates result
-        buffers."""
+        """Queue the all-reduce ``wanted``; its outcome goes to ``SumCallbacks.summed``. ``here`` lists the
+        members that are connected now, which no longer count as lost. ``memory``, if given, allocates the
+        result buffers.
+        """
         self._lost = self._lost - here
         self._news = wanted.news or self._news
         self._inbox.put((wanted, memory))
@@ -183,8 +185,9 @@ class ExternalSums:
                 self._met[peer] = card
 
     def _named(self, report: ErrorReport, wanted: Summing) -> ErrorReport:
-        """If the error ``report`` blames no replica, return one that blames the round's dead members, and
-        otherwise return it unchanged. Some back ends cannot detect a dead peer themselves."""
+        """Return the error ``report``, changed to blame the round's dead members if it is not fatal and
+        blames no replica. Some back ends cannot detect a dead peer themselves.
+        """
         lost = tuple(member.replica for member in wanted.members if member in self._lost)
         if report.accused or not lost or report.error_class in FATAL:
             return report

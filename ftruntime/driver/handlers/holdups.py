@@ -26,8 +26,8 @@ SILENT_TICKS: Final = 3  # after which a neighbour's last report no longer count
 
 
 class Holdups:
-    """Finds the ranks that hold a replica up. It runs on the control thread, and counts time in calls of
-    ``tick``, so that a rank that was itself frozen does not take its neighbours for silent.
+    """Finds the ranks that hold a replica up. It runs on the control thread. Time is counted in calls of
+    ``tick``, so a rank that was itself frozen does not conclude that its neighbours were silent.
 
     found:     why the replica's own ranks make no progress, if that is known
     late:      whether the lack of progress has lasted long enough to be reported

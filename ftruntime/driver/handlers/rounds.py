@@ -80,8 +80,9 @@ class Rounds:
         self._tell_ready(work.round, buckets)
 
     def _tell_ready(self, round: Round, buckets: range) -> None:
-        """Queue a ``BucketReady`` event for each of ``buckets``. Delivering them at once could overtake the
-        queued events of earlier buckets, which a retry has reused from the failed round (!)."""
+        """Queue a ``BucketReady`` event for each of ``buckets``. Events that were delivered at once could
+        overtake those still queued for earlier buckets, when a retry reuses the failed round's gradients (!).
+        """
         for bucket in buckets:
             self._parts.soon(e.BucketReady(round, bucket, self._gradients.is_finite(bucket)))
 

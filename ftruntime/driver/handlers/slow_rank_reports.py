@@ -21,8 +21,9 @@ SAMPLE_S: Final = 0.25
 
 
 class SlowRankReports:
-    """Finds a replica's slow ranks, on the control thread. The leader calls ``note`` when that set
-    changes."""
+    """Finds a replica's slow ranks, on the control thread. The leader calls ``note`` whenever the set of slow
+    ranks changes.
+    """
 
     def __init__(
         self, parts: DriverParts, holdups: Holdups, watchdog: Watchdog, note: Callable[[Note], object]

@@ -55,9 +55,10 @@ class StartupWait:
 
 
 def own_address(replica: Replica, interface: str, store: Where) -> str:
-    """Return the address to listen at: that of ``interface``, or else the one from which the store is
-    reached. Waits while the store's name has no address, like that of a pod that is yet to start. Raises
-    ConfigError."""
+    """Return the address to listen on: the address of ``interface``, or else the local address that reaches
+    the store. Retries while the store's host name does not resolve, as when its pod has not started yet.
+    Raises ConfigError.
+    """
     wait = StartupWait(replica, store)
     while True:
         try:
@@ -140,15 +141,18 @@ class WaitReports:
         return LATE_TICKS + 1.1 * min(self._earlier_steps_ticks[-2:])
 
     def _patience_s(self) -> float:
-        """Return how long a rank may be busy or silent before it counts as late. The first steps have no
-        known duration, but a hung rank must be identified before a timeout ends the life."""
+        """Return how long a rank may be busy or silent before it counts as late. The limit normally follows
+        the duration of earlier steps. It is capped, so that a hung rank is identified before a timeout ends
+        the life.
+        """
         round_s = self._parts.settings.config.timeouts.round
         timed = len(self._earlier_steps_ticks) > 2
         return min(self._late_ticks() * TICK_S if timed else round_s / 2, round_s, self._limit_s / 2)
 
     def _ranks_wait(self) -> str:
-        """Return a line that names the ranks which hold the replica up, or "", and record a lasting hang for
-        the launcher. The leader does so, or rank 1 if the leader is silent."""
+        """Return a line that names the ranks which hold the replica up, or "". If the hang lasts, also record
+        it for the launcher. Only the leader reports, or rank 1 if the leader is silent.
+        """
         position = self._parts.settings.position
         found = self.holdups.found if self.holdups.late and position <= 1 else None
         # The life may end without a last word: NCCL aborts a rank whose wait times out, and the launcher

@@ -249,7 +249,7 @@ class Link:
         self.takes_joined = said.joined
 
     def _ended(self, connection: Connection, reason: str) -> None:
-        """Treat the link as broken because ``connection`` has ended, unless that was replaced already."""
+        """Treat the link as broken because ``connection`` has ended. A replaced connection is ignored."""
         if connection is self._connection:
             self._broke(reason)
 

@@ -60,13 +60,14 @@ Heard = Callable[[Address, Any, memoryview | None], object]
 class Links:
     """Sends and receives the messages of the rank ``who()``, which listens at ``host`` and dials from there.
 
-    landing, heard:  both get the sender's address and a message. ``landing`` returns the memory for the
-                     payload, and ``heard`` is called when that has arrived
-    lost, reconnected: are called when a peer's process is gone, or lives but has lost frames in flight
-    on_guest:        gets each connection that is not from a rank, with the peer's identity
-    room:            the most bytes that may be queued for one peer in one lane; applies to later connections
-    card:            the card of this rank's external all-reduce; empty while there is none
-    Raises OSError if ``host`` cannot be listened at.
+    landing:      gets a sender's address and message, and returns the memory for the payload
+    heard:        gets the same address and message once the payload has arrived
+    lost:         is called when a peer's process is gone
+    reconnected:  is called when a peer is alive, but frames in flight were lost
+    on_guest:     gets each connection that is not from a rank, with the peer's identity
+    room:         the most bytes that may be queued per peer and lane; applies to later connections
+    card:         the card of this rank's external all-reduce; empty while there is none
+    Raises OSError if it cannot listen on ``host``.
     """
 
     def __init__(

@@ -16,10 +16,10 @@ REPORT_S = 30.0  # until missing ranks count as a failure; doubled after each re
 
 
 class ReplicaAssembly:
-    """Calls ``begin`` once the replica's ranks at ``awaited`` have announced endpoints in ``life``.
+    """Calls ``begin`` once the ranks at the positions ``awaited`` have announced endpoints in ``life``.
 
-    over:    ``begin`` was called
-    absent:  called now and then with the positions that are ``missing``, and the seconds waited
+    over:    whether ``begin`` has been called
+    absent:  is called at growing intervals with the ``missing`` positions and the seconds waited so far
     """
 
     def __init__(
