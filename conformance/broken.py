@@ -14,7 +14,7 @@ class Broken(AssertionError):
     """A guarantee does not hold.
 
     promised, came:  the result that the guarantee requires, and the result that the back end gave
-    history:         the shortest sequence of calls that shows the violation, one call a line
+    history:         the shortest sequence of calls that shows the violation, one call per line
     guarantee:       the guarantee's number, if it is not the one in the name of the test
     """
 

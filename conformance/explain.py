@@ -41,8 +41,8 @@ def wants_traceback(item: pytest.Item) -> bool:
 
 
 def explained(item: pytest.Item, report: pytest.TestReport, error: BaseException | None) -> str:
-    """Return a short explanation of a failed test, or "" if pytest's own report should stay. That is so for
-    an error in a fixture, which says nothing about a guarantee."""
+    """Return a short explanation of a failed test, or "" to keep pytest's own report. For example, the report
+    is kept for an error in a fixture, because such an error says nothing about a guarantee."""
     judged = isinstance(error, AssertionError | pytest.fail.Exception)
     if error is None or wants_traceback(item) or report.when != "call":
         return ""

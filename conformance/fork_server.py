@@ -1,7 +1,7 @@
 """Forks processes from an interpreter that has already imported the suites and their libraries.
 
-The server never imports a back end under test: that may start threads, or read its rank on import. A fork
-cannot change the hash seed, so there is one server for each, which multiprocessing's forkserver cannot offer.
+The server never imports a back end under test, since the import may start threads or read the rank. A fork
+cannot change the hash seed, so there is one server per seed. Multiprocessing's forkserver cannot do that.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ _back_ends: list[AllReduce] = []  # the one of this process
 
 class RemoteMember:
     """Forwards all-reduce calls to a back end in ``process``. The request is copied when the round begins, so
-    that back end never sees a gradient become ready later."""
+    the back end cannot see a gradient that becomes ready later."""
 
     notices = False
 

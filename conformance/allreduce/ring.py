@@ -27,12 +27,13 @@ PROGRESS: Final = 8  # the guarantee
 
 
 class RoundFailed(Broken):
-    """Raised when a ring member that took part in a round failed it, or was blamed for its failure. A timeout
-    that is too short can cause this."""
+    """Raised when a round that should succeed fails, or when the report of a failure is not the expected one.
+    A timeout that is too short can cause either."""
 
 
 class _Caller:
-    """A thread that makes calls in order. Unlike an executor's, it lets the process end if a call hangs."""
+    """Runs calls in order on a daemon thread. Unlike with an executor, the process can exit if a call
+    hangs."""
 
     def __init__(self, name: str) -> None:
         self._calls: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()

@@ -101,8 +101,8 @@ class AllReduceConformance(Conformance):
         return Ring(join, self.members, dtype, self.device, timeout_s)
 
     def _with_short_timeout(self, join: Join, test: Callable[[Ring], None]) -> None:
-        """Run ``test`` on a ring with a short timeout. A correct back end can exceed that on a busy machine,
-        so a failed round counts only if it also fails with longer ones. A wrong sum counts at once."""
+        """Run ``test`` on a ring with a short timeout. A correct back end can time out on a busy machine, so
+        a failed round is retried with longer timeouts, if ``join`` takes one. A wrong sum fails at once."""
         factors = LONGER if _takes_timeout(join) else LONGER[:1]
         for factor in factors:
             with closing(self._ring(join, timeout_s=factor * self.timeout_s)) as ring:
@@ -191,8 +191,8 @@ class AllReduceConformance(Conformance):
 
     @pytest.mark.randomised
     def test_g6_members_come_and_go(self, ring: Ring, join: Join) -> None:
-        """Check all-reduces among random subsets of the members. Hypothesis examples share the costly back
-        ends until one fails. Later examples get new ones, so that their reported history is complete."""
+        """Check all-reduces among random subsets of the members. Back ends are costly, so Hypothesis examples
+        share them until an example fails. Each later one gets new back ends, so its history is complete."""
         numbers = st.lists(st.integers(0, self.members - 1), min_size=1, unique=True)
         sound = [ring]
 
@@ -354,8 +354,8 @@ def _as_a_job(sums: str, members: int, device: str, me: MemberId, dtype: str, ti
 
 
 def _all_failed(found: Outcomes) -> list[ErrorReport]:
-    """Check that every member of an all-reduce that lacked one member's gradient has reported a non-fatal
-    error. Return the error reports."""
+    """Check the outcomes of an all-reduce in which one member's gradient was missing. Every member in
+    ``found`` must have reported a non-fatal error. Return the error reports."""
     reports = []
     for me, report in found.items():
         if not isinstance(report, ErrorReport):

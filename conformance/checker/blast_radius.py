@@ -147,8 +147,8 @@ class BlastRadius(Invariant):
             self.fail(message, e, round=head.done.round)
 
     def _able(self, head: HeadView) -> int:
-        """Count the healthy replicas that could train the open step. One that has never trained may not be
-        ready, and one that still fetches the state has nothing to train on, so neither counts."""
+        """Count the healthy replicas that could train the open step. A replica must hold the newest state. It
+        must also have trained before, since otherwise it may not be ready."""
         return len({v.key[0] for v in self.world.well() if v.base_round >= 0 and v.level == head.end})
 
     def on_dropped(self, e: Entry, life: Life, book: Book | None) -> None:

@@ -12,8 +12,8 @@ KNOWN_WINDOW = 65_536  # lineages that are remembered as having been committed o
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """Describes one committed step. The replica ``by`` committed it. ``next`` follows ``by`` in the
-    all-reduce ring (None if unknown), and had acknowledged all chunks when ``by`` voted (design 3.3)."""
+    """Describes one committed step. ``by`` is the replica that committed it, and ``next`` is its successor in
+    the ring (None if unknown). ``next`` had acknowledged all chunks when ``by`` voted (design 3.3)."""
 
     step: int
     lineage: str

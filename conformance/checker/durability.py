@@ -4,8 +4,8 @@ At each rollback, the check looks for a running replica that still holds a disca
 ranks' log entries, not by the replicas' records. A replica holds a step if all its ranks have that step's
 state. The committing replica and the next one in the ring hold the step even before they apply it, because
 both have all summed gradients when the former votes (design 3.3). A replica is ignored if a fault has
-affected it or the store since some time before the recovery: if it cannot reach the store, it is rightly
-presumed lost.
+affected it or the store since ``stall_bound_s`` before the recovery began. A replica that cannot reach the
+store is rightly presumed lost.
 
 A rollback must also follow a head with the status "recovering", use a true record of every reachable live
 replica, go to the newest state in those records, and list the steps that it discards. If a crash causes no

@@ -27,11 +27,11 @@ class Config(msgspec.Struct, frozen=True):
     hang_bound_s: the time within which a replica with a hanging rank must be ended
     calm_bound_s: how much longer than twice the usual time an undisturbed step may take, and how long a
                   contributor may take to start computing or to vote no
-                  (None for either: the run promises none)
+                  (None for either: the run promises no such bound)
     positions, counts: in a folded run, the positions that are run, and how many each stands for
     origin_step, origin_ledger: the steps and samples that the initial state was already trained on, if any
     on_unreadable: "wait" if the job promises to wait for a checkpoint that nobody can read
-    timed: differences of times are durations; otherwise times only give the order
+    timed: whether differences between times are real durations; if not, times only order the entries
     """
 
     replicas: int
@@ -127,7 +127,7 @@ class Start(_Entry, frozen=True, array_like=True, tag="start", forbid_unknown_fi
 class Shrunk(_Entry, frozen=True, array_like=True, tag="shrunk", forbid_unknown_fields=True):
     """Logs that a newly registered life of a replica has no GPU for the positions ``missing``.
 
-    speed:       samples a second, relative to a replica that has all its GPUs
+    speed:       samples per second, relative to a replica that has all its GPUs
     microbatch:  the replica's share of a step is a multiple of this many samples
     eased:       whether measured slowdowns also affect how a constant global batch is split among replicas
     """

@@ -4,9 +4,9 @@ Judged by what the devices computed, not by what the ledger claims:
 
 - Before a commit, every rank of every contributor must have computed (or reused) the round's gradients
   once, on exactly the ranges that the plan gave it. Only then do these ranges count as trained.
-- From the ranges so counted each stream's cursor is computed anew along the chain: a range must
-  begin at the cursor, neither before it (trained twice) nor after it (skipped). The ledger that the
-  next plan writes must be this one; after a rollback it must be the target's.
+- The checker recomputes each stream's cursor from these ranges, along the chain. A range must begin at the
+  cursor, neither before it (trained twice) nor after it (skipped). The next plan's ledger must equal the
+  recomputed cursors or, after a rollback, the ledger of the rollback's target.
 - The one exception is what an operator has told the job to skip. A cursor passes exactly those samples
   without training them, and no plan contains one of them.
 - Ranks that read the same list of ranges get the same tokens, at any position and in any round.
@@ -14,7 +14,7 @@ Judged by what the devices computed, not by what the ledger claims:
   number names different samples, and some are trained twice and others never.
 - In such a job, the shards of iterable data have no samples in common (``overlap.py``).
 - Gradients are reused only by the rank that computed them, on the same state and ranges, unchanged.
-  With a constant batch it may add to them: kept and added ranges together must be the plan's.
+  With a constant batch the rank may add to them. The kept and added ranges together must match the plan.
 """
 
 from __future__ import annotations

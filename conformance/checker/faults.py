@@ -42,10 +42,11 @@ class Active(NamedTuple):
 def touched(fault: dict[str, Any]) -> frozenset[int]:
     """Return the replicas that ``fault`` affects. EVERYONE stands for the job, and STORE for the store.
 
-    The first of these fields that gives an answer counts: the kind, if it hits the store or nobody;
-    ``groups`` of a partition, where the group with the store, or else the largest, is unaffected; ``rank``,
-    ``host``, ``rack``, ``replica`` and ``replicas``; and ``target``, which may be "store", 3, [3, position],
-    [[3, 0], [4, 0]], {"replica": 3} or "3/12".
+    The fields of ``fault`` are tried in this order, and the first that gives an answer decides:
+    - ``kind``, if that kind of fault hits the store or nobody.
+    - ``groups`` of a partition. The group with the store, or else the largest group, is unaffected.
+    - ``rank``, ``host``, ``rack``, ``replica`` and ``replicas``.
+    - ``target``, which may be "store", 3, [3, position], [[3, 0], [4, 0]], {"replica": 3} or "3/12".
     """
     kind = str(fault.get("kind", ""))
     if kind in NOBODY:

@@ -33,7 +33,7 @@ def initial(seed: int, position: int) -> int:
 
 
 def gradients(state: int, corpus: int, position: int, buckets: int) -> list[int]:
-    """Return the gradient that a rank must compute from its state and samples, as one integer a bucket."""
+    """Return the gradient that a rank must compute from its state and samples, as one integer per bucket."""
     seed = corpus + position * GOLDEN + 1
     return [mix(state ^ mix(seed + bucket * BUCKET)) for bucket in range(buckets)]
 

@@ -4,7 +4,7 @@ It is judged from the ``listed`` entries, in logs of jobs that wait for unreadab
 
 - A rollback that no operator ordered ends at or after the newest listed checkpoint.
 - No replica removes the newest checkpoint from the list, except by listing a newer one.
-- A rollback records the step that it leaves.
+- A rollback records the step that the job had reached before it.
 """
 
 from __future__ import annotations

@@ -225,7 +225,7 @@ class Gradient(Invariant):
         """Return the expected stand-in for the round's gradient norm, as a list. If it cannot be recomputed,
         return the values that entry ``e`` has logged.
 
-        The mask is needed because a position's gradient sums are taken modulo 2**64 only at its first update.
+        The sums are masked to 64 bits here, since a position's sums are not wrapped until its first update.
         """
         assert book.sums is not None
         if not self._exact or not e[10] or any(row is None for row in book.sums):

@@ -28,7 +28,7 @@ class Hangs:
             self._since.setdefault(life, t)
 
     def overdue(self, t: float) -> list[tuple[Member, float]]:
-        """Return (life, seconds) for each life that has hung for longer than the bound, once for each."""
+        """Return (life, seconds) for the lives that have hung beyond the bound. Each is reported once."""
         bound, found = self._world.config.hang_bound_s, []
         if bound is None or not self._since:
             return []

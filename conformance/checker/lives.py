@@ -59,7 +59,8 @@ class Life:
         return None if i < 0 else self.walk[i - self.offset]
 
     def move(self, position: int, state: State) -> State | None:
-        """Record a rank's next state. If its peers went to another state, return that one; otherwise None."""
+        """Record a rank's next state. If its peers went to a different state, return their state. Otherwise
+        return None."""
         at = self.index[position] + 1
         self.index[position] = at
         k = at - self.offset

@@ -2,9 +2,10 @@
 
 Counters are compared only at quiet moments: for several commits all replicas have contributed, none has been
 catching up, and no fault was active. The quiet moments between two disturbances (fault, crash, start or exit)
-form an epoch. A replica's *smallest* value in an epoch counts, since normal use varies and a leak stays. That
-value must not exceed the *largest* that any replica showed in the first epoch. However small it is, it must
-not grow in four epochs in a row of one life. Counters named ``..._bytes`` are measured, and may be 10 % over.
+form an epoch. The check uses a replica's *smallest* value in each epoch, since normal use varies and a leak
+stays. This value must not exceed the *largest* value of any replica in the first epoch. Even below that
+limit, it must not grow in four consecutive epochs of one life. Counters named ``..._bytes`` are measurements,
+and get a tolerance of 10 %.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ class Book:
     missing:  for each contributor how many of its ranks have not done so
     skips:    the sample ranges, not yet reached in the base state, that an operator has told the job to skip
     corpus:   for each contributor the digest of the samples that it read
-    sums:     for each position the sum of gradients so far, one number a bucket
+    sums:     for each position the sum of gradients so far, one number per bucket
     counts:   for each position how many contributors are in that sum
     after:    for each position the verified digest of the state after the round
     """

@@ -189,7 +189,7 @@ class Checker:
             raise
 
     def _in_range(self, entry: Entry) -> None:
-        """Raises BadEntry if a number in ``entry`` names a replica or position that the job has not."""
+        """Raise BadEntry if ``entry`` names a replica or position that does not exist in the job."""
         config = self.world.config
         if entry[0] == "head":
             return self._members_in_range(entry)

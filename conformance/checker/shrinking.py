@@ -3,14 +3,14 @@ speed, and restarts with more GPUs (*grows*) without failing a round.
 
 It applies only to logs with a shrunk replica, whose layout is read from the log and not from its record.
 
-- Elastic batch: a shrunk contributor has the whole microbatches that fit into a usual step, and at least one.
-  The others have ``samples_per_step``. ``gradient`` checks that divisor and rate follow the samples.
-  No stream falls further behind than with equal shares. This is checked only in fidelity
-  ``fingerprint``, since real streams may end.
+- Elastic batch: a shrunk contributor gets as many full microbatches as it can compute in a usual step, and at
+  least one. The others get ``samples_per_step``. The invariant ``gradient`` checks that the divisor and the
+  learning rate match the samples. No stream falls further behind than with equal shares. The lag of streams
+  is checked only in fidelity ``fingerprint``, since real streams may end.
 - Constant batch: in the first attempt at a step, no other contributor could finish the last microbatch of a
-  shrunk one sooner. Not checked where measured slowdowns count too, since the log does not have them.
-- A life exits to grow only after a round was planned without it, for ``min_replicas`` others that hold the
-  state. Where enough others train and nothing disturbs it, that plan comes within ``calm_bound_s``.
+  shrunk one sooner. This is not checked if the split also uses measured slowdowns, which the log lacks.
+- A life exits to grow only after a plan has left it out and has at least ``min_replicas`` contributors. That
+  plan must come within ``calm_bound_s`` if enough others train and no fault affects the life or the store.
 """
 
 from __future__ import annotations

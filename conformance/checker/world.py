@@ -57,7 +57,7 @@ class HeadView:
 
 
 class World:
-    """Holds the job's settings, lives, recent rounds, chain and faults, in a few words of memory a rank."""
+    """Holds the job's settings, lives, recent rounds, chain and faults, in a few words of memory per rank."""
 
     def __init__(self, config: Config) -> None:
         self.audit = Audit()

@@ -41,7 +41,7 @@ class JobConformance(Conformance):
 
     ``make`` must seed the model, and the job must have no end before step 4.
 
-    tolerance:  the allowed error from summing gradients in another order, relative to its norm
+    tolerance:  the allowed error from summing gradients in another order, relative to the gradient's norm
     """
 
     CAPABILITIES: ClassVar = {}

@@ -85,8 +85,8 @@ def _states(entries: Iterable[Entry]) -> tuple[dict[Rank, str], dict[Rank, str]]
 
 
 def _holes(journal: Iterable[Entry]) -> Iterator[tuple[str, Rank]]:
-    """Yield the kind and the rank of each entry that must precede one that ``journal`` has. Only a later
-    entry proves a hole, so a journal that is merely cut off has none."""
+    """Yield (kind, rank) for each entry that is missing from ``journal``. An entry counts as missing only if
+    a later entry requires it, so a journal that is merely cut off has no holes."""
     started: set[Life] = set()
     with_parts: set[Rank] = set()
     before: dict[Rank, str] = {}  # several processes may have appended to one file
@@ -109,8 +109,8 @@ def _holes(journal: Iterable[Entry]) -> Iterator[tuple[str, Rank]]:
 
 
 def _without_shard(logs: Logs, positions: Sequence[int]) -> Iterator[Rank]:
-    """Yield the ranks whose life has listed a checkpoint in the store, although no journal has the shard of
-    their position. A rank logs its shard before that, but a machine that fails may lose a journal's end."""
+    """Yield the ranks whose life has listed a checkpoint in the store, although no journal has a ``shard``
+    entry for their position. That entry is logged first, but a failing machine may lose a journal's end."""
     written = logs.scratch.facts()
     for entry in (entry for journal in logs.ranks for entry in journal if entry[0] == "shard"):
         written.add(f"{entry[6]}/{entry[4]}", True)

@@ -47,7 +47,7 @@ _time = itemgetter(1)
 class Logs:
     """The logs of one job, each in the order in which it was written.
 
-    ``noted`` holds the faults from faults.jsonl, timed by the launcher's clock or else on the store's.
+    ``noted`` holds the faults from faults.jsonl, timed on the launcher's clock or else on the store's clock.
     ``store_clocks`` is empty for etcd, where each head has the wall-clock time of its writer.
     """
 
@@ -176,8 +176,9 @@ def _nearest_heads(noted: list[Entry], heads: Iterator[tuple[float, Entry]]) -> 
 def _place_exits(logs: Logs, processes: Processes, causes: Causes) -> None:
     """Set the time of each exit or crash that the launcher logged to just after that life's last entry.
 
-    If a replica exits to restart with more GPUs, its entries are placed later, because it first waits for a
-    plan that leaves it out and does not log that wait.
+    If a replica exits to restart with more GPUs, the exit is placed just before its successor registers, or
+    at the end of the log. Such a replica first waits for a plan that leaves it out, and the wait is not
+    logged.
     """
     last = dict(causes.registered)
     end_s = last_time(logs.heads)
@@ -195,7 +196,8 @@ def _place_noted(noted: list[Entry], references: list[tuple[float, Entry]], caus
     (original time, entry) pairs of entries that were written on the faults' clock and have been moved
     already.
 
-    A fault keeps its time offset from the end of the life that it hit, or else to the next reference.
+    A fault keeps its distance in time from the end of the life that it hit. If no such end is logged, it
+    keeps its distance from the next reference.
     """
     if noted and not references:
         raise ConfigError("no other log has the clock of faults.jsonl: move that file away to judge the rest")

@@ -1,9 +1,9 @@
 """Translates the times in one process's event log to the store's clock.
 
-Each entry must follow certain events in the store's log, and precede others. It gets the earliest time after
-the former that agrees with the durations that its process measured, allowing for a clock drift of ``DRIFT``.
-In a correct run this is never later than the true time. So if the entry then follows an event that it must
-precede, the run is wrong for any clock offset.
+Each entry must follow certain events in the store's log (its causes), and precede others. The entry gets the
+earliest time that is after its causes and agrees with the durations that its process measured, allowing for a
+clock drift of ``DRIFT``. In a correct run this is never later than the true time. So if the entry then
+follows an event that it must precede, the run is wrong for any clock offset.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Assembles the event log of a real job from what each of its processes wrote (docs/driver.md).
 
 The run folder holds the journals of the processes, the store's write-ahead log and the job's configuration.
-It may also hold faults.jsonl, in which a user records what was done to the processes, one log entry a line,
+It may also hold faults.jsonl, in which a user records what was done to the processes, one log entry per line,
 such as ``["fault", 81234.5, {"kind": "pause", "rank": [1, 0]}]``. The times in that file are those of the
 launcher's monotonic clock.
 """

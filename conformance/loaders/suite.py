@@ -112,8 +112,8 @@ class LoaderConformance(Conformance):
             hold(fingerprint(content) == digest, f"batch {number} stays as it was", "a later read changed it")
 
     def _resumed(self, sharded: Sharded) -> Iterator[tuple[Reader, bool, range, list[str]]]:
-        """Yield for each saved position within an epoch: a reader resumed there, whether the trainer accepts
-        it, the numbers of the batches that follow, and the expected digests of all batches."""
+        """Resume a new reader at each saved position within an epoch. Yield the reader, whether the trainer
+        accepts the resumed state, the numbers of the remaining batches, and all expected batch digests."""
         shard, epoch, saved = self.shards - 1, EPOCHS[-1], EveryPosition()
         expected = Reader(sharded, shard, self.shards, epoch).digests(self.batches)
         saver = Reader(sharded, shard, self.shards, epoch, saved)
