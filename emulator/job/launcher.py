@@ -154,7 +154,8 @@ class Launcher:
         self._hub.kernel.at(now + wait, self._restart, (replica, self.lives[replica]))
 
     def _restart_seconds(self, replica: Replica, now: float) -> float | None:
-        """Return how long the next restart takes, or None to draw that from published figures."""
+        """Return the seconds that the next restart takes. None means that the caller draws them at random
+        from published restart times."""
         return self._hub.settings.restart_seconds
 
     def _restart(self, which: Life, now: float) -> None:
@@ -196,7 +197,8 @@ class Launcher:
         self.supervisor.retire(replica)
 
     def end(self, replica: Replica, reason: str, now: float, how: Ended = Ended.LEFT) -> None:
-        """End what is left of the replica, expire its lease when that is done, and start it again."""
+        """End the replica's remaining processes and schedule its restart. Its lease is expired once they have
+        exited."""
         self._hub.reached("launcher.end", (replica, 0), now)
         reason = self._fail(replica, LifeEnd(reason, how, lost_gpu=self._lost_gpu(replica)), now)
         self._end((replica, self.lives[replica] - 1), reason, not self._stays_away(replica), now)
@@ -255,8 +257,8 @@ class Launcher:
         self._restart_later(replica, now)
 
     def _look(self, replica: Replica, now: float) -> None:
-        """Check periodically for a hung leader, which has no lease although the store is reachable, and
-        restart its replica."""
+        """Periodically check whether the leader hangs, and if so restart its replica. A leader counts as hung
+        if it has had no lease for a while, although it can reach the store."""
         hub = self._hub
         hub.kernel.at(now + LOOKS_EVERY_S, self._look, replica)
         incarnation = self._registered.get((replica, self.lives[replica] - 1), 0)

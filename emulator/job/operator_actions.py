@@ -100,8 +100,9 @@ class OperatedLauncher(Launcher):
         super().lose(replica, now)
 
     def reconfigure(self, replica: Replica, now: float, program: bool = False) -> bool:
-        """Restart ``replica`` with another configuration or, if ``program`` is true, another program. Return
-        False, and do nothing, if it is not running or is misconfigured already."""
+        """Restart ``replica`` with a configuration that differs from the job's, or with a different program
+        if ``program`` is true. Return whether it was restarted. A replica that is not running, or is already
+        misconfigured, is left alone."""
         if not self.runs(replica) or replica in self._misconfigured:
             return False
         self._misconfigured[replica] = program

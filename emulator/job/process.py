@@ -107,8 +107,8 @@ class Process(ProcessState):
         self.handle(event, now)
 
     def on_clock(self, event: e.TimerFired, now: float) -> None:
-        """Pass a chunk timeout to the protocol, or drop it if its round has ended, which is the
-        usual case."""
+        """Pass a chunk timeout to the protocol. Usually the chunk's round has already ended, and the timeout
+        is dropped."""
         if event.tag in self.rank.member.shares:
             self.handle(event, now)
 
@@ -277,8 +277,9 @@ class Process(ProcessState):
             job.lanes[to[1]].voting = True  # what it answers may end the round without any vote
 
     def _note_vote(self, yes: bool, arrival: float) -> bool:
-        """Record an outgoing commit vote, and return whether its delivery must be sorted by sender: true for
-        a "no" and later votes with the same ``arrival``, since a parent forwards only the first "no"."""
+        """Record an outgoing vote, and return whether it must be delivered in order of sender. A parent
+        forwards only the first "no", so order matters for a "no" and for later votes with the same
+        ``arrival``."""
         if not yes:
             self.no_at = arrival
         return self.no_at == arrival

@@ -69,7 +69,8 @@ def kernel_fails(process: ProcessState, now: float) -> bool:
 
 
 def samples_at(process: ProcessState, reuse: bool, now: float) -> float:
-    """Return when the loader delivers for a step that begins at ``now``. Reused gradients do not wait."""
+    """Return the time at which the data loader delivers the samples of a step that begins at ``now``. A step
+    that reuses its gradients does not wait for the loader."""
     return now if process.faults is None or reuse else process.faults.waits_for_samples(now)
 
 
@@ -83,7 +84,8 @@ def save_fails(process: ProcessState, effect: f.SaveShard, now: float) -> bool:
 
 
 def sends_range(process: ProcessState, data: Any) -> tuple[float, Any]:
-    """Return the seconds needed to send ``data``, a part of a state, and the possibly corrupted data."""
+    """Return (seconds to send, data as sent) for ``data``, a part of a state. Faults may slow the transfer or
+    corrupt the data."""
     faults, seconds = process.faults, process.device.range_bytes / process.job.host_bps
     if faults is None:
         return seconds, data

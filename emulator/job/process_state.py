@@ -40,8 +40,8 @@ class ProcessState(abc.ABC):
     leads:  whether it is its replica's leader: at position 0, and not presumed dead
     mates:  the processes of the same life of its replica, by position
     faults: its fault state; None while it is healthy
-    sent, weight: how many messages it has sent, and how many identical positions it represents
-                  (``folding.py``)
+    sent:   the number of messages that it has sent
+    weight: the number of identical positions that it represents (``folding.py``)
     """
 
     __slots__ = (

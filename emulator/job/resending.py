@@ -24,7 +24,8 @@ def send_again(process: ProcessState, to: Address, now: float) -> deque[m.Messag
 
 
 class _Resending:
-    """Retries the unsent messages to one rank of this replica. ``_since`` is when one last got through."""
+    """Retries the unsent messages to one rank of this replica. ``_since`` is the time of the last delivery,
+    or of the start of the retries."""
 
     def __init__(self, process: ProcessState, to: Address, now: float) -> None:
         self._process, self._to, self._since = process, to, now

@@ -15,7 +15,7 @@ from ..engine.kernel import Handler
 
 @lru_cache(maxsize=256)
 def transfer_sizes(shape: Geometry, index: int) -> tuple[int, ...]:
-    """Bytes of each chunk that ring member ``index`` sends, by number."""
+    """Return the size in bytes of each chunk that ring member ``index`` sends, indexed by chunk number."""
     sizes = []
     for number in range(shape.total):
         place = shape.locate(number)
@@ -30,9 +30,9 @@ class RingLink(NamedTuple):
     incarnation:   the sender's incarnation
     at:            schedules an event in the lane of this ring
     reduce_s:      the seconds that the sender's device needs to reduce a byte
-    target, hears: the next rank, and its handler of chunks, which is None if it is not run here
+    target, hears: the next rank and its chunk handler; the handler is None if that rank is not run here
     nic, free:     the index of the sender's NIC, and the time until which each NIC is busy
-    latency_s, byte_s: the link's latency and seconds for each byte, while the network has no fault
+    latency_s, byte_s: the link's latency and its seconds per byte, both without network faults
     """
 
     incarnation: Incarnation
@@ -50,8 +50,8 @@ class RingLink(NamedTuple):
 class RingBuffers:
     """Holds one rank's slots for a round, and a copy of the fields of its ``RingLink``.
 
-    take, produce:  the device's methods that add to a received chunk, and that create one from the local
-                    gradient
+    take:           the device's method that adds to a received chunk
+    produce:        the device's method that creates a chunk from the local gradient
     incoming:       receive slots: a chunk that comes before its slot is free overwrites what is there
     slots:          what each send slot holds, for a chunk that is sent again
     slow:           whether chunks take the slow path, ``Process._deliver_chunk``

@@ -49,9 +49,9 @@ class Mocked:
 def mock_modules(model: nn.Module) -> nn.Module:
     """Mock ``model`` in place: every module returns outputs of the right shapes without computing.
 
-    Parameters keep their shapes and take no memory. Hooks fire in their order. What FSDP2 sends over its
-    process group is a millionth of what it would be. Gradients exist, without content; what the model
-    returns is zero. Raises ConfigError for what cannot be mocked. (docs/emulate.md)
+    Parameters keep their shapes and take no memory. Hooks fire in their usual order. FSDP2's collectives
+    carry a millionth of the real data. Gradients exist but hold no values, and the model's outputs are zeros.
+    Raises ConfigError if the model cannot be mocked (docs/emulate.md).
     """
     if not hasattr(model, MARK):
         if any(not parameter.is_meta for parameter in model.parameters()):

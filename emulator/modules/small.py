@@ -1,8 +1,8 @@
 """The small real tensors that represent the parameters of a mocked model.
 
-There is one element per million, and at least one for each parameter. These are communicated, trained,
-fetched and checked. Their gradients depend on the model's inputs, so every sample affects the state, as in
-real training.
+Each has one element per million elements of the real parameter, rounded up. The job communicates, trains,
+fetches and checks these tensors. Their gradients depend on the model's inputs, so every sample affects the
+state, as in real training.
 """
 
 from __future__ import annotations

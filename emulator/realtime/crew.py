@@ -44,7 +44,7 @@ class HostProcess:
 
     @property
     def stopped(self) -> bool:
-        """Whether it is stopped by SIGSTOP."""
+        """Whether the worker process is stopped by SIGSTOP."""
         with contextlib.suppress(psutil.Error):
             return bool(self._seen.status() == psutil.STATUS_STOPPED)
         return False

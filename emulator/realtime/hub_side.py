@@ -268,7 +268,8 @@ class HubSide(Side):
             self.drop(other)
 
     def _listens(self, other: int, envelope: w.Listening) -> None:
-        """Announce the new worker ``other`` to existing workers, and send it their ports to connect to."""
+        """Announce the new worker ``other`` to the existing workers, and send their ports to ``other`` so
+        that it can connect to them."""
         for number, port in self._ports.items():
             self.say(number, w.Peer(self.until, other, self.workers[other].replicas))
             self.say(other, w.Peer(self.until, number, self.workers[number].replicas, port))

@@ -69,7 +69,8 @@ class Side(abc.ABC):
         return LOOKS_EVERY_S if self.zero is None else (virtual - self.now()) / self.speed
 
     def advance(self) -> float:
-        """Return the virtual time up to which events may run now. After a pause, postpone overdue ones."""
+        """Return the virtual time up to which events may run now. If this process was paused, first postpone
+        the events that became overdue."""
         now = max(self.until, self.now())
         if self.job.kernel.next_time < now - STOPPED_S * self.speed:
             self.job.kernel.postpone(max(self.until, now - LOOKS_EVERY_S * self.speed))

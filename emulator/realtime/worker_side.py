@@ -140,7 +140,7 @@ class WorkerSide(Side):
             self.say(0, w.Ready(self.until, peers))
 
     def lost(self, other: int) -> None:
-        """Reset the connections of all local ranks to that worker's ranks.
+        """Reset the connections between the local ranks and the ranks of the lost worker ``other``.
 
         If only the network failed, both workers reconnect. If the worker is dead, the hub announces its
         replacement.

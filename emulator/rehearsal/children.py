@@ -53,7 +53,7 @@ class Children:
     def close(self) -> None:
         """Kill the processes that the program has left behind, and delete the temporary folder.
 
-        This process has adopted them as their subreaper, even torchrun's, which run in separate sessions.
+        As their subreaper, this process adopts them all, even torchrun's workers in their separate sessions.
         """
         while left := _child_pids() - self._earlier:
             for pid in left:

@@ -43,7 +43,8 @@ JOB_VARIABLES = "REPLICA REPLICAS STORE TOKEN JOURNALS CHECKPOINTS BEGIN_WITH IN
 
 
 class Launch:
-    """Runs a script on mock GPUs, and reruns it with more processes if it talks to a rank without one.
+    """Runs a script on mock GPUs. If the script communicates with a folded rank, which has no process, it is
+    run again with a process for that rank.
 
     ``rehearsal`` holds the settings of the current attempt.
     """
@@ -71,8 +72,9 @@ class Launch:
         return status
 
     def _adapt(self, environment: dict[str, str]) -> dict[str, str]:
-        """Return ``environment`` with the process's rank in the full-size replica, of which only some ranks
-        are started. Also report a restart that no injected fault explains."""
+        """Return ``environment`` with the rank variables that the process would have in the full-size
+        replica. They differ because only some ranks are started. Also report a restart that no injected fault
+        explains."""
         rehearsal = self.rehearsal
         if not rehearsal.replicas:
             return environment

@@ -27,8 +27,8 @@ class RankFailure(msgspec.Struct, tag="Failure"):
 
 
 class Usage(msgspec.Struct, tag=True):
-    """Reports a rank's use of its mock GPUs: the peak memory of the fullest one, how many operators were
-    ``computed`` on the CPU, and how many were ``skipped``, giving only the shapes of their results."""
+    """Reports a rank's use of its mock GPUs. ``peak_bytes`` is the peak memory of the fullest GPU.
+    ``computed`` counts the operators that ran on the CPU, and ``skipped`` those that produced only shapes."""
 
     rank: str
     peak_bytes: int

@@ -47,7 +47,7 @@ class Trial(NamedTuple):
     def speed(self) -> float:
         """The forward-pass FLOPs of one GPU, divided by the time of the whole step.
 
-        For one model this is proportional to its tokens a second, whatever the batch and the layout. MFU is
+        For one model this is proportional to tokens per second, whatever the batch and the layout. MFU is
         not: frozen weights lower it, and recomputing them raises it.
         """
         if self.step is None:
@@ -110,8 +110,8 @@ def trials(axes: Axes, rehearse: Callable[[Values], Trial]) -> Iterator[Trial]:
 def _up_to_the_largest(
     values: Values, name: str, numbers: range, rehearse: Callable[[Values], Trial]
 ) -> Iterator[Trial]:
-    """Yield trials until the largest of ``numbers`` that fits is found. Memory grows about linearly with a
-    batch or a length, so two values that fit predict the limit."""
+    """Search ``numbers`` for the largest value that fits in GPU memory, and yield each trial. Memory grows
+    about linearly with batch size or sequence length, so two values that fit predict the limit."""
     spare_bytes: dict[int, int] = {}  # of the values that fit, rising
     too_large = numbers.stop
     number = numbers.start

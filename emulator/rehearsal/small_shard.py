@@ -1,4 +1,4 @@
-"""A tiny stand-in for a rank's model shard: a few numbers a bucket, with gradients derived from samples."""
+"""A tiny stand-in for a rank's model shard: a few numbers per bucket, with gradients derived from samples."""
 
 from __future__ import annotations
 

@@ -72,7 +72,8 @@ def injector_of(rehearsal: Rehearsal, address: Address) -> RehearsalInjector:
 
 
 class RehearsedDriver(StrikingDriver):
-    """The driver of a rank on mock GPUs. It does not wait for ranks that are left out as duplicates."""
+    """The driver of a rank on mock GPUs. Of each group of equivalent folded ranks, it waits only for the
+    representative."""
 
     def join(self, injector: RehearsalInjector) -> None:
         """Attach the fault ``injector`` and its rehearsal's settings. Call this before ``start``."""

@@ -1,28 +1,28 @@
 """Computes a run's lost time and effective training time from its event log.
 
-Expected step: the median time between two commits in steady training (same contributors, nobody
-catching up, no fault, start or end of a process). The time from the opening of the first round that trains
-to the first commit, between commits, and from the last commit to the end is cut into *gaps*. The first
-``expected`` seconds of a gap are the step that was due; the rest, if the gap is longer by more than
-``TOLERANCE``, is lost, and every lost second belongs to the phase that it falls in:
+``expected`` is the median time between two commits in steady training: the contributors stay the same, nobody
+catches up, no fault occurs, and no process starts or ends. The run is cut at each commit into *gaps*. The
+first gap begins when the first training round opens, and the last one ends with the run. The first
+``expected`` seconds of a gap are the normal step. If the gap exceeds them by more than ``TOLERANCE``, the
+rest is lost time. Each lost second belongs to one phase:
 
-detect       from the effect of a fault (fault, crash, exit) to the first close of a round, or first no (drop)
+detect       from a fault, crash or exit until a round is closed, or a contributor drops it
 reconfigure  from the close to the first gradient (computed or reused) of a later round
-retry        from there to the commit, or to the next fault or close; and the due part of a step that was
-             committed before and rolled back, for it is trained again
-join         all of a gap in which a replica contributes for the first time after a restart, or was refused
-             for it, unless a fault struck in it
+retry        from that gradient to the commit, or to the next fault or close. The normal time of a step that
+             is trained again after a rollback also counts here
+join         all lost time of a gap in which a restarted replica first contributes, or tries to and is
+             refused, unless a fault struck in that gap
 other        the rest: waiting for the store, slow links, ...
 
 Each gap is split into phases by ``ftruntime.observe.stalls``, as in a real job. The phases add up to the lost
 time exactly. A step counts as effective by its share of contributors, unless a rollback took it away:
 effective = sum(contributors / R x expected) / virtual seconds.
 
-With a constant batch every step counts in full. One in which a replica trains more than its own share is
-expected to take longer by that factor: this time is the cost of the missing replica, and does not count as
-lost.
+With a constant batch every step counts in full. If a replica trains more than its usual share of samples, the
+step is expected to take proportionally longer. The extra time is the cost of the missing replica, and does
+not count as lost.
 
-A shrunk replica counts by its samples, and is expected to take as long for them as its speed implies.
+A shrunk replica counts in proportion to its samples. Its expected time follows from its lower speed.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class Stalls:
 class Timeline:
     """Reads a run's log entries in order, and collects the timing of each round to compute lost time.
 
-    steps: the number of steps that the run was asked for. Time after the last one's commit is not lost time
+    steps: the number of steps that the run was asked for. Time after the last step's commit is not lost
     """
 
     def __init__(self, steps: int | None = None) -> None:

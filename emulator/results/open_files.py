@@ -42,7 +42,7 @@ def needed(settings: RunSettings, first: bool = True) -> int:
 
 
 def too_few(error: Exception) -> str:
-    """The line for the user if ``error`` means that no more files can be opened, else ""."""
+    """Return an error message for the user if ``error`` means "too many open files", and otherwise ""."""
     said = str(error)
     if getattr(error, "errno", None) != errno.EMFILE and "open files" not in said and "EMFILE" not in said:
         return ""

@@ -57,9 +57,10 @@ def summary(
     faults_injected:         how many faults took effect; ``faults_by_kind`` and ``causes`` split them up
     causes:                  all rows of the table of causes when faults are drawn from it, else those seen
     mtbf_seconds:            the mean time between failures with which the faults were drawn
-    folded:                  null unless the run folds. "positions" and "most_positions": how many were run at
-                             the end and at most; "refolds": how often they were chosen anew; "window": how
-                             many faults were unfolded in advance; "seats": those choices, for a replay
+    folded:                  null unless the run folds. "positions" and "most_positions" are the final and the
+                             largest number of positions run. "refolds" counts how often they were rechosen,
+                             and "seats" records the choices for a replay. "window" is the number of upcoming
+                             faults whose targets were run individually
     step_reached:            the step of the job's state; ``steps_committed`` also counts rolled-back steps
     complete:                whether the job reached the step that was asked for
     trace_sums:              replica (or "job") -> [log entries, sum of their hashes]: shows where runs differ
@@ -126,7 +127,7 @@ def _by_kind(faults: Sequence[AnyFault]) -> dict[str, int]:
 
 
 def show(summary: Mapping[str, Any], expected: frozenset[str], console: Console) -> None:
-    """Print the tables of a run. ``expected``: invariants that it should have exercised."""
+    """Print a run's tables. ``expected`` names the invariants that the run should have exercised."""
     console.print(_run_table(summary))
     for what, found in (("cause", summary["causes"]), ("kind", summary["faults_by_kind"])):
         if found:

@@ -36,7 +36,8 @@ OnSpan = Callable[[int, str, float, float, dict[str, Any]], None]
 
 
 class RunError(Exception):
-    """The run cannot be carried out (disk full, mock GPU too small): one line for the user."""
+    """Raised if the run cannot be carried out, for example because the disk is full or the mock GPU is too
+    small. The message is one line for the user."""
 
 
 @dataclass
@@ -212,7 +213,7 @@ def drive(emulation: Any, log: EventLog, progress: Progress, team: Crew | None =
 def check(path: Path, entries: int, steps: int, trace: TraceWriter, progress: Progress) -> Checked:
     """Read the log once to check the invariants, attribute lost time, and mark faults in ``trace``.
 
-    Ctrl-C, or a log that cannot be read on, ends the pass; the results so far are kept.
+    The pass ends early at Ctrl-C or at an unreadable part of the log. The results so far are kept.
     """
     reader, timeline = LogReader(path), Timeline(steps)
     checker: Checker | None = None

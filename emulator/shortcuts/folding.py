@@ -97,8 +97,8 @@ class Folds:
         self.deliver(process, to, message, now + latency)
 
     def deliver(self, process: ProcessState, to: Address, message: m.Message, arrival: float) -> None:
-        """Deliver ``message`` to the rank that is run on behalf of ``to``, once for all that
-        it represents."""
+        """Deliver ``message`` to the representative of ``to``. It is delivered once, but counted as sent to
+        each position that it stands for."""
         replica, at = process.address
         speaker, hearer, times = self.seating.route(at, to[1])
         process.sent += times
@@ -132,7 +132,8 @@ class Folds:
     # -- seating -------------------------------------------------------------------------------------
 
     def committed(self, round: Round) -> None:
-        """If the representative ranks are due to change, try that midway through the update of ``round``."""
+        """If new representatives are due, schedule an attempt to choose them during the optimizer step of
+        ``round``."""
         if self._due(round):
             self._job.kernel.at(self._job.now + LOOK_AFTER_S, self._look, round)
 
