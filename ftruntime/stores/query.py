@@ -49,8 +49,8 @@ class Connect(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def kept_token(folder: Path, job: str) -> str:
-    """Return the token with which ``job`` was last started in ``folder``, or "" if there is none or anybody
-    else could have written it or read it."""
+    """Return the token with which ``job`` was last started in ``folder``. Returns "" if there is none, or if
+    another user could have read or written ``connect.json``."""
     try:
         file = os.open(folder / CONNECT, os.O_RDONLY | os.O_NOFOLLOW)
         with os.fdopen(file, "rb") as kept:

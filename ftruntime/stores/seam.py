@@ -38,8 +38,8 @@ class Client(Protocol):
     """One member's connection to a store. It reconnects by itself. No method raises; only ``drain`` blocks.
 
     up:      whether the store is reachable now
-    reason:  why it is not up, "" before the first attempt has failed; or, while it is up, why it refuses
-             requests, as a full etcd does
+    reason:  why the store is unreachable; "" until an attempt to connect has failed. If the store is up but
+             refuses requests, as a full etcd does, this says why
     """
 
     up: bool
@@ -49,8 +49,8 @@ class Client(Protocol):
         """Submit ``request``. If the store is unavailable, it stays unanswered."""
 
     def announce(self, seat: RankEndpoint) -> None:
-        """Publish a rank's endpoint, now and after each restart of the store. An endpoint that the store is
-        known to have need not be sent, which matters because a leader announces those of all its ranks."""
+        """Publish a rank's endpoint, now and after each restart of the store. The client may skip an endpoint
+        that the store already has. This saves requests, since a leader announces all of its ranks."""
 
     def publish(self, report: Report) -> None:
         """Keep ``report`` for ``fthsdp status``; it may be lost."""

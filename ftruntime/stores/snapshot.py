@@ -37,7 +37,8 @@ def snapshot(register: Register, seats: Seats) -> Snapshot:
 
 
 def sit(seats: Seats, seat: RankEndpoint) -> bool:
-    """Put a rank's endpoint into ``seats``. Returns False if it is unchanged, or a later life has one."""
+    """Put a rank's endpoint into ``seats``, and return whether that changed anything. The endpoint of a later
+    life is never replaced."""
     address = (seat.replica, seat.position)
     known = seats.get(address)
     if known is not None and (known == seat or known.life > seat.life):

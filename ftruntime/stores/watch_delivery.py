@@ -12,10 +12,11 @@ from .seam import StoreCallbacks
 
 
 class WatchDelivery:
-    """Passes the store's watch events to callbacks, and turns a snapshot into events, also for ended leases.
+    """Passes the store's watch events to callbacks. A snapshot is turned into single events, including one
+    for each lease that has ended.
 
     It also remembers the endpoints that this client has published, and calls ``send`` only for those that the
-    store lacks. A leader publishes those of all its ranks, and resending them all would take a request each.
+    store lacks. A leader publishes the endpoints of all its ranks, and each resend costs a request.
     """
 
     def __init__(

@@ -34,8 +34,8 @@ _ENDPOINTS: Final = re.compile(rf"{_HOST_PORT}(?:,{_HOST_PORT})*(?=[/?]|$)")
 class Where(msgspec.Struct, frozen=True, omit_defaults=True):
     """The location of a store.
 
-    endpoints:  keep their host names, which are looked up for each connection: a store may move, and
-                certificates know it by name. A plug-in may have none
+    endpoints:  the store's servers; a plug-in may have none. Host names are resolved for each connection,
+                because a store may move and its certificates name the host
     kind:       one of ``BUILT_IN``, an entry point of ``fthsdp.store``, or ``module:name``
     path:       what follows the endpoints in a plug-in's address
     """

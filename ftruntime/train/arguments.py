@@ -34,8 +34,8 @@ class Config(TypedDict, total=False):
     max_skipped:       the job ends after this many skipped updates in a row; 0 sets no limit
     stragglers:        what happens to a slow replica (default ``ease``)
     slow_factor:       a straggler takes this many times as long as the median replica (default 1.12)
-    slow_seconds:      and at least this many seconds longer (default 0.5)
-    prove:             whether a replica must repeat another's gradients to join (by default if ``warm_up``)
+    slow_seconds:      a straggler also takes at least this many seconds longer than the median (default 0.5)
+    prove:             whether a replica must reproduce another's gradients to join (default: ``warm_up``)
     recompute_every:   steps between checks in which all replicas compute the same microbatch
     duplicate_every:   steps between checks in which each rank computes its step twice
     timeouts:          fields of ``Timeouts``, in seconds
@@ -153,6 +153,7 @@ class Arguments:
 
 
 def check_agrees(config: Mapping[str, Any], key: str, value: object, origin: str) -> None:
-    """Raise ConfigError if ``config`` sets ``key`` to another value than the one that ``origin`` gives."""
+    """Raise ConfigError if ``config`` sets ``key`` to anything but ``value``. ``origin`` names the source of
+    ``value`` for the error message."""
     if config.get(key, value) != value:
         raise ConfigError(f"config has {key}={config[key]!r}, which contradicts {origin}: remove it there")

@@ -77,8 +77,8 @@ def _sums(me: Environment, trainee: TorchTrainee) -> str:
 
 
 def catch_up(trainee: TorchTrainee, given: CatchUp) -> CatchUp:
-    """Return ``given`` with ``ranges``, the number of pieces in which a state is fetched, raised to suit the
-    largest state of any rank. All replicas get the same number."""
+    """Return the settings ``given``, with ``ranges`` raised if the largest state of any rank needs more.
+    ``ranges`` is the number of pieces in which a state is fetched. All replicas get the same number."""
     size = largest(sum(len(part) for part in trainee.state()))
     return msgspec.structs.replace(given, ranges=max(given.ranges, -(-size // RANGE_BYTES)))
 

@@ -80,11 +80,11 @@ class Job:
 
     shards:      This rank's trained tensors by name, such as its float32 master weights. They are plain
                  tensors, in float32 or bfloat16.
-    optimizer:   The torch optimizers that update the shards, or None. Their state belongs to the job's.
-    apply:       Updates the shards in place, and all that follows from them. It gets the ``Update``, and the
-                 clipped mean gradient of all replicas is in each shard's ``grad``. By default the optimizers
-                 step.
-    refresh:     Recomputes what follows from the shards, after the job has overwritten its state.
+    optimizer:   The torch optimizers that update the shards, or None. The job's state includes their state.
+    apply:       Updates the shards in place, and any values derived from them. It gets the ``Update``, and
+                 the clipped mean gradient of all replicas is in each shard's ``grad``. By default the
+                 optimizers step.
+    refresh:     Recomputes the values derived from the shards, after the job has overwritten its state.
     duplicates:  The names of shards that another rank counts in the norm of the gradient.
     data_rank:   Which share of the replica's samples this rank reads. By default each rank has its own.
     model:       A module whose buffers and frozen parameters also belong to the state, and whose ``eval()``
@@ -290,7 +290,7 @@ class Job:
 
     @property
     def batch_size(self) -> int:
-        """The samples of a full microbatch at one rank."""
+        """The number of samples per rank in a full microbatch."""
         return self._feed.batch
 
     @property
@@ -426,8 +426,8 @@ class Job:
     def stop(self) -> None:
         """End the whole job after the step that it is training now. All ranks of a replica must call it.
 
-        One replica is enough, and the call may be in the loop's body or in a hook. The loop then ends at all
-        replicas as it does at ``until``, with one state and one main rank. A warm-up's call has no effect.
+        Only one replica needs to call it, from the loop's body or a hook. The loop then ends at all replicas
+        as it does at ``until``, with one state and one main rank. A call during the warm-up has no effect.
         """
         if self._guards is None or self._left_early:
             raise ConfigError(

@@ -40,8 +40,8 @@ class Patience:
         self._seen: dict[MemberId, tuple[int, float]] = {}  # the newest beat, and seconds without another
 
     def over(self, beats: dict[MemberId, int], ttls: dict[MemberId, float], passed: float) -> list[MemberId]:
-        """Return the members whose count of renewals, in ``beats``, has not changed for their ``ttls``
-        seconds. ``passed`` is the time since the last call."""
+        """Return the members whose leases have expired: their renewal count in ``beats`` has not changed for
+        their time to live in ``ttls``. ``passed`` is the number of seconds since the last call."""
         before, self._seen = self._seen, {}
         for member, beat in beats.items():
             known, quiet = before.get(member, (beat, 0.0))

@@ -1,7 +1,8 @@
-"""Adds socket timeouts to torch's TCPStore client, which otherwise waits for ever for a hung server.
+"""Adds socket timeouts to torch's TCPStore client.
 
-The same happens if the server is cut off. ``set_timeout`` does not help: it limits the wait for a key, but
-the client still waits for the server's reply as long as the connection is open (!).
+Without them, the client waits for ever if the server hangs or is cut off. ``set_timeout`` does not help: it
+limits the wait for a key, but the client still waits for the server's reply as long as the connection is open
+(!).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A TCPStore that only the processes of one job can use: torch's server behind a ``Gate``.
 
-The server itself listens on loopback. Other users of the machine are kept out of that by TCP signatures
-(RFC 2385) with a key that never leaves this process, where the kernel has them.
+The server itself listens on loopback. If the kernel supports TCP signatures (RFC 2385), they keep the
+machine's other users from connecting to it. The signing key never leaves this process.
 """
 
 from __future__ import annotations

@@ -65,8 +65,8 @@ class Line:
         return f"fthsdp/{self._job}/{name}"
 
     def get(self, name: str) -> tuple[bytes, bytes] | None:
-        """Return the value of ``name`` with and without its verified MAC, or None if unset. Raises
-        Unsealed."""
+        """Return the value of ``name`` as a pair: (stored bytes including the MAC, content without it).
+        Returns None if it is unset. Raises Unsealed if the MAC is wrong."""
         key = self.key(name)
         with self._reaching() as store:
             value = bytes(store.get(key)) if store.check([key]) else None
@@ -77,7 +77,8 @@ class Line:
             store.set(self.key(name), self._seal.close(self.key(name), body))
 
     def swap(self, name: str, before: bytes, body: bytes) -> bool:
-        """Write ``body`` if the value is still ``before``, where b"" stands for no value."""
+        """Compare-and-set: write ``body`` to ``name`` if its stored bytes are still ``before``, where b""
+        means unset. Returns whether ``name`` now holds ``body``."""
         after = self._seal.close(self.key(name), body)
         with self._reaching() as store:
             return bytes(store.compare_set(self.key(name), before, after)) == after

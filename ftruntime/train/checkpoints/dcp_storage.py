@@ -64,9 +64,10 @@ class TorchShelf:
     ``folder`` belongs to this job alone, and ``writer`` names this process start as REPLICA-LIFE. All ranks
     of a replica must construct it together, because it creates a process group.
 
-    creates:   whether to create a missing ``folder``. One that should exist may be missing because its volume
-               is not mounted, and the job would then list checkpoints that only this host has (!)
-    inspects:  whether to refuse a folder with checkpoints of a newer format; a running job has checked that
+    creates:   whether to create ``folder`` if it is missing. Pass False if it should exist already: its
+               volume may be unmounted, and the job would then list checkpoints that only this host has (!)
+    inspects:  whether to refuse a folder with checkpoints of a newer format. A process that joins a running
+               job can skip this check
     """
 
     def __init__(
@@ -192,8 +193,8 @@ class TorchShelf:
                 raise OSError(str(error)) from None
 
     def _layout(self, own: list[Stage]) -> list[Stage]:
-        """Gather the tensor shardings of all pipeline stages; ``own`` are this rank's. Equal ones are sent
-        once."""
+        """Gather the tensor shardings of all pipeline stages from the replica's ranks. ``own`` has this
+        rank's shardings. If several ranks have the same shardings, only the first sends them."""
         by_digest = {checksum_of(msgspec.json.encode(stage.tensors)): stage for stage in own}
         if self._group is None:
             return list(by_digest.values())

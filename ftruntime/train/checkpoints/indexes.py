@@ -1,8 +1,9 @@
 """Writes the index of one rank of a large replica, and merges such indexes into one for torch's tools.
 
-An index (torch's ``Metadata``) has an entry for each shard of each tensor. A common index thus grows with the
-number of ranks, and torch gathers it at one rank and reads it at all. So each rank of a large replica indexes
-only its own file, and needs no other to restore it, unless the sharding has changed (``shard_search.py``).
+An index (torch's ``Metadata``) has an entry for each shard of each tensor. A shared index thus grows with the
+number of ranks, and torch has one rank gather it and every rank read it. So each rank of a large replica
+indexes only its own file. To restore its state, it needs no other index unless the sharding has changed
+(``shard_search.py``).
 """
 
 from __future__ import annotations

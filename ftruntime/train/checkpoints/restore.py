@@ -79,8 +79,8 @@ def refuse_other_model(trainee: TorchTrainee, path: Path, remedy: str) -> None:
 
 
 def stored_shapes(path: Path, position: int, ranks: int) -> dict[str, list[int]]:
-    """Return the shapes of the model tensors in the checkpoint at ``path``, by name. The ``ranks`` callers
-    divide its indexes among them, and this call reads part ``position``. Raises BadCheckpoint."""
+    """Return the shapes of the model tensors in the checkpoint at ``path``, by name. The checkpoint's indexes
+    are divided among ``ranks`` callers, and this call reads only part ``position``. Raises BadCheckpoint."""
     reader = CheckpointReader(path)
     first, last = _share(reader, position, ranks)
     return {

@@ -1,8 +1,8 @@
 """Finds the stored shards that overlap a rank's own, by reading as few of a checkpoint's indexes as possible.
 
 A checkpoint with an index for each rank also stores a *layout*, which says how each tensor was sharded and
-does not grow with the ranks. The layout only suggests where to look first. The shards that are really found
-must cover the rank's own, because uncovered elements would silently keep their old values (!).
+does not grow with the ranks. The layout only suggests where to look first. The stored shards that are found
+must cover the local shards completely, because uncovered elements would silently keep their old values (!).
 """
 
 from __future__ import annotations

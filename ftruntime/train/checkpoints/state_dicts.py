@@ -92,7 +92,8 @@ def keys_of(part: Part, position: int) -> tuple[str, ...]:
 
 
 def _without_memory(tensor: Tensor) -> Tensor:
-    """Return a tensor with only the type, strides and sharding of ``tensor``, which may be replaced later."""
+    """Return a meta tensor with the dtype, shape, strides and sharding of ``tensor``. It holds no reference
+    to the memory of ``tensor``, which may be replaced later."""
     shard = local(tensor)
     meta = torch.empty_strided(shard.shape, shard.stride(), dtype=shard.dtype, device="meta")
     return DTensor(meta, tensor._spec, requires_grad=False) if isinstance(tensor, DTensor) else meta

@@ -1,4 +1,5 @@
-"""Lets an adapter read what it stored in a job's state, before it builds the loader and the schedule."""
+"""Lets an adapter read the values that it stored in a job's state, before it builds its loader and
+schedule."""
 
 from __future__ import annotations
 

@@ -118,8 +118,8 @@ class _HashedItem:
 
 
 class TensorWriter(StorageWriter):
-    """Writes the files of the rank at ``position`` into ``folder``, on a disk or in an object store.
-    ``sums`` gets the checksum of each. If this rank is the coordinator, it writes the file ``index`` too."""
+    """Writes the files of the rank at ``position`` into ``folder``, on a disk or in an object store. ``sums``
+    collects each file's checksum. The coordinator rank also writes the metadata file ``index``."""
 
     def __init__(self, folder: Path, position: int, index: str = METADATA) -> None:
         self._folder = folder
@@ -208,10 +208,13 @@ def _size_bytes(item: WriteItem) -> int:
 
 
 class Piece(NamedTuple):
-    """One byte range to read from a checkpoint file, from ``start`` up to ``end``, within the item that
-    ``entry`` indexes. It holds the tensor region ``stored``, whose part ``wanted`` is copied into ``target``.
+    """One byte range to read from a checkpoint file, and the tensor into which it is loaded.
 
-    elements:  the file offset of ``stored``; 0 if the range is a whole item that ``torch.load`` must unpack
+    start, end:  the byte range, which lies within one item
+    entry:       that item's entry in the index
+    elements:    the file offset of ``stored``; 0 if the range is a whole item that ``torch.load`` must unpack
+    stored:      the region of the tensor that the range holds
+    wanted:      the part of ``stored`` that is copied into ``target``
     """
 
     start: int

@@ -52,8 +52,8 @@ def fingerprint(content: Any) -> str:
 
 
 def sampled(read: Callable[[Key], Any], keys: Iterable[Key]) -> dict[Key, str]:
-    """Return a hash of the sample ``read(key)`` for each of ``keys``, or for the first few of them. Once
-    three keys are tried, it stops after ``SAMPLING_S`` seconds.
+    """Return a hash of the sample ``read(key)`` for each of ``keys``. It stops early when ``SAMPLING_S``
+    seconds have passed, but always tries the first three keys.
 
     An unreadable sample is left out. If any sample differs between two reads, for example through an
     augmentation with its own generator, the result is empty: the other samples may have matched by chance.

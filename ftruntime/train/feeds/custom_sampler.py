@@ -87,7 +87,8 @@ class ReplayedOrder:
         return bisect_right(self._ends, number)
 
     def locate(self, number: int) -> tuple[int, Any]:
-        """Return the epoch of the job's sample ``number``, and the index or the list of indices there."""
+        """Return the epoch of the job's sample ``number``, and what the sampler yields for that sample: a
+        dataset index, or a list of indices."""
         epoch = self.epoch_of(number)
         return epoch, self._epoch(epoch)[number - self.total(epoch)]
 

@@ -80,9 +80,12 @@ class IteratedFeed(Feed):
         return with_identity(config, f"first batch {self._identity}")
 
     def _order(self, earlier: dict[str, int] | None) -> dict[str, int]:
-        """Return how batches are divided among data shards: the key "stride" if shards take turns reading one
-        loader, "wait" if short shards wait for the longest, or no key if each restarts on its own. A resumed
-        job keeps its ``earlier`` choice, because its ledger depends on it."""
+        """Return a dict whose key says how batches are divided among data shards.
+
+        With "stride", the shards take turns reading one loader. With "wait", short shards wait for the
+        longest. If the dict is empty, each shard restarts on its own. A resumed job keeps its ``earlier``
+        choice, because its ledger depends on it.
+        """
         if self._is_whole and (earlier is None or "stride" in earlier):
             return {"stride": self._shards}
         if earlier is None:
@@ -202,7 +205,8 @@ class IteratedFeed(Feed):
             )
 
     def _announce_end(self, batches: list[Batch]) -> None:
-        """Print that a data shard has run out, and whether it waits or restarts, once per shard length."""
+        """Print that a data shard has run out, and whether it now waits or restarts. The message is printed
+        only once for shards of the same length."""
         if self._waits and all(batch.samples for batch in batches):
             return
         then = "begins again, even if others have rows left"

@@ -30,7 +30,7 @@ class Ramp:
         self.replicas = self.microbatch = 1  # set when the job is configured
 
     def at(self, step: int) -> int:
-        """Return the microbatches of a rank in ``step``."""
+        """Return the number of microbatches per rank in ``step``."""
         return next(count for first, count in reversed(self.stages) if first <= step)
 
     def is_filled(self, slot: int) -> bool:
@@ -47,7 +47,7 @@ class Ramp:
         return microbatches * self.microbatch + min(offset, count * self.microbatch)
 
     def slots_for(self, samples: int) -> int:
-        """Return how many ledger positions the first ``samples`` samples span, with the gaps of small
-        batches."""
+        """Return how many ledger positions the first ``samples`` samples span, including the positions that
+        smaller batches leave empty."""
         slots = range((samples + self.replicas * self.microbatch) * self.most)
         return bisect_left(slots, samples, key=self.samples_before)

@@ -1,7 +1,7 @@
 """Finds out how long an epoch of ``Sharded`` data is, which is as long as its longest shard.
 
-A rank needs this only after its own shard has ended, and then only whether any other shard goes on. Having
-nothing else to read, it reads one of the other shards, and moves on to the next when that shard ends too.
+Once a rank's own shard has ended, the rank needs to know whether any other shard still has batches. It has
+nothing else to read, so it reads one of the other shards, and moves on to the next when that shard ends too.
 
 A rank that sees a shard end notes that in an empty file ``EPOCH/SHARD-LENGTH``. Like bookmarks, these files
 only save time: without them, every rank would read every shard to its end, and get the same answer.

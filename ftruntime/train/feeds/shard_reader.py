@@ -29,8 +29,8 @@ class ShardReader:
 
     Seeds do not depend on the shard: a loader that shuffles and then splits needs one order in all shards.
 
-    first, stride:  the shard has batch ``first`` of the loader and each ``stride``-th after it, counted
-                    through all epochs. Bookmarks and private methods count the loader's batches
+    first, stride:  the shard consists of the loader's batches ``first``, ``first + stride`` and so on, across
+                    epochs. Bookmarks and private methods use the loader's batch numbers, not the shard's
     others:         ``ShardLengths.of_others``, if this shard must wait at its end for longer ones. Meanwhile
                     its batches are ``IDLE``, so that all shards begin the next epoch at the same number
     length:         the number of batches in the first epoch that this reader has seen end, or 0 until then

@@ -20,10 +20,10 @@ class Sharded:
     """Iterable training data that the script splits into shards. ``make(shard, shards)`` must build a new
     iterable over the batches of one shard, and give the same batches each time.
 
-    batch_size:      samples in a batch
-    bookmark_every:  batches between two saved positions; a restart reads about as many again
-    wait:            whether a shard that has ended gives fillers until all have, or begins again at once. By
-                     default it waits, except in a pipeline and in a ``Job``
+    batch_size:      the number of samples per batch
+    bookmark_every:  the loader's position is saved after this many batches; a restart rereads about as many
+    wait:            if true, a shard that has ended yields dummy batches until all shards have ended. If
+                     false, it restarts at once. The default is true, except in a pipeline and in a ``Job``
     """
 
     make: Callable[[int, int], Iterable[Any]]

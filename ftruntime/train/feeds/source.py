@@ -22,7 +22,8 @@ _AUDITED = 8  # streams that an audit reads, and samples of each
 
 
 class SourceFeed(Feed):
-    """Reads a ``SampleSource``. ``whole_batch`` is its ``batch_size`` (a rank's samples in a step), or 0."""
+    """Reads a ``SampleSource``. ``whole_batch`` is the source's ``batch_size``, the number of samples per
+    rank and step, or 0 if the source has none."""
 
     def __init__(self, source: SampleSource, max_damaged: int) -> None:
         self._source = self.maker = source

@@ -1,7 +1,8 @@
 """Detects, in a process's first steps, tensors that training changes but a restart would not restore.
 
-It raises ConfigError for such a parameter if a hook changes it or it is frozen (a teacher model), and for a
-tensor that changes in every step and whose old value enters the loss (a queue of features).
+It raises ConfigError in two cases. The first is a parameter outside the saved state that is changed by a
+hook, or changes although it is frozen (a teacher model). The second is a tensor that changes in every step
+and whose old value enters the loss (a queue of features).
 
 It ignores scalars, and tensors that are overwritten before the step reads them (an input buffer).
 

@@ -90,7 +90,8 @@ class DataForm:
         self.totals: TotalsFormat | None = self._totals
 
     def begin(self, attempt: Attempt) -> Step:
-        """Return the step. Each microbatch is seeded from its first sample's id, equally at any replica."""
+        """Return the step. Each microbatch is seeded from its first sample's id, so every replica would give
+        it the same seed."""
         keys = attempt.seed_keys
         number = attempt.work.step
 

@@ -28,8 +28,8 @@ class GatherWaits:
                 module.register_forward_pre_hook(hook)
 
     def begin(self) -> Callable[[], float]:
-        """Start measuring a step. The result returns the seconds waited, once the device has finished the
-        step."""
+        """Start measuring a step. Returns a function that gives the seconds spent waiting; call it after the
+        device has finished the step."""
         stamps: list[Any] = []
         self._stamps = stamps
         return lambda: sum(map(self._between, stamps[::2], stamps[1::2]))
