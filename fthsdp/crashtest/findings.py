@@ -77,10 +77,10 @@ class Leeway:
     """Says which differences from the fault-free run a crash test tolerates.
 
     allowed:   the patterns of ``--allow``
-    noise:     for each (field of ``Update``, name), the relative difference that rounding explains, by step
-    unsteady:  names that differ without any fault
-    idle:      generators from which the training draws nothing
-    paths:     the names of the undisturbed job's objects. Only those are compared; None compares all
+    noise:     maps (field of ``Update``, value name) to the relative rounding error allowed at each step
+    unsteady:  the names of values that differ even between two fault-free runs
+    idle:      the names of random generators that the training does not use
+    paths:     the names of the fault-free run's objects. Only these objects are compared, or all if None
     """
 
     allowed: tuple[str, ...] = ()
@@ -131,7 +131,8 @@ def _finding(aspect: Aspect, step: int, prefix: str, differences: Sequence[Diffe
 def describe(
     name: str, mine: Whole | None, theirs: Whole | None, other: str, subject: str = ""
 ) -> Difference:
-    """Say how the value ``mine`` differs from ``theirs``. ``other`` names where ``theirs`` comes from."""
+    """Describe how the value ``mine`` differs from ``theirs``. The text calls the source of ``theirs``
+    ``other``, and calls the value ``subject``, or ``name`` by default."""
     subject = subject or name
     if mine is None:
         return Difference(name, f"{subject} is missing")
@@ -156,7 +157,8 @@ def unmatched(
 ) -> Iterator[tuple[str, Whole | None]]:
     """Yield (name, counterpart in ``mine``) for each value in ``theirs`` that no value in ``mine`` equals.
 
-    A resumed script has more variables, so an object of the same class matches under any path.
+    A resumed script has more variables, and may reach an object through a different one. Objects are
+    therefore matched by class, whatever their access path.
     """
     equal = {name for name in theirs if name in mine and is_close(name, theirs[name], mine[name])}
     left = [name for name in mine if name not in equal]

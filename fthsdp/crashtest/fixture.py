@@ -17,7 +17,7 @@ from .session import CrashTest
 
 
 class CrashTester:
-    """Runs crash tests. They share the processes that have imported torch, until ``close``."""
+    """Runs crash tests. The tests share fork servers that have imported torch, until ``close`` is called."""
 
     def __init__(self) -> None:
         self.servers = Servers()

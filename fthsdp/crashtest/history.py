@@ -23,7 +23,8 @@ Rows: TypeAlias = list[int]  # the digests of the samples in one microbatch
 class Whole(NamedTuple):
     """Summarises a tensor over all ranks of a replica: its shards' digests, and its random projections.
 
-    ``shown`` has each rank's value as text, if it is short. ``exact`` says that rounding cannot change it.
+    shown:  each rank's value as text, if the value is short
+    exact:  whether the value is one that rounding cannot change, such as a count
     """
 
     digests: tuple[int, ...]
@@ -118,14 +119,14 @@ class Tried(NamedTuple):
 
 @dataclass(eq=False)
 class Step:
-    """One update of the whole job. ``number`` counts the updates before it.
+    """One update of the whole job. ``number`` is the number of updates before it.
 
-    place:    the index of its first record in the log
+    place:    the index of the step's first record in the log
     views:    the step as each replica saw it, by the id of the replica's start (``Record.start``)
-    trained:  its microbatches, of all ranks; empty if they were not observed
-    shares:   the samples of those microbatches, by the ranges of the ledger that each replica was assigned
-    rows_by_start: without a ledger, the samples that each start of a replica has contributed
-    addends:  the attempts whose gradients it has summed
+    trained:  the microbatches of all ranks; empty if they were not observed
+    shares:   maps the ledger ranges assigned to each replica to the samples that were trained for them
+    rows_by_start: for a job without a ledger, the samples that each start of a replica contributed
+    addends:  the attempts whose gradients were summed in this step
     """
 
     number: int
@@ -139,7 +140,8 @@ class Step:
 
     @cached_property
     def view(self) -> View:
-        """This step as recorded by the first replica with records of all ranks, or else by the first one."""
+        """This step as the first replica with records from all its ranks saw it. If no replica has them all,
+        the first replica is used."""
         return max(self.views.values(), key=lambda view: view.is_complete)
 
     def view_of(self, replica: int) -> View:

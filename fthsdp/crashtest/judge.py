@@ -140,7 +140,7 @@ class Judge:
 
     @property
     def unjudged_exports(self) -> list[str]:
-        """The names of the undisturbed job's files of exported weights that no case can compare."""
+        """The names of the weight files that the fault-free run exports, but that no case can compare."""
         paths = (path for path, one in self._exported.items() if one is None or self.expected.is_elastic)
         return sorted({Path(path).name for path in paths})
 
@@ -314,9 +314,9 @@ class Judge:
     # -- the end -------------------------------------------------------------------------------
 
     def _export_differences(self, run: Run, history: History) -> Iterator[str | None]:
-        """Yield how each file of exported weights differs from the undisturbed run's: "" if it is equal, and
-        None if it was not seen. This catches wrong weights that a job loads after its last save, which no
-        recorded update would show."""
+        """Compare each file of exported weights with the fault-free run's file. Yield a description of the
+        difference, "" if the files are equal, or None if this run's weights were not observed. This catches
+        wrong weights that a job loads after its last save, which no recorded update would show."""
         tolerance = self.tolerance(self._may_reorder())
         written = exported_weights(run.records, run.folder)
         last = _last_exports(run, history)

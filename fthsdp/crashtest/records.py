@@ -82,7 +82,8 @@ class Summary(NamedTuple):
 
 @dataclass(kw_only=True)
 class Record:
-    """The base of all records. The ranks started together, ``world`` in number, share the id ``start``."""
+    """The base class of log records. Ranks that were started together share the id ``start``, and ``world``
+    is the number of those ranks."""
 
     pid: int = 0
     submission: int = 0
@@ -96,10 +97,10 @@ class Record:
 class Configured(Record):
     """Records that a process has created a fthsdp Trainer, and with which settings.
 
-    launched:         it runs under a launcher, and not as a job of its own
-    seeds_by_lineage: its random numbers depend on the failures that came before, as with a ``source``
-    hooks:            whether the script's code runs ``before`` or ``after`` an update, and may set the rates
-    rounds_sums:      its all-reduce sends 16 bits
+    launched:         whether the process runs under a launcher, and not as a job of its own
+    seeds_by_lineage: whether its random numbers depend on earlier failures, as with a ``source``
+    hooks:            when the script's hooks run: "before" or "after" an update. They may set learning rates
+    rounds_sums:      whether its all-reduce rounds the gradients to 16 bits
     """
 
     replicas: int
@@ -173,7 +174,7 @@ class Update(Record):
     generators:  the global random generators and the script's own
     copies:      the script's tensors that have the shape of a parameter, by the path that leads to them
     sums:        the buckets that a Trainer on a CPU has got from the all-reduce
-    mean:        the norm of the gradients that it set from ``sums``, and the norm that they should have
+    mean:        the actual and the expected norm of the gradients that the Trainer set from ``sums``
     after:       a Trainer's state after the update, which is what it saves and gives to other replicas
     elastic:     a library such as torchft numbers the steps, and who trains a step varies between runs
     draws:       this process has drawn from torch's random generator while it trained
@@ -230,11 +231,12 @@ class Operation(Record):
 
 @dataclass(kw_only=True)
 class Wrote(Record):
-    """The script begins to write a file of a checkpoint or an export, after its update number ``index``.
+    """Records that the script begins to write a file of a checkpoint or an export.
 
-    step:    the updates that the checkpoint contains
-    source:  the path from which the file is renamed, if it is
-    thread:  identifies the thread that writes, unless that is the main one
+    index:   the ``Update.index`` of the process's last update before the save
+    step:    the number of updates that the checkpoint contains
+    source:  the old path, if the file is created by a rename
+    thread:  identifies the writing thread; 0 for the main thread
     """
 
     path: str

@@ -52,12 +52,12 @@ class Result(NamedTuple):
 class Report:
     """What a crash test found. ``str`` gives the text that the command prints at the end.
 
-    unstruck_cases: those that did not fail, but in which a fault never acted. They do not count as passed
-    exercised:  for each aspect, the checks that were made after a fault and passed
-    recovered:  the steps of all cases that followed a fault
-    unjudged:   the names of the state that was seen and could not be compared
-    unjudged_exports: the same of the files of exported weights
-    reference:  steps in which the job was found equal to the reference script
+    unstruck_cases: the number of cases that neither failed nor passed, because a fault never took effect
+    exercised:  for each aspect, the number of checks that were made after a fault and passed
+    recovered:  the number of steps trained after a fault, summed over all cases
+    unjudged:   the names of values in the state that were seen but could not be compared
+    unjudged_exports: the names of exported weight files that could not be compared
+    reference:  the number of steps in which the job equalled the reference script
     """
 
     steps: int = 0

@@ -18,10 +18,10 @@ OUTPUT: Final = "output.txt"
 class Submission:
     """Records one start of the job's command (a *submission*): how it began, ran and ended.
 
-    struck:    the faults that began in it
-    cut:       it was ended because it had trained the steps that are tested
-    stalled:   it was ended because nothing had happened for too long
-    damaged:   a checkpoint was damaged before it
+    struck:    the faults that were injected during the submission
+    cut:       the test ended the job because it had trained all the steps under test
+    stalled:   the test ended the job because nothing had happened for too long
+    damaged:   a checkpoint was damaged before the submission began
     doubtful:  the first step whose Trainer checkpoint may be unusable after damage or a move; 0 for none
     new_store: the job's folder had no store when it began, so it cannot know of earlier, unsaved steps
     stopped:   an operator has stopped it

@@ -72,9 +72,9 @@ class CaseOutcome(NamedTuple):
 
 
 class CrashTest:
-    """Tests ``job`` in a new temporary folder, of which ``close`` keeps only the runs that failed.
+    """Tests ``job`` in a new temporary folder. ``close`` deletes the files of all runs except failed ones.
 
-    say: gets a line of progress
+    say: is called with each line of progress
     Methods raise ConfigError if the job cannot be tested, and ScheduleError for bad faults.
     """
 
@@ -101,8 +101,8 @@ class CrashTest:
     ) -> Report:
         """Run the whole test, ``jobs`` cases at a time.
 
-        cases: the cases to run, or their number. Up to half are then the fixed ones of ``Menu.sweep``, and
-               the rest are drawn. None runs all fixed cases and ``CASES`` drawn ones
+        cases: the cases to run, or how many. Given a number, up to half are fixed cases from ``Menu.sweep``
+               and the rest are random. None runs all fixed cases and ``CASES`` random ones
         """
         if not self.prepare():
             return self.report

@@ -89,7 +89,8 @@ def compiler(device: str) -> Finding:
 
 
 def limits(device: str) -> Finding:
-    """Check the size of shared memory, and the hard resource limits, up to which a rank raises its own."""
+    """Check the size of shared memory, and the hard resource limits. The soft limits do not matter, because a
+    rank raises them to the hard ones."""
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     locked_bytes = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1]
     shared_bytes = shutil.disk_usage(SHARED_MEMORY).total if SHARED_MEMORY.is_dir() else 0

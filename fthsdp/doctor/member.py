@@ -100,8 +100,8 @@ class Member:
             raise Stop
 
     def _together(self, name: str, check: Callable[[], Finding]) -> None:
-        """Run a check that needs both processes, and report this one's result and the peer's if that failed.
-        Raises Stop if the check raised in either process, since they are then out of step."""
+        """Run a check that needs both processes. Report this process's result, and also the peer's if the
+        peer failed. Raises Stop if the check raised in either process, since they are then out of step."""
         own = self._attempt(name, check)
         self._tell(own)
         self._store.set(f"{name}/{self._request.index}", msgspec.json.encode(own))

@@ -1,6 +1,7 @@
 """The script of the doctor's FSDP job. Its arguments are a folder for the results, and the number of steps.
 
-With 0 steps, replica 1 is killed, hangs after its first restart, and stops the job after its second.
+A step count of 0 selects the run with faults. Replica 1 is killed, hangs after its first restart, and stops
+the job after its second restart.
 """
 
 from __future__ import annotations

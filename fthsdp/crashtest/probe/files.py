@@ -103,7 +103,7 @@ class FileProbe:
         self._saved()
 
     def _export(self, path: Path, matrices: list[torch.Tensor] | None) -> None:
-        """Record that the script writes ``matrices``, or weights that cannot be seen if that is None."""
+        """Record that the script exports the weights ``matrices``; None if they cannot be inspected."""
         managed = self._training.managed
         is_trainers = managed and threading.current_thread() is not threading.main_thread()
         if matrices == [] or is_trainers or LIBRARY_CACHE.search(str(path)):

@@ -115,7 +115,7 @@ class Injector(injector.Injector):
         return services.pid_of(self.folder, services.node_name(self.parent))
 
     def bad_node_file(self) -> Path:
-        """Return the file that marks this rank's node as bad, or its replica if the job has no nodes."""
+        """Return the file that marks this rank's node as bad. Without nodes, it marks the replica."""
         return services.bad_node_file(self.folder, self.node() or f"{self.parent}-{self.address()[0]}")
 
     def _symptom(self) -> str:

@@ -15,9 +15,9 @@ from ..records import LOG, ProbeSettings, Record, append
 class Recorder:
     """Knows which rank this process is, and writes its records.
 
-    ``struck_before`` says whether a fault had struck when the process started, so that it may be resuming.
-    ``whole_ranks`` is the size of a Trainer's replica. The tensors of a shrunk one are not compared.
-    ``replica`` is the number that a library other than fthsdp has given to this replica.
+    struck_before: whether a fault was injected before this process started, so that it may be resuming
+    whole_ranks:   the full size of a Trainer's replica. A shrunk replica's tensors are not compared
+    replica:       the number that a library other than fthsdp has given to this replica
     """
 
     def __init__(self, settings: ProbeSettings) -> None:

@@ -26,8 +26,8 @@ GENERATORS: Final = (torch.Generator, np.random.Generator, np.random.RandomState
 
 
 def tensors_in(content: Any, depth: int = DEPTH, *, with_models: bool = False) -> Iterator[Tensor]:
-    """Yield the tensors in nested lists, mappings and dataclasses, and ``with_models`` also the parameters
-    of any model among them."""
+    """Yield the tensors in nested lists, mappings and dataclasses. If ``with_models`` is true, also yield the
+    parameters of any model in them."""
     if isinstance(content, Tensor):
         yield content
         return
@@ -92,9 +92,9 @@ def summarise_generator(generator: Any) -> Summary:
 
 
 def summarise_content(name: str, content: Any, depth: int = DEPTH) -> Iterator[tuple[str, Summary | Tensor]]:
-    """Yield the values in a ``state_dict`` as summaries, and its larger tensors as they are.
+    """Yield (name, summary) for the values in a ``state_dict``. Non-scalar tensors are yielded unsummarised.
 
-    A value has one summary whether it is a number or a tensor, and whether it is in a list or a tuple.
+    A number and a scalar tensor with the same value get the same summary, as do a list and an equal tuple.
     """
     if isinstance(content, np.ndarray | np.generic) and content.dtype.kind in "biuf":
         content = torch.from_numpy(np.array(content, np.float64))

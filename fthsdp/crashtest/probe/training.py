@@ -148,7 +148,8 @@ class TrainingProbe:
         return backward(*args, **kwargs)
 
     def _zero_grad(self, clear: Callable[..., None], owner: Any, /, *args: Any, **kwargs: Any) -> None:
-        """Call ``clear``, and record it if that discards gradients that no update used, as in a warm-up."""
+        """Call ``clear``, the original ``zero_grad``. If that discards gradients that no update has used, as
+        in a warm-up, record the fact."""
         if not self.managed and self._backwards > max(self._last_backward.values(), default=0):
             is_module = isinstance(owner, nn.Module)
             params = owner.parameters() if is_module else (p for g in owner.param_groups for p in g["params"])
@@ -274,8 +275,8 @@ class TrainingProbe:
         self._random = now
 
     def _begin_epoch(self, create: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        """Begin a DataLoader's epoch, without counting the seed that it draws as a use of random numbers. If
-        that seed matters, the samples will differ."""
+        """Begin a DataLoader's epoch. The seed that the loader draws does not count as a use of random
+        numbers by the training. If that seed matters, the samples will differ."""
         is_unchanged = random_state_digest() == self._random
         create(*args, **kwargs)
         if is_unchanged:

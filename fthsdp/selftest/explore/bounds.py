@@ -18,20 +18,20 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Limits an exploration, which tries every order of events for this job and this budget of faults.
 
     start:         the name of the state in which the exploration begins, see ``starts.py``
-    rounds:        rounds that may open after the one of the start; a state beyond is checked, not expanded
+    rounds:        how many rounds may open after the first. A state past that is checked, but not expanded
     crashes:       processes that die (all ranks of a replica), at any moment
     restarts:      dead replicas that are started again
     lost_answers:  requests that the store carries out without an answer arriving
-    timers:        timers that fire although something else could still happen: spurious time-outs, early
-                   closes; when nothing else can, time passes and they fire for free
-    closes:        further times that an observer closes a round early, though all is well
+    timers:        timers that fire while other events are still possible, causing spurious time-outs or early
+                   closes. A timer that fires when nothing else can happen is not counted
+    closes:        times that a round is closed early without any failure, in addition to ``timers``
     lapses:        times that a live replica's lease ends, as when it is cut off from the store for too long;
                    it may take its lease again at any time
     partitions:    times that two replicas lose all connections to each other; nothing passes between them
                    until the partition heals, which may happen at any moment
     zombies:       times that a replica is started again though its old process runs on
     losses:        times that the store restarts empty
-    older:         instead of everything, the store may lose up to this many of its newest heads
+    older:         in such a restart, the store may instead lose only its newest heads, up to this many
     checkpoint_every:  steps between checkpoints; 0: none are written
     blind:         how many replicas (the last ones) cannot read checkpoints. If all, the job must wait,
                    and liveness is not checked
@@ -42,8 +42,8 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
                    moment after that restart, and the replica grows
     pace:          ``quickest-first`` tries every order only among events of one kind of duration
                    (``job.Duration``), and faults at any moment. Then an exploration can span many rounds
-    turns:         1: leaders compare their update settings and leave commits to one, as in a real job. 0: any
-                   leader commits as soon as it can, which allows all those orders of commits and more
+    turns:         with 1, leaders compare their update settings and one of them commits, as in a real job.
+                   With 0, any leader commits as soon as it can, which covers a superset of the orders
     max_states:    give up (the report says so) beyond this many states
     liveness_every:  liveness is checked from every state that is idle until a timer fires, and from
                    every n-th other state; 0 means from none of the others
