@@ -32,9 +32,9 @@ POSITION: Final[Position] = 0  # addresses are (replica, position), and a wire c
 class Patience:
     """The timeouts, in seconds, and the number of retries of an all-reduce.
 
-    chunk:    time without progress after which a neighbour is probed; after twice as long it is accused
+    chunk:    a neighbour is probed after this long without progress, and blamed after twice as long
     kernel:   how long the host waits for its kernel, and the kernel for its host
-    retries:  new attempts with each neighbour within a round
+    retries:  the most reconnections to each neighbour within a round
     """
 
     chunk: float = 30.0
@@ -145,8 +145,9 @@ class Exchange(abc.ABC):
         """Feed the C++ loop's progress into the ring's state machine. Without that loop, do nothing."""
 
     def probed_from(self, peer: MemberId, round: Round, now: float) -> None:
-        """Record that ``peer`` already waits for this rank in a later ``round``. The peer will be kept
-        informed of which replica this rank waits for, so that it does not blame this rank (!)."""
+        """Record that ``peer`` is already waiting for this rank in a later ``round``. This rank then keeps
+        telling the peer which replica it is itself waiting for, so that the peer does not blame it (!).
+        """
         self.replay(now)
         self._ahead[peer] = (round, None)
 

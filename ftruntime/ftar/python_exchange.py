@@ -255,8 +255,10 @@ class PythonExchange(Exchange):
 
     def _acknowledge(self, ack: m.Ack) -> None:
         """Acknowledge chunks to the left neighbour, normally with a one-sided write. Such a write may not be
-        delivered until this rank polls again. So the round's last acknowledgement (!), and any repeated one,
-        is sent as a message instead, because no later one would make up for it."""
+        delivered until this rank polls again. The round's last acknowledgement (!) and any repeated
+        acknowledgement are therefore sent as messages, because no later acknowledgement would make up for
+        their delay.
+        """
         again = ack.count == self._credited
         self._credited = ack.count
         say = self._wire.tell if again or ack.count == self.ring.total else self._wire.credit

@@ -74,7 +74,8 @@ def as_they_come(wanted: Summing) -> Iterator[int]:
 
 
 def await_gradient(wanted: Summing, bucket: int, idle: int) -> int:
-    """Sleep briefly while the gradient of ``bucket`` is not ready; return ``idle`` for the next call.
+    """Sleep briefly while the gradient of ``bucket`` is not ready. ``idle`` counts the empty polls so far and
+    sets the back-off; its new value is returned for the next call.
 
     Polling would take the GIL from the training thread, so this waits on the event ``wanted.news``.
     Completion on the device does not set that event, but noticing it late costs nothing while the backward

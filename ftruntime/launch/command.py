@@ -25,7 +25,9 @@ job_option = click.option("--job", default=Options.job, help="Name of the job.")
 
 
 def _replica_range(context: click.Context, option: click.Parameter, given: str) -> int:
-    """Return the N of ``--replicas N`` or the MAX of MIN:MAX, and make MIN the option ``min_replicas``."""
+    """Parse ``--replicas N`` or ``MIN:MAX``. Return N or MAX, and store MIN in the option
+    ``min_replicas``.
+    """
     numbers = [int(click.IntRange(1)(part, option, context) or 0) for part in given.split(":", 1)]
     if numbers[0] > numbers[-1]:
         raise click.BadParameter(f"{given} begins with the larger number: write MIN:MAX")

@@ -24,9 +24,10 @@ OF_THE_STORE: Final = ("lives", "journals", CHOSEN, GIVEN)
 def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str:
     """Return the checkpoint that the job in ``folder`` begins with, or "" if it begins with none.
 
-    It is the one ``given``, or the last one in ``checkpoints`` if nothing else is left of the job. It is
-    chosen once, because every life must begin with the same one even if newer ones exist by then. Ranks read
-    it only until the job has stored its own initial state. Raises ConfigError and OSError.
+    That is the checkpoint ``given``, or the last one in ``checkpoints`` if only checkpoints are left of the
+    job. The choice is made once, because every life must begin with the same checkpoint even if newer ones
+    exist by then. Ranks read it only until the job has stored its own initial state. Raises ConfigError and
+    OSError.
     """
     chosen = _text(folder / CHOSEN)
     if chosen and not (is_url(chosen) or Path(chosen).is_absolute()):

@@ -2,8 +2,8 @@
 
 ``FTHSDP_HOOK`` names one of our modules, whose two functions are called once torch has been imported:
 
-    prepare()       once in a warm process, before it forks, and in each Python that is started anew
-    enter(is_fork)  after that, in each fork and in each such Python
+    prepare()       once in a warm process before it forks, and once in each newly started interpreter
+    enter(is_fork)  after ``prepare``, in each forked process and in each newly started interpreter
 
 The module is loaded under a private name (``site/_fthsdp.py``), so it cannot shadow a module of the script.
 """

@@ -109,8 +109,8 @@ def _may_repeat(status: int, joined: bool, job_is_over: bool) -> bool:
     """Return whether a rank's exit ``status`` suggests a bug in the script, which a restart may hit again.
     This is used for ranks that wrote no failure record.
 
-    A signal does not count while the job trains, since it may come from the hardware. After the last step it
-    can count, or a library that crashes at Python's shutdown would have the replica restarted for ever.
+    A signal does not count while the job trains, since it may come from the hardware. After the last step a
+    signal can count. Otherwise a library that crashes at Python's shutdown would cause endless restarts.
     """
     if status > 0:
         return status not in (AGAIN, FOR_GOOD) and (joined or job_is_over)

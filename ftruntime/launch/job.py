@@ -305,8 +305,9 @@ class LaunchedJob:
         return [replica for replica in replicas if self._launcher.state(replica) is ProcessState.AWAY]
 
     def _absent(self) -> list[Replica]:
-        """Return the replicas that will not be restarted or, with ``min_replicas``, lack hosts. The others
-        must not wait for them at the job's start, rollback or end."""
+        """Return the replicas that will not be restarted. With ``min_replicas``, also return those that lack
+        hosts. The other replicas must not wait for them at the job's start, at a rollback or at the end.
+        """
         absent = self._given_up()
         if self._pool is not None and self._options.min_replicas:  # only then is it usual to lack hosts
             absent += sorted(self._pool.without_hosts)

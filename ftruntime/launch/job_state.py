@@ -26,14 +26,14 @@ class Absences:
     """Tells the store which processes no longer exist, so that the other replicas do not wait for them.
 
     It ends the leases that processes of an earlier launch have left behind, and records each absent replica
-    as ``gone``. It compares the store with ``is_over`` and ``absent`` once a tick while there
-    may be something to do, so a request that is lost is repeated.
+    as ``gone``. While there may be something to do, it checks the store against ``is_over`` and ``absent`` on
+    every tick, so a lost request is repeated.
 
-    is_over:   returns whether the life with this number, of this replica, has certainly ended
-    absent:    returns the replicas that have no process and are not to be waited for
-    founds:    whether the job is certainly new if the store has had no head since this launch. Only a
-               replica's first life creates a job by itself. All first lives may fail before they join, so
-               with ``founds`` later lives are told to create it
+    is_over:   takes a replica and a life number, and returns whether that life has certainly ended
+    absent:    returns the replicas that have no process and must not be waited for
+    founds:    whether a store without a head since this launch proves that the job is new. If so, later lives
+               are told to create the job. Otherwise only a replica's first life creates one, and all first
+               lives may fail before they join
     """
 
     def __init__(

@@ -80,12 +80,13 @@ class _Replica:
 class Launcher:
     """Runs ``replicas`` of ``ranks`` processes each, which ``spawn(replica, position, life)`` starts.
 
-    rest_s:   delay before a restart; it doubles for each short life in a row, up to ``longest_s``.
-              With None the first restart has none, and the delays begin at one second
-    folder:   where lives are counted, so that a restarted launcher goes on counting
-    journal:  receives the entries crash and exit; without one, none are written
-    changed:  called with a replica whenever its state has changed
-    tries:    lives that may fail at once, or at one step, before a replica is given up; 0 means any number
+    rest_s:   the delay before a restart; it doubles for each short life in a row, up to ``longest_s``.
+              With None, the first restart is immediate and later delays begin at one second
+    folder:   where the number of lives is stored, so that a restarted launcher continues the count
+    journal:  receives the "crash" and "exit" entries; without a journal they are not written
+    changed:  is called with a replica whenever its state has changed
+    tries:    how many lives may fail right after their start, or at the same step, before the replica is
+              given up; 0 means no limit
     error:    returns the last error that the process at (replica, position) printed, or ""
     hosts:    where the processes run; by default on this machine
     gpu_loss: lets replicas shrink; without it, a replica always starts with all ranks
@@ -567,10 +568,10 @@ class Launcher:
                 self._fail(self._replicas[number], LifeEnd(reason, Ended.HUNG))
 
     def _frozen(self, replica: _Replica, life: int) -> None:
-        """Kill a replica that has had no lease for long: a process whose threads all hang cannot end itself.
+        """Kill a replica that has long been without a lease: a process whose threads all hang cannot exit.
 
-        It is spared unless another replica has a lease, because otherwise the job is over, or this replica
-        may hold its only state.
+        This happens only if another replica has a lease. If none has, the job is over, or this replica may
+        hold the only copy of the state.
         """
         running = [other for other in self._replicas.values() if other.state is ProcessState.RUNNING]
         leased = any(other.hang_timer is None and self.incarnation(other.number) for other in running)

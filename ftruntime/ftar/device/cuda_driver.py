@@ -111,7 +111,8 @@ class Flush(NamedTuple):
 
 def remote_write_flush(index: int) -> Flush | None:
     """Return the flush that GPU ``index`` needs after RDMA writes, or None if it needs none. Raises
-    ConfigError if it needs one that its driver does not offer."""
+    ConfigError if a flush is needed but the CUDA driver does not offer it.
+    """
     if not any(RDMA_DEVICES.glob("*")):
         return None
     ordering = _attribute(index, RDMA_WRITES_ORDERING)

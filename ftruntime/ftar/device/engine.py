@@ -41,13 +41,15 @@ class Engine:
     """Owns a rank's send and receive slots, and launches the kernels that sum chunks, in every round.
 
     slots, chunk_bytes:  the number C and the size S of slots; S is a multiple of 16 bytes
-    first:               the number of each bucket's first operation in this round, and one past the last
+    first:               the number of each bucket's first operation in this round, followed by the end
+                         (one past the round's last operation)
     sent, received:      the send and receive slots that the wire uses, as [C, S] byte tensors on the device
     checker:             a stream that verifies received chunks; without one, chunks have no checksums
-    wire_dtype:          the type in which chunks are sent, as "bfloat16" for float32; empty: the gradients'
+    wire_dtype:          the dtype in which chunks are sent, such as "bfloat16" for float32 gradients;
+                         "" means the gradients' own dtype
     flush:               makes received chunks visible to the kernel, on GPUs that need it
-    on_host:             a CPU does the kernel's work, and no call can block on a device
-    Raises ConfigError for sizes and types that the kernels cannot do.
+    on_host:             whether a CPU does the kernel's work, so that no call can block on a device
+    Raises ConfigError for sizes and dtypes that the kernels do not support.
     """
 
     def __init__(

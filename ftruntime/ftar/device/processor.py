@@ -116,8 +116,10 @@ def _await_operation(words: f.Words, op: int, epoch: int) -> bool:
 def _result(
     received: torch.Tensor, own: torch.Tensor, source: int, share: int, count: int, unit: int
 ) -> torch.Tensor:
-    """Return the sum of a received chunk and this rank's gradient or, if one is absent, a view of the other.
-    Their ``count`` elements begin at the offsets ``source`` and ``share``, in units of ``unit`` elements."""
+    """Return the sum of a received chunk and this rank's gradient. If one of the two is absent, return a view
+    of the other. Both have ``count`` elements. The chunk begins at offset ``source`` and the gradient at
+    offset ``share``, counted in units of ``unit`` elements.
+    """
     here = received[source * unit :][:count] if source >= 0 else None
     if share == f.ABSENT and here is not None:
         return here

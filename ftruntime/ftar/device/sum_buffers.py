@@ -37,8 +37,8 @@ def allocate(size: int, device: torch.device) -> torch.Tensor:
 class SumBuffers:
     """A thread-safe pool of at most ``MAX_BUFFERS`` output buffers for all-reduces on ``device``.
 
-    On a GPU the pool stays empty unless ``on_gpu_too`` is set, and then allocates all buffers at first use. A
-    buffer allocated only after a failure might not fit, and all survivors would run out of memory at once.
+    On a GPU the pool stays empty unless ``on_gpu_too`` is set. If it is, the first use allocates all buffers.
+    A buffer allocated only after a failure might not fit, and all survivors would run out of memory at once.
     """
 
     def __init__(self, device: torch.device, on_gpu_too: bool = False) -> None:

@@ -39,7 +39,7 @@ CONNECT_FACTOR: Final = 3  # making a communicator may take this many timeouts; 
 class Library(Protocol):
     """A collective library whose groups can be made by any set of members, and ended at any time.
 
-    aborts:  after ``end``, a group no longer writes to its tensors
+    aborts:  whether ``end`` stops a group from writing to its tensors
     """
 
     aborts: bool
@@ -93,8 +93,8 @@ class Gloo:
     """Creates gloo groups for CPUs. An idle group is reconfigured for its next members, if torch supports
     that.
 
-    Gloo cannot abort: a collective that is under way occupies its group until it times out. That group is
-    replaced, and kept until then, since destroying it earlier blocks.
+    Gloo cannot abort, so a running collective occupies its group until it times out. A new group is created
+    in that case. The busy one is kept until the timeout, because destroying it earlier would block.
     """
 
     aborts = False
@@ -131,8 +131,9 @@ class Collective:
 
     host:      address at which other members find this one
     patience:  seconds to wait for a member to arrive, and for a collective to end
-    overlaps:  whether a bucket is summed while later ones are computed. Two NCCL communicators of a GPU can
-               deadlock unless all ranks launch their kernels in one order, which two threads do not keep (!)
+    overlaps:  whether a bucket is summed while later ones are computed. Two NCCL communicators on one GPU can
+               deadlock unless all ranks launch their kernels in the same order, and two threads cannot
+               guarantee that order (!)
     step_s:    how much longer a member that sends zeros waits, since the others first compute their gradients
 
     Only one thread may call it.

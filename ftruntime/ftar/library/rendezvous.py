@@ -1,12 +1,12 @@
 """Makes the members of a round meet before a collective, which would hang if one of them were absent
 (docs/ftar.md).
 
-Every member runs a small store for the rounds in which it is the first member. Each member writes there the
-round in which its group was created (0: it has none). All read the same values, so all make the same
-decision: keep the common group, or create one. A missing key identifies an absent member.
+Every member runs a small store, and a round uses the store of its first member. Each member writes to it the
+round in which its process group was created, or 0 if it has no group. All read the same values, so all make
+the same decision: keep the common group, or create one. A missing key identifies an absent member.
 
 Each member writes a second key once it has given all its gradients to the library. When a collective times
-out, a missing one identifies a member whose training hangs.
+out, a missing second key identifies a member whose training hangs.
 """
 
 from __future__ import annotations

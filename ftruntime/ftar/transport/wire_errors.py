@@ -67,8 +67,9 @@ def is_dead(status: str, replaced: bool = False) -> bool:
 
 
 def is_disconnect(status: str) -> bool:
-    """Return whether ``status`` says that the peer disconnected. It has then probably ended, but if the
-    network only reset this connection, it can still write through another."""
+    """Return whether ``status`` says that the peer disconnected. The peer's process has then probably ended.
+    But if the network only reset this connection, the peer can still write through another one.
+    """
     return _name(status) == "NIXL_ERR_REMOTE_DISCONNECT"
 
 

@@ -78,7 +78,7 @@ class HostRecords:
         return self.all.get(host, CLEAN)
 
     def refresh(self, *hosts: str) -> None:
-        """Reload the changed records of ``hosts``, or of all hosts. After a read error the old ones stay."""
+        """Reload the changed records of ``hosts``, or of all hosts. A read error keeps the cached records."""
         with contextlib.suppress(OSError):
             self._take(RUN_FOLDER.unless_stalled(partial(self._read_changed, *hosts)))
 

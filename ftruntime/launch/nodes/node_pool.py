@@ -298,7 +298,7 @@ class NodePool:
     def _choose(self, replica: Replica, lost: frozenset[str]) -> list[Host | None]:
         """Choose the nodes for the next start of ``replica``, in rank order, with None where none is left.
 
-        Nodes with lost GPUs are the last choice, and suspect hosts the last but one. Among equal nodes, the
+        Healthy nodes are preferred, then suspect hosts, then nodes with lost GPUs. Among equal nodes, the
         hosts on which a rank failed most recently come last.
         """
         seats = [part.seat for part in self._parts.get(replica, ())]
@@ -411,8 +411,9 @@ class NodePool:
         return bool(self._records[node.host].excluded_by)
 
     def _exclude(self, node: str, by: Excluder, reason: str) -> None:
-        """Exclude a node's host from the job. If it was excluded for failures or hardware, a failed health
-        check becomes the reason instead, so that the host returns once the check sees the repair."""
+        """Exclude a node's host from the job. If the host is already excluded for failures or hardware, a
+        failed health check replaces that reason, so that the host returns once the check passes.
+        """
         host = self._hosts[node]
         before = self._records[host].excluded_by
         if not before or (by == "check" and before in ("hardware", "failures")):

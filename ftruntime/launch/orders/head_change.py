@@ -112,7 +112,9 @@ def change_head(at: Connect, folder: Path | None, order: Order) -> tuple[Head, b
 
 
 def _unserved(folder: Path | None) -> at_rest.Remains | None:
-    """Return the content of the store in the run's ``folder``, if there is one and its server is gone."""
+    """Read the store's files in the run's ``folder``. Return None if there are none, or if the store's server
+    is still running.
+    """
     if folder is None or not (folder / "store" / LOG).exists() or at_rest.is_served(folder / "store"):
         return None
     try:

@@ -73,8 +73,9 @@ class Operator:
         print(f"the job goes on {f'to step {head.until}' if head.until else 'without an end'}")
 
     def go_back(self, step: Step, verify: bool) -> None:
-        """Roll the job back to the checkpoint of ``step``. With ``verify`` it is read first, because the
-        replicas drop their newer state for it."""
+        """Roll the job back to the checkpoint of ``step``. With ``verify``, check that checkpoint for damage
+        first, because the rollback makes the replicas drop their newer state.
+        """
         head = current_head(self._at, self._folder)[0]
         planned = steering.go_back(head, step).rollback
         assert planned is not None
