@@ -136,7 +136,7 @@ class Gradients(SubmittedGradients):
         """Run the backward pass of ``loss``, a mean over ``weight`` items, scaled as in an ordinary loop.
 
         first:  whether this is the first loss of its microbatch. Without FSDP, later losses reuse its scale
-                factor: ranks may have different numbers of them, and so cannot all-reduce a new factor
+                factor, because ranks may have different numbers of losses and so cannot all-reduce a new one
         last:   whether this is the step's last microbatch. ``param.grad`` then becomes the weighted mean
         """
         self._loss = None if self.losses is None or name is None else self.losses.by_name[name]
@@ -263,12 +263,12 @@ class Gradients(SubmittedGradients):
             self.refuse_if(torch.stack(self._changes), _changed_between_passes)
 
     def _scales_of(self, work: Work) -> dict[int, Number] | None:
-        """Return the factors by which the buckets must still be multiplied (``work.scales``), or None if
-        ``param.grad`` may not be a view of its bucket. Such views save a GPU a copy of all gradients, but the
-        bucket must then keep FSDP's usual scale. Its factor is the weight of its first backward pass.
+        """Return ``work.scales`` if ``param.grad`` is allowed to be a view of its bucket, and otherwise None.
 
-        Views are allowed only if loss totals are sent after the gradients (``totals.py``). That keeps the
-        round from committing before it is checked that the script has not modified a bucket (!).
+        Such views save a copy of all gradients on the GPU, but the bucket must then keep FSDP's usual scale.
+        ``work.scales`` holds the factor still to be applied to each bucket: the weight of its first backward
+        pass. Views are allowed only if loss totals are sent after the gradients (``totals.py``). The round
+        then cannot commit before the check that the script has not modified a bucket (!).
         """
         return work.scales if len(work.grads) > len(self._groups) else None
 
@@ -335,8 +335,8 @@ class Gradients(SubmittedGradients):
             raise ConfigError("no parameter has a gradient: a step's body must call backward on its loss")
 
     def _taken(self, group: Group) -> Iterator[tuple[Piece, Tensor | None]]:
-        """Yield each parameter's span in a non-FSDP bucket with its gradient. On a GPU, then free the
-        gradient."""
+        """Yield (span in the bucket, flat gradient or None) for each parameter of a non-FSDP bucket. On a
+        GPU, each ``param.grad`` is freed after it was yielded."""
         for piece in group.pieces:
             yield piece, None if piece.param.grad is None else _flat_gradient(piece.param)
             if not self._place.on_cpu:

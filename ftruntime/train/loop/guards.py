@@ -1,9 +1,9 @@
 """Raises ConfigError if a training loop modifies the state or the gradients, as by ``optimizer.step()``.
 
 The loop's body may run twice, or not at all in a replica that catches up, so it must only compute gradients.
-Changes are detected by tensor version counters. Writes through ``.data`` bypass those, so the norms of the
-gradients are compared too, and in a process's first steps also those of the state. What that misses is left
-to the comparison of replicas (design 3.10).
+Changes are detected by tensor version counters. Writes through ``.data`` bypass the counters, so gradient
+norms are compared too. In a process's first steps, the norms of the state tensors are also compared. Any
+other change is left to the comparison of replicas (design 3.10).
 """
 
 from __future__ import annotations

@@ -45,8 +45,8 @@ def nodes_of(roots: Any) -> Iterator[Any]:
 
 
 def has_coarse_nodes(roots: Any) -> bool:
-    """Return whether the graph of ``roots`` may compute with fewer bits than float32 has. A compiled part
-    does not show its types."""
+    """Return whether the autograd graph of ``roots`` may compute in bfloat16 or float16. Any compiled node
+    counts as such, because it hides its dtypes."""
     for node in nodes_of(roots):
         types = (output.dtype for output in node._input_metadata)
         if "Compiled" in node.name() or any(dtype in (torch.bfloat16, torch.float16) for dtype in types):

@@ -88,8 +88,8 @@ class Sketch:
         self._state = zlib.crc32(replica_digest(own).encode())
 
     def _add(self, number: int, buckets: int, bucket: int, event: Any) -> Any:
-        """Add a finished bucket to the gradient summary. Return the event after which it may be
-        overwritten."""
+        """Add a finished bucket to the gradient summary. Return the device event after which the bucket may
+        be overwritten."""
         if self._is_reported or bucket >= buckets:
             return event
         work = self._works[number]

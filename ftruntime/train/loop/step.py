@@ -27,10 +27,11 @@ class Step:
 
     number:         The number of updates that the state contains before this step.
     warm_up:        Whether the gradients of this attempt are thrown away.
-    first_attempt:  Whether this is no warm-up, and this process runs the body for the first time in the step.
-    main_replica:   Whether this replica is the one of the step that should evaluate and export.
+    first_attempt:  Whether this process runs the body for the first time in this step. False in a warm-up.
+    main_replica:   Whether this replica should evaluate and export in this step. Only one replica should.
     epoch:          The epoch of the step's first sample.
-    batch_samples:  The samples in the present microbatch. It is 0 for a filler, which keeps ranks in step.
+    batch_samples:  The number of samples in the current microbatch. It is 0 for a dummy batch (a filler),
+                    which only keeps the ranks' collectives matched.
     samples:        This rank's samples as bytes, if the Trainer has a ``source``.
     """
 
@@ -57,7 +58,8 @@ class Step:
         return self._samples
 
     def batches(self, of: int) -> Iterator[list[bytes]]:
-        """Yield ``samples``, ``of`` at a time. Replicas begin to sum gradients in the last backward pass."""
+        """Yield ``samples`` in lists of at most ``of``. The all-reduce between replicas begins during the
+        backward pass of the last list."""
         for start in range(0, len(self.samples), of):
             batch = self.samples[start : start + of]
             self._set_last(start + of >= len(self.samples))
@@ -105,8 +107,9 @@ class Step:
     def submit(self, gradients: Mapping[str, Tensor | None], scale: Tensor | float = 1.0) -> None:
         """Hand a ``Job`` the gradients of its shards by name, with None for zeros. They are copied at once.
 
-        Times ``scale``, they must be the gradients of the sum of all losses that the replica's ranks record
-        in this step. Each shard is submitted once. With several calls, replicas sum the first shards early.
+        After multiplication by ``scale``, they must be the gradients of the sum of all losses that the
+        replica's ranks record in this step. Submit each shard once. If the shards are submitted in several
+        calls, the replicas can begin to sum the first ones early.
         """
         raise needs_data("step.submit()")
 

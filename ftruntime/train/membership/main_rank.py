@@ -27,8 +27,8 @@ def is_last_to_leave(driver: Driver, patience_s: float) -> bool:
     """Return whether this rank should export the model, after its script has left the training loop early.
 
     It should not if the other replicas train on, because one of them will have a newer state. So this waits
-    until they commit a step or have left their loops too. It waits for as long as one of them pauses, and
-    then for at most ``patience_s``.
+    until they commit a step or have left their loops too. It gives up waiting after ``patience_s`` seconds;
+    that timeout restarts while any of them is paused.
     """
     since_s = time.monotonic()
     while True:

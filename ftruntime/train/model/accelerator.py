@@ -87,8 +87,8 @@ def place_of(device: torch.device) -> ComputeMemory:
 
 @contextmanager
 def room_for_sums(place: ComputeMemory, ftar: Ftar) -> Iterator[None]:
-    """Reserve the all-reduce's GPU memory in the block, so a warm-up runs out of memory if a real step
-    would."""
+    """Reserve the GPU memory that the all-reduce needs while the ``with`` block runs. A warm-up then runs out
+    of memory if a real step would."""
     if place.on_cpu:
         yield
         return

@@ -64,8 +64,7 @@ class Axis(NamedTuple):
         return rank // self.stride % self.size
 
     def moved(self, rank: int, coordinate: int) -> int:
-        """Return the rank that has ``coordinate`` on this axis, and the coordinates of ``rank`` on all
-        others."""
+        """Return the rank reached from ``rank`` by moving along this axis to ``coordinate``."""
         return rank + (coordinate - self.coordinate(rank)) * self.stride
 
 

@@ -33,7 +33,7 @@ class FsdpGroup:
 
     mesh:    the ranks over which FSDP sums the group's gradients
     params:  the sharded parameters that require gradients
-    starts:  the offset of each of them in the flat gradient, which has ``elements`` including padding
+    starts:  each parameter's offset in the flat gradient, whose length with padding is ``elements``
     marked:  the parameters that get negative zeros where they have no gradient (``unused``)
     """
 
@@ -65,9 +65,9 @@ class FsdpGroup:
         self._group.force_sum_reduction_for_comms = enable
 
     def set_all_reduce_hook(self, hook: Callable[[Tensor], int | None]) -> None:
-        """Call ``hook`` with each reduced flat gradient. It always has ``elements`` numbers, with zeros for
-        parameters that got no gradient. The hook may return a number by which to divide what ``param.grad``
-        gets."""
+        """Call ``hook`` with each reduced flat gradient. That gradient always has the length ``elements``,
+        with zeros for parameters that got no gradient. If the hook returns a number, the gradient is divided
+        by it before it goes into ``param.grad``."""
         self._hook = hook
         self._group._all_reduce_hook = self._reduced
         self._group.post_backward = self._post_backward

@@ -50,9 +50,10 @@ class ReplicaLayout:
     batch_index, batch_ranks:  this rank trains share ``batch_index`` of ``batch_ranks`` shares of the samples
     data_ranks:                how many ranks of a stage compute on different samples or tokens
     seed_offset:               a number that is equal at ranks that must draw the same random numbers
-    counts_samples:            true at one rank of each share
-    counts_weight:             true at one rank of each share and each cp coordinate
-    counts_loss:               true at ranks whose losses add up to the replica's (a stage without one adds 0)
+    counts_samples:            true at one rank per share of the samples
+    counts_weight:             true at one rank per combination of share and cp coordinate
+    counts_loss:               true at the ranks whose losses are summed to give the replica's loss. Pipeline
+                               stages without a loss add 0
     """
 
     def __init__(self, model: nn.Module, mesh: DeviceMesh | None, position: int, ranks: int) -> None:

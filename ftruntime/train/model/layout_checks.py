@@ -130,7 +130,7 @@ def _replica_problems(summaries: list[_Summary], layout: ReplicaLayout) -> Itera
 def check_schedules(model: nn.Module, layout: ReplicaLayout) -> None:
     """Raises ConfigError if a pipeline schedule of ``model`` would train it wrongly.
 
-    Nothing leads from a model to its schedule, so this searches the heap, in scripts that use pipelining.
+    A model has no reference to its schedule, so this searches the heap if torch's pipelining is imported.
     """
     pipelining = sys.modules.get("torch.distributed.pipelining.schedules")
     if pipelining is None:

@@ -37,9 +37,10 @@ def bytes_of(tensor: Tensor) -> Tensor:
 
 
 def inner_tensors(tensor: Tensor, name: str = "") -> Iterator[tuple[str, Tensor]]:
-    """Yield the tensors that hold the content of ``tensor``, each with a suffix for its name.
+    """Yield (name, tensor) for each tensor that holds the content of ``tensor``.
 
-    That is ``tensor`` itself, also if it is a DTensor, unless it is a subclass that wraps other tensors.
+    A plain tensor or DTensor yields itself under ``name``. A subclass that wraps other tensors yields those,
+    with their attribute names appended to ``name``.
     """
     shard: Any = tensor._local_tensor if isinstance(tensor, DTensor) else tensor
     if not hasattr(shard, "__tensor_flatten__"):

@@ -212,9 +212,10 @@ class Resumption:
             self._me = replace(self._me, begin_with=None)
 
     def _described(self, head: Head, noted: JobConfig | None, records: Iterable[Record]) -> Run | None:
-        """Return the job's stored settings, or None. Try its checkpoint folder, then the replicas'
-        ``records``, then ``noted``, the configuration kept with the journals. In the last case, also save
-        them in the folder, because a process with new settings overwrites ``noted``."""
+        """Return the job's stored settings, or None. The sources are tried in order: its checkpoint folder,
+        the replicas' ``records``, and ``noted``, the configuration kept with the journals. Settings taken
+        from ``noted`` are also saved in the folder, because a process with new settings overwrites
+        ``noted``."""
         folder = self._folder_of(head)
         damage = None
         try:
@@ -442,8 +443,8 @@ class Resumption:
             say(f"replica {self._me.replica}: the job changes {listed(changes)}")
 
     def _load_initial_state(self, run: Run, needed: bool = True) -> bool:
-        """Load the initial state of ``run``, and return whether it could be read. If it could not and is
-        ``needed``, the process becomes stateless."""
+        """Load the initial state of ``run``, and return whether it could be read. If the state is ``needed``
+        but unreadable, the process becomes stateless."""
         me = self._me
         path = self._folder(run.config) / INITIAL
         try:
@@ -492,7 +493,7 @@ class Resumption:
 
     def take_initial_state(self, config: JobConfig) -> bool:
         """Load the job's initial state if this process initialised a different one, as an unseeded script
-        does. Returns whether ``initial_digest`` must be recomputed, because the state was loaded, or is
+        does. Returns True if ``initial_digest`` must be recomputed: either the state was loaded, or it is
         unreadable and will be fetched by catching up."""
         run = self._previous
         assert run is not None and self.joins

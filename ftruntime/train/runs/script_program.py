@@ -93,7 +93,7 @@ class ScriptProgram:
     def edited_constants(self, of_job: Program | None) -> list[str]:
         """Return the names of the non-persistent buffers whose values differ between this script and the job.
 
-        If the script is unchanged and its seed differs, they may be random draws, and none are returned.
+        Returns [] if the script is unchanged but has another seed, because the buffers may be random draws.
         """
         if of_job is None or not (self.own.edits(of_job) or self.own.seed == of_job.seed):
             return []
@@ -110,8 +110,9 @@ class ScriptProgram:
                 loaded[name].copy_(shard)
 
     def announced(self, of_job: Program | None, joins: bool) -> Program:
-        """Print how this script differs from the job's last one, and return its fingerprint for storing. If
-        the process ``joins`` the job, it will get the job's buffers, so the result has their hashes."""
+        """Print how this script differs from the one that the job last ran, and return the fingerprint to
+        store. A process that ``joins`` the job gets the job's buffers, so its fingerprint takes the job's
+        buffer hashes."""
         own = self.own
         if of_job is None:
             return own
@@ -314,7 +315,7 @@ def _settings_files() -> dict[str, bytes]:
 
 
 def _read(name: str, path: Path) -> dict[str, bytes]:
-    """Return the content of a file under ``name``, or nothing if it cannot be read."""
+    """Return ``{name: content}`` for the file ``path``, or {} if it is unreadable or too large."""
     with contextlib.suppress(OSError, ValueError):
         if path.is_file() and path.stat().st_size <= MOST_FILE_BYTES:
             return {name: path.read_bytes()}

@@ -1,8 +1,8 @@
 """Records a script's hyperparameters, so that edited values override a checkpoint's (docs/resume.md).
 
-A checkpoint holds rates, weight decay and the state of schedulers, and loading it overwrites the script's.
-That is right for a value that training has moved, and wrong for one that the user has edited. The two are
-told apart by comparing what the script sets now with what it set when the checkpoint's run began.
+A checkpoint holds rates, weight decay and the state of schedulers, and loading it overwrites the script's
+values. That is right for a value that training has changed, and wrong for one that the user has edited. The
+two are told apart by comparing what the script sets now with what it set when the checkpoint's run began.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ from .model_link import ModelLink
 
 class ShrunkBody(Body):
     """Runs training steps in a replica that has lost GPUs, for all positions that this process covers. The
-    remaining ranks take turns at a full-size replica's microbatches, with the same random seeds."""
+    remaining ranks divide a full-size replica's microbatches among them, and use the same random seeds."""
 
     def __init__(self, trainee: TorchTrainee, script: Script, link: ModelLink) -> None:
         self._script = script

@@ -106,8 +106,8 @@ def is_sharded(value: object) -> bool:
 
 
 def state_like(value: Any, param: Tensor) -> Any:
-    """Return zeros of the shape of ``param`` for the optimizer's state ``value``, or a copy if the value is a
-    counter."""
+    """Convert the optimizer state entry ``value`` for use with ``param``. A counter is copied, and any other
+    tensor is replaced by zeros of the shape of ``param``."""
     if is_sharded(value):
         return torch.zeros_like(param, dtype=value.dtype)
     return local(value).clone() if isinstance(value, Tensor) else value
