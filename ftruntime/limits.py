@@ -1,4 +1,6 @@
-"""Limits of one process that an operator sets in the environment (docs/operate.md). All raise ConfigError."""
+"""Reads the per-process limits that an operator sets in the environment (docs/operate.md). Each function
+raises ConfigError for an invalid value.
+"""
 
 from __future__ import annotations
 

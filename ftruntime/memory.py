@@ -28,8 +28,8 @@ MAPPED = 1 << 20  # bytes from which a block is mapped
 class Pool:
     """Hands out blocks that ``fresh`` allocates, and keeps returned ones for reuse.
 
-    The free blocks take at most the bytes requested through ``reserve`` plus ``most``. ``used`` is the number
-    of bytes in use now, and ``most`` is its peak.
+    ``used`` is the number of bytes in use now, and ``most`` is its peak. The free blocks take at most that
+    peak plus the bytes requested through ``reserve``.
     """
 
     def __init__(self, fresh: Callable[[int], Block] | None = None) -> None:

@@ -79,8 +79,10 @@ def leaders_answer(store: Where, token: bytes, job: str) -> bool:
 
 
 def refuse_second(store: Where, token: bytes, job: str, only: Replica | None = None) -> None:
-    """Raise ConfigError if the job, or its replica ``only``, is already running, which shows in leaders that
-    keep answering. A second launch would evict those healthy replicas. An unreachable store is no error."""
+    """Raise ConfigError if the job, or its replica ``only``, is already running, because a second launch
+    would evict healthy replicas. It counts as running if a leader keeps answering. An unreachable store is
+    not an error.
+    """
     deadline = time.monotonic() + LEAVING_S
     while found := _LeaderSearch(store, token, job, only).found:
         if time.monotonic() >= deadline:

@@ -19,7 +19,8 @@ LONGEST_S: Final = 6.2  # the longest delay before a restart
 class SupervisedStore:
     """Runs the store process that ``spawn(life)`` starts, and restarts it until ``close`` is called.
 
-    tries:     how many lives in a row may fail at once, if none has lasted yet; 0 means any number
+    tries:     the number of immediate failures in a row after which the store is given up; 0 means never.
+               The limit no longer applies once a life has lasted ``QUICK_S``
     error:     returns the last error of the present life
     given_up:  is called with the reason when another restart would be useless
     """
@@ -59,8 +60,9 @@ class SupervisedStore:
             self._ended(status, self._error())
 
     def _ended(self, status: int, reason: str) -> None:
-        """Restart the store, at once after a kill and with growing delays after quick failures, or give it
-        up."""
+        """Restart the store, or give it up. The first restart is immediate, and the delay grows with each
+        further short life in a row.
+        """
         short = self._loop.now() - self._since < QUICK_S
         self._policy.proved |= not short
         if given_up := self._policy.failed(reason, short and status > 0):

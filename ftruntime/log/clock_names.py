@@ -1,5 +1,7 @@
 """Records which monotonic clocks a job's logs were written with, so that ``fthsdp check`` knows whether their
-times are comparable. Beside a log, ``clocks/`` has an empty file ``WRITER.CLOCK`` for each."""
+times are comparable. The folder ``clocks/`` beside the logs has an empty file ``WRITER.CLOCK`` for each kind
+of writer and each clock that it used.
+"""
 
 from __future__ import annotations
 

@@ -50,8 +50,8 @@ class LogError(Exception):
 class EventLog:
     """Hashes log entries, writes them to ``path`` if given, and keeps the last ``keep`` in ``kept``.
 
-    Call it with an entry; ``close`` it at the end. Raises LogError from either when the disk fails;
-    blocks are written while the next ones fill, so the error may come a few blocks late.
+    Call it with each entry, and call ``close`` at the end. Both calls raise LogError if the disk fails.
+    Blocks are written in the background, so the error may come a few blocks late.
     """
 
     def __init__(self, path: Path | None, keep: int = 0) -> None:

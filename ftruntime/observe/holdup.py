@@ -39,15 +39,15 @@ Collective: TypeAlias = tuple[Group, int, str]  # with its number in the group, 
 
 
 class Activity(msgspec.Struct, frozen=True, array_like=True):
-    """What one rank is doing.
+    """Describes what one rank is doing.
 
-    doing:       a description for people; "" if its threads are idle
-    place:       the line of Python at which it is busy
-    waits:       it waits for other ranks, in ``collective`` or for a message
+    doing:       a description for people; "" if the rank's threads are idle
+    place:       the line of Python at which the rank is busy
+    waits:       whether it waits for other ranks, in ``collective`` or for a message
     collective:  the oldest collective that it has not finished
-    since_ns:    when it began that one. Clocks differ, so this only chooses whom to examine
-    reached:     for each of its groups, the number of the last collective that it has begun
-    finished:    for each of its groups, the number up to which it has finished all
+    since_ns:    when it began ``collective``. Clocks differ, so this is only used to choose ranks to examine
+    reached:     for each of its process groups, the number of the last collective that it has begun
+    finished:    for each of its process groups, the number up to which it has finished every collective
     """
 
     position: Position
@@ -64,10 +64,12 @@ class Activity(msgspec.Struct, frozen=True, array_like=True):
 class Survey(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Summarises what a subtree of a replica's ranks is doing, so the leader can find the cause of a hang.
 
-    late:      one of them has been busy or silent for too long
-    unseen:    how many have not been examined, because nothing was late
-    busy:      how many have a thread that is not idle, and wait for nobody
-    silent, free, oldest:  the first ranks that do not report, wait for nobody, or have waited longest
+    late:      whether any of the ranks has been busy or silent for too long
+    unseen:    how many ranks were not examined, because no rank was late
+    busy:      how many ranks have a busy thread and wait for no other rank
+    silent:    the first few ranks that send no reports
+    free:      the first few ranks that wait for no other rank
+    oldest:    the few ranks that have waited longest in a collective
     waits:     how many ranks wait in each collective
     finished:  for each process group, the number of the last collective that any member has finished
     """
@@ -179,8 +181,10 @@ def _out_of_step(survey: Survey) -> Iterable[tuple[Activity, str]]:
 
 
 def _astray(survey: Survey, ranks: int) -> Iterable[tuple[Activity, str]]:
-    """Yield a rank that waits in a different collective than all others, with the reason. It is not blamed if
-    other groups of the same kind have finished that collective: then its only peer has skipped ahead."""
+    """Yield a rank that waits in a different collective than all other ranks, with the reason. The rank is
+    not blamed if other process groups of the same kind have finished that collective. The collective is then
+    a regular one, and the rank's only peer has skipped it.
+    """
     crowded = [collective for collective, count in survey.waits.items() if count == ranks - 1 > 1]
     for rank in survey.oldest if crowded else ():
         assert rank.collective is not None

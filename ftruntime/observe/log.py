@@ -1,4 +1,4 @@
-"""The structured log: one event a line, as JSON or human-readable text."""
+"""Writes the structured log: one event per line, as JSON or human-readable text."""
 
 from __future__ import annotations
 
@@ -22,10 +22,11 @@ _encode = msgspec.json.Encoder().encode
 
 
 class Log:
-    """Appends to ``path``; "-" is standard error. Lines are not buffered.
+    """Appends events to ``path``; "-" is standard error. Lines are not buffered.
 
-    A full file (``log_bytes``) is renamed to ``path``.1. Processes may share it. Raises OSError when it
-    cannot be opened; a later error is reported once, and training goes on without the log.
+    Several processes may share the file. When it exceeds ``log_bytes``, it is renamed to ``path``.1. Raises
+    OSError if the file cannot be opened. A later error is reported once, and training goes on without the
+    log.
     """
 
     def __init__(self, path: str, form: str) -> None:

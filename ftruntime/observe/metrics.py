@@ -10,7 +10,9 @@ from .stalls import PHASES
 
 
 class Metrics:
-    """Serves ``/metrics`` at ``host``:``port``. Raises ConfigError where it cannot."""
+    """Serves ``/metrics`` at ``host``:``port``. Raises ConfigError if prometheus_client is missing or the
+    address cannot be used.
+    """
 
     def __init__(self, host: str, port: int, replica: int, position: int) -> None:
         try:

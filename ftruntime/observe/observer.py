@@ -176,8 +176,10 @@ class Observer:
         self._remember(event, culprit, short(cause), round)
 
     def _gone(self, event: str, member: MemberId, cause: str) -> None:
-        """Record the end of ``member``, which is a failure unless the member announced that it would leave.
-        Only a leader sees such announcements; other ranks check whether their plan omits the member."""
+        """Record the end of ``member``. That is a failure, unless the member announced that it would leave or
+        the job is over. Only a leader sees such announcements; other ranks check whether their plan omits the
+        member.
+        """
         training, catching_up = self._logged_plan
         is_spared = self._position > 0 and training and str(member) not in (*training, *catching_up)
         is_over = self._head is not None and self._head.finished and event != "exit"

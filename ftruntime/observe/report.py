@@ -43,20 +43,20 @@ class ReportedFailure(msgspec.Struct, frozen=True, array_like=True):
 class Report(msgspec.Struct, frozen=True, array_like=True):
     """Holds the status that a leader, a launcher or the store publishes for ``fthsdp status``.
 
-    source:   "leader"; "launcher"; "spares" for a launcher's idle nodes; or "store" for one that refuses
-              writes. With ``replica`` it is the key
-    time:     Unix seconds at which it was made
+    source:   "leader", "launcher", "spares" (a launcher's idle nodes) or "store" (a store that refuses
+              writes). ``source`` and ``replica`` together identify a report
+    time:     the Unix time at which the report was made
     phase:    the replica's protocol phase; from a launcher, the state of the processes
     staged, ranges:  how many pieces of the state a catcher has received, and how many there are
     step_seconds:    the duration of an undisturbed step; 0 while it is unknown
-    lost:     seconds by phase of a stall (``stalls.PHASES``)
-    slow:     what makes the replica a straggler, while it is one
+    lost:     the seconds lost in each phase of a stall (``stalls.PHASES``)
+    slow:     why the replica is a straggler, if it is one
     waiting:  why the source makes no progress; "" while it does
     hosts, host_count:  the first ``HOSTS`` of the source's hosts, and how many it has
     update:   the step, the loss and the gradient norm of the latest update, if the trainee reports them
     saved:    the name of the newest checkpoint, and the Unix time at which the leader saw it being recorded
-    start:    the seconds of each phase of the leader's start that is over (``start_phases.py``)
-    age_s:    for how long the store has had it, if the store tells. Unlike ``time`` it needs no common clock
+    start:    the seconds that each finished phase of the leader's start-up took (``start_phases.py``)
+    age_s:    how long the store has held the report, if known. Unlike ``time``, it needs no common clock
     """
 
     source: str

@@ -35,8 +35,9 @@ def mark(pid: int, number: int) -> None:
 
 
 def find(marks: range, sessions: Collection[int] = ()) -> dict[int, float]:
-    """Return, by pid, the CPU seconds of each living process that has one of ``marks`` or is in one of
-    ``sessions``. It reads nothing that a process which hangs in a device driver could have locked."""
+    """Find the living processes that have one of ``marks`` or are in one of ``sessions``, and return their
+    CPU seconds by pid. This cannot block on a lock held by a process that hangs in a device driver.
+    """
     found = {}
     for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
         with contextlib.suppress(OSError):

@@ -55,7 +55,7 @@ class FileChanges:
         self._changed()
 
     def close(self) -> None:
-        """Close the descriptor. A loop that goes on running needs ``disarm`` first."""
+        """Close the inotify descriptor. If the event loop keeps running, call ``disarm`` first."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1

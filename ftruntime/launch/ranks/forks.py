@@ -86,8 +86,9 @@ def request_fork(connection: Connection, request: Request, stderr: int) -> Forke
 
 @contextlib.contextmanager
 def _adopting_orphans() -> Iterator[None]:
-    """Make this process adopt orphaned descendants during the block. It does not do so for longer, because
-    nobody here would wait for those that ranks leave behind."""
+    """Make this process adopt orphaned descendants, but only inside the block. Otherwise it would also adopt
+    the processes that ranks leave behind, and nothing here would reap them.
+    """
     prctl = ctypes.CDLL(None).prctl
     before = ctypes.c_int()
     prctl(PR_GET_CHILD_SUBREAPER, ctypes.byref(before))
@@ -131,7 +132,9 @@ def serve_forks(connection: Connection, client: int, answer: Callable[[], object
 
 
 def _become_child_of(client: int) -> None:
-    """Fork again and exit the intermediate process, so that ``client`` adopts the child, which returns."""
+    """Fork again and exit the intermediate process, so that ``client`` adopts the new child. Only that child
+    returns from this call.
+    """
     between = os.getpid()
     if os.fork():
         os._exit(0)

@@ -22,10 +22,10 @@ TAIL_BYTES: Final = 4096
 
 
 class HostCheck:
-    """Runs the shell ``command``, which fails if it exits with another status than 0 or takes ``limit_s``.
+    """Runs the shell ``command``. The check fails on a non-zero exit status, or after ``limit_s`` seconds.
 
-    ``problem`` is the outcome of the last run, and "" if that passed. If the first run cannot find the
-    command, the loop raises ConfigError: that is a mistake, and it would exclude every host.
+    ``problem`` says why the last run failed, and is "" if it passed. If the first run cannot find the
+    command, the loop raises ConfigError, because such a mistake in the settings would exclude every host.
     """
 
     def __init__(self, loop: Loop, command: str, limit_s: float) -> None:

@@ -19,8 +19,10 @@ SMI_S: Final = 8.0  # nvidia-smi hangs if a GPU does
 
 
 def own_place(given: str, variables: Mapping[str, str] = os.environ) -> Place:
-    """Return this host's place in the network: ``given``, as in "building-1.rack-7", or else its switches
-    according to Slurm and its NVLink domain. Raises ConfigError."""
+    """Return this host's place in the network. That is ``given``, such as "building-1.rack-7", if set.
+    Otherwise it consists of the host's switches according to Slurm, and its NVLink domain. Raises
+    ConfigError.
+    """
     if given:
         if not all(place := tuple(given.split("."))):
             raise ConfigError(f"--place {given!r} has an empty part: write it as building-1.rack-7")

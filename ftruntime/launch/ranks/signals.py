@@ -16,9 +16,9 @@ INTERRUPTS: Final = (signal.SIGINT, signal.SIGTERM)
 def on_notice(loop: Loop, act: Callable[[bool], object]) -> None:
     """Install handlers that call ``act(insists)`` on ``loop`` at each termination signal, such as SIGTERM.
 
-    ``insists`` asks for an immediate exit, and is true only from the second SIGINT (Ctrl-C) or SIGTERM on. A
-    closing terminal sends SIGHUP twice, and a scheduler's SIGTERM may follow its warning, and neither must
-    cut the save short. Under ``nohup``, SIGHUP stays ignored.
+    ``insists`` asks for an immediate exit, and is true only from the second SIGINT (Ctrl-C) or SIGTERM on.
+    Other repeats must not cut the save short: a closing terminal sends SIGHUP twice, and a scheduler may send
+    SIGTERM after a warning signal. Under ``nohup``, SIGHUP stays ignored.
     """
     interrupts = 0
 

@@ -53,7 +53,7 @@ class Origin(Protocol):
 class WarmRanks:
     """Starts ranks that run ``command``. Call ``prepare`` before each life, and ``start`` in its callback.
 
-    instead:  starts the ranks in some other way, which needs no preparation
+    instead:  an optional function that starts each rank; if it is given, no fork server is prepared
     """
 
     origin: ClassVar[Origin | None] = None  # without one, each warm process is a new interpreter
@@ -190,8 +190,10 @@ class WarmRanks:
         self._answered(answer)
 
     def _answered(self, answer: Refusal | bool) -> None:
-        """Handle the fork server's ``answer``, exit or timeout. Let ranks start if it is ready and up to
-        date. Otherwise replace it or, if a new server has failed, start ranks as new processes."""
+        """Handle the fork server's ``answer``, exit or timeout. If the server is ready and up to date, let
+        the ranks start. If a new server has failed, start them as new processes. Otherwise replace the
+        server, leaving out any library that it refused.
+        """
         self._stop_listening()
         was_new = self._is_new
         self._is_new = False

@@ -192,8 +192,9 @@ def _versions(files: list[str]) -> list[tuple[int, int, int] | None]:
 
 
 def _show_in_proc(arguments: list[str], environment: dict[str, str]) -> None:
-    """Overwrite the memory from which ``ps``, ``pkill -f`` and /proc take a process's command and variables,
-    so that they show those of the rank. The client has left room for both."""
+    """Make ``ps``, ``pkill -f`` and /proc show the rank's command line and environment, by overwriting the
+    memory from which they read them. The client has reserved room for both.
+    """
     fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
     if len(fields) < 49 or "0" in fields[45:49]:  # some sandboxes do not tell
         return

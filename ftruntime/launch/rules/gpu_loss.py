@@ -107,7 +107,8 @@ class GpuLoss:
     def missing(self, replica: Replica, first: bool, veto: str = "") -> tuple[Position, ...]:
         """Return the positions that get no process in the life that is about to start.
 
-        first:  it is the first life under this launcher, so a missing node may still join and is not reported
+        first:  whether this is the replica's first life under this launcher. A missing node may then still
+                join, so it is not reported
         veto:   the supervisor's reason why this life must start with all its ranks, or ""
         """
         self._on_trial.pop(replica, None)

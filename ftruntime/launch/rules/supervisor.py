@@ -289,9 +289,11 @@ class Supervisor:
         return f"{SHRUNK_TRIES} shrunk lives in a row have failed" if failed else ""
 
     def _count_shrunk_life(self, replica: ReplicaStatus, by_error: bool) -> None:
-        """Count the replica's consecutive failures on fewer GPUs; an end not ``by_error`` resets the count.
-        An error is ignored while all full-size replicas are still starting. Until one has joined, shrunk
-        replicas read the layout of an earlier launch, whose settings may differ."""
+        """Count the replica's consecutive failures on fewer GPUs. If ``by_error`` is false, reset the count.
+
+        An error is not counted while all full-size replicas are still starting. Until one of them has joined,
+        shrunk replicas read the layout of an earlier launch, whose settings may differ.
+        """
         whole = [r for r in self._replicas.values() if r.state is ProcessState.RUNNING and not r.missing]
         if not by_error:
             replica.shrunk_failures = 0
@@ -301,7 +303,8 @@ class Supervisor:
     def may_grow(self, number: Replica) -> bool:
         """Whether the replica may be told to restart with more ranks now.
 
-        Replicas grow one at a time, and after those that are restarting, so that no two count on one spare.
+        Replicas grow one at a time, and only after restarting replicas have chosen their hosts. So two
+        replicas never count on the same spare.
         """
         replica = self[number]
         if replica.state is not ProcessState.RUNNING or not replica.missing:
@@ -316,7 +319,9 @@ class Supervisor:
 
 
 def _failed_at_once(how: Ended, registered: bool, short: bool) -> bool:
-    """Return whether a life failed before it joined, or soon after with an error. A hang does not count."""
+    """Return whether a life failed immediately: before it joined the job, or with an error after only a
+    ``short`` time. A hang or a deliberate exit does not count.
+    """
     if how in (Ended.LEFT, Ended.PHASE_OVER, Ended.HUNG):
         return False
     return not registered or (how is Ended.ERROR and short)
