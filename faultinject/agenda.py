@@ -17,9 +17,8 @@ from .vocabulary import AnyFault, Phase
 class Agenda:
     """Holds a schedule's pending faults, and hands out each when its time, phase or point is reached.
 
-    Faults of one time, or of one phase, fall due in the order in which the schedule lists them.
-    At a phase for which no fault waits, asking costs one look into a dict.
-    Raises ScheduleError for a fault without exactly one onset.
+    Faults with the same time or phase are returned in the schedule's order. Querying a phase that has no
+    pending fault costs one dict lookup. Raises ScheduleError unless each fault has exactly one onset.
     """
 
     def __init__(self, schedule: Schedule) -> None:

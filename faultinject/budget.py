@@ -45,8 +45,8 @@ class Outage(NamedTuple):
 def fits_budget(faults: Iterable[AnyFault], shape: JobShape) -> bool:
     """Whether at least ``min_replicas`` replicas are sure to be healthy at every moment under ``faults``.
 
-    A store that lost its head is rebuilt from the records of all replicas (design 3.2), so no replica
-    may be out then, and none may be gone for ever.
+    A store that lost its head is rebuilt from the records of all replicas (design 3.2). So if the store loses
+    data, no replica may be out during the rebuild, including one that has left for good.
     """
     faults = tuple(faults)
     outages = [outage for fault in faults if (outage := outage_of(fault, faults, shape)) is not None]

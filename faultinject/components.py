@@ -22,7 +22,8 @@ from .shape import RANKS_PER_HOST, JobShape, Rank
 class Component(NamedTuple):
     """Describes a kind of part that fails, such as a GPU. A *unit* is one such part.
 
-    units, first:  return the number of units in a job, and the first rank of a given unit
+    units:         returns the number of units in a job
+    first:         returns the first rank of a given unit
     causes:        the rows of the cause table that belong to this component
     weibull_shape: the shape of the distribution of a unit's times between failures
     """

@@ -68,8 +68,8 @@ PLAIN = Patterns()
 def default_mtbf(shape: JobShape) -> float:
     """Return the mean time between failures, in seconds, of a job of this size.
 
-    Figures for two job sizes are published. Between them the time follows a power law of the size. Outside
-    them, each server fails as often as at the nearer published size.
+    Figures for two job sizes are published. Between those sizes the time follows a power law. Outside that
+    range, each server fails as often as at the nearer published size.
     """
     if shape.ranks <= SMALLER_RANKS:
         return SMALLER_MTBF_SECONDS * SMALLER_RANKS / shape.ranks
@@ -91,10 +91,10 @@ def interruptions(
 ) -> Iterator[tuple[AnyFault, ...]]:
     """Yield random interruptions for ever, in order of time. Each is a tuple of faults.
 
-    Gaps are Weibull distributed with mean ``mtbf_seconds`` (default: ``default_mtbf``); shape 1 is
-    the exponential distribution, below 1 failures come in bursts. The victim is any rank of the job
-    alike, the cause is drawn by the percentages of the table; ``patterns`` changes both. The sequence
-    depends on the arguments alone. Raises ScheduleError for arguments that make no sense.
+    The gaps between them are Weibull distributed with mean ``mtbf_seconds`` (default: ``default_mtbf``). A
+    Weibull shape of 1 is the exponential distribution; below 1, failures come in bursts. The failing rank is
+    drawn uniformly, and the cause by its percentage in ``causes``; ``patterns`` can change both. Equal
+    arguments give the same sequence. Raises ScheduleError for invalid arguments.
     """
     mtbf = default_mtbf(shape) if mtbf_seconds is None else mtbf_seconds
     _positive("mtbf_seconds", mtbf)

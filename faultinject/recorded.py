@@ -84,7 +84,8 @@ def gap_seconds(events: Sequence[Event]) -> float:
 
 
 def period_seconds(events: Sequence[Event], scale: float) -> float:
-    """Return how long a job of ``scale`` times the cluster's size needs to suffer every logged failure."""
+    """Return the seconds until every logged failure has hit the job. ``scale`` is the job's size, as a
+    multiple of the logged cluster's size."""
     return window_seconds(events, scale) * len(_window_starts(events, min(1.0, scale)))
 
 

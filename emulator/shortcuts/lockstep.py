@@ -64,8 +64,9 @@ Party = list[LaneRank]  # the ranks of one position, by replica
 class RecordedRank(NamedTuple):
     """A snapshot of one rank after its ring's events ran, to be copied to ranks of identical rings.
 
-    ring, share: snapshots of its ring and its part in the round; the latter is from before any vote
-    sent, stale: how many messages it has sent, not counting its vote, and how many it has ignored
+    ring:        a snapshot of its ring state
+    share:       a snapshot of its state in the all-reduce, as it was before any vote
+    sent, stale: the numbers of messages that it sent (without its vote) and ignored while the lane ran
     free:        the time at which its NIC is free
     computed:    whether its backward pass ended while the lane ran
     """
@@ -188,8 +189,9 @@ class LockStep:
         return links
 
     def _party(self, position: Position) -> Party | None:
-        """Return the ranks of the ring at ``position`` if it can share a result with identical rings, else
-        None. That needs healthy non-leader ranks, each in at most one all-reduce, and not all idle."""
+        """Return the ranks of the ring at ``position``, or None if it cannot share a result with identical
+        rings. To share one, every rank must be healthy, not be a leader, and be in at most one all-reduce. At
+        least one rank must be in an all-reduce."""
         party: Party = []
         for replica in self._replicas:
             process = self._job.processes.get((replica, position))

@@ -115,7 +115,7 @@ class Recorder:
                 self.add_work(LAUNCH, parts[0][0], Work(name, "memory", bytes=sum(size for _, size in parts)))
 
     def order(self, earlier: int, later: int) -> None:
-        """Let the stream ``later`` wait for what the stream ``earlier`` has queued."""
+        """Make the stream ``later`` wait for all work queued so far on the stream ``earlier``."""
         self.add(RECORD, earlier, GRAPH_EVENT)
         self.add(WAIT, later, GRAPH_EVENT)
 
@@ -157,7 +157,7 @@ class Recorder:
             self.end_step(stream, optimizer)
 
     def end_step(self, stream: int, optimizer: int) -> None:
-        """Mark the end of a step of the optimizer with this number."""
+        """Mark the end of a step. ``optimizer`` is the number that identifies the optimizer that made it."""
         self._steps_of[optimizer] += 1
         if self.active:
             tokens = self._tokens[max(self._tokens, default=0)]  # smaller tables hold positions or types

@@ -44,7 +44,7 @@ class _Gpu:
         self._ends: list[float] = []
 
     def occupy(self, start_s: float, seconds: float) -> float:
-        """Fill the free time from ``start_s`` on with ``seconds`` of work, and return its end."""
+        """Put ``seconds`` of work into the GPU's free time from ``start_s`` on, and return when it ends."""
         first = last = bisect_right(self._ends, start_s)
         if first and self._ends[first - 1] == start_s:
             first -= 1

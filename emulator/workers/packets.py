@@ -64,10 +64,10 @@ class Packet(msgspec.Struct, array_like=True):
     progress: the sender's time bounds, without the messages that it receives in this exchange
     sent_bounds: for each worker, when the first message to it arrives, and how soon those messages can affect
                  other workers (as ``WorkerProgress.felt`` and ``.quiet``)
-    careful:  whether links fail, as far as the sender knows
+    careful:  whether the sender knows of a fault, such as a failing link, that keeps lanes from running ahead
     heeded:   whether some leader would react to a vote to commit without waiting for the store
     tie:      the latest time to which lanes may run ahead
-    over:     when the run is over, if it is known
+    over:     the time at which the run ends, or infinity while that is unknown
     """
 
     progress: WorkerProgress

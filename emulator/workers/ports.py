@@ -12,8 +12,8 @@ TRIES: Final = 100
 
 
 def free_port() -> int:
-    """A loopback port that is free now. It is not ephemeral, so no outgoing connection takes it in the
-    seconds before a server binds it. Raises OSError if there is none."""
+    """Return a loopback port that is free now, or raise OSError. The port is outside the ephemeral range, so
+    no outgoing connection takes it before a server binds it."""
     for _ in range(TRIES):
         port = random.SystemRandom().choice(OWN)
         with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):

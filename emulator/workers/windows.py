@@ -108,8 +108,8 @@ class Windows:
         self._note_sent(out, now + SEES_DEATH_S, self._horizon)
 
     def _note_sent(self, out: Outbox, arrival: float, distance: float, quiet: float = 0.0) -> None:
-        """Make this worker stop before a reply to a sent message could come, ``distance`` seconds after
-        ``arrival``. For a commit vote that takes effect only through the store, the delay is ``quiet``."""
+        """End this worker's window before a reply to a sent message could come. That is ``distance`` seconds
+        after ``arrival``, or ``quiet`` seconds for a commit vote that takes effect only through the store."""
         answered, quietly = arrival + distance, arrival + (quiet or distance)
         out.first, out.felt = min(out.first, arrival), min(out.felt, answered)
         out.quiet = min(out.quiet, quietly)

@@ -63,7 +63,7 @@ class Wire:
         lost: Callable[[bool], str] = lambda met: "",
         on_arrival: Callable[[int, int], object] = lambda here, workers: None,
     ) -> None:
-        """Meet the others. Raises WorkersError when one does not come in time, or the port is taken."""
+        """Connect to the other workers. Raises WorkersError if one is too late, or the port is taken."""
         os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # errors are reported here, in one line
         self.rank, self.workers = meeting.rank, meeting.workers
         self.others = [rank for rank in range(meeting.workers) if rank != meeting.rank]
@@ -102,7 +102,8 @@ class Wire:
                 )
 
     def exchange(self, packets: dict[int, bytes]) -> dict[int, bytes]:
-        """Give each other worker its packet and take theirs. Raises WorkersError when one is lost."""
+        """Send each other worker its packet, and return the packets received from them, by worker. Raises
+        WorkersError if a worker is lost."""
         sends: list[tuple[int, Any]] = []
         for rank, packet in packets.items():
             sends += [(rank, work) for work in self._send(rank, packet)]
@@ -112,12 +113,12 @@ class Wire:
         return found
 
     def tell(self, rank: int, packet: bytes) -> None:
-        """Give one worker a packet. Raises WorkersError when it is lost."""
+        """Send ``packet`` to worker ``rank``. Raises WorkersError if that worker is lost."""
         for work in self._send(rank, packet):
             self._finish(rank, work)
 
     def hear(self, rank: int) -> bytes:
-        """Take the next packet of one worker. Raises WorkersError when it is lost."""
+        """Receive the next packet from worker ``rank``. Raises WorkersError if that worker is lost."""
         return self._receive(rank)
 
     def _send(self, rank: int, packet: bytes) -> list[Any]:

@@ -41,7 +41,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def draw_case(seed: int, number: int) -> Case:
-    """Return fuzzing case ``number``: a random job and faults that depend only on it and on ``seed``."""
+    """Return fuzzing case ``number``. Its random job and faults depend only on ``number`` and ``seed``."""
     r = Random(f"fthsdp/fuzz/{seed}/{number}")
     case = _draw_shape_and_faults(r, number)
     faults = with_long_outage(r, case.faults, case.shape, case.job["step_seconds"])

@@ -83,7 +83,8 @@ def fault_of_kind(r: Random, kind: str, shape: JobShape, horizon: float, step_se
 
 
 def draw_fields(r: Random, kind: str, shape: JobShape) -> dict[str, Any]:
-    """Draw the fields of a fault of ``kind``, except its onset. It gets one of its possible target fields."""
+    """Draw the fields of a fault of ``kind``, except its onset. If the kind has alternative target fields,
+    only one of them is set."""
     cls = KINDS[kind]
     names = {field.name for field in msgspec.structs.fields(cls)} & DRAW.keys()
     parts_store = "one_way" in names  # other kinds with groups only part replicas from each other

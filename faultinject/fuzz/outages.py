@@ -26,8 +26,8 @@ STALLS: Final = ("loader_stuck", "loader_stuck", "partition", "link_flap")
 def with_long_outage(
     r: Random, faults: tuple[AnyFault, ...], shape: JobShape, step_seconds: float
 ) -> tuple[AnyFault, ...]:
-    """Sometimes lengthen one of ``faults``, or replace all but the first with a long outage and a short
-    fault. The long fault outlasts the time within which a job that can train must commit a step."""
+    """Return ``faults``, sometimes with a long outage. Either one fault is lengthened, or all but the first
+    are replaced by a long fault and a short one. The long fault outlasts the bound on progress."""
     chance = r.random()
     lasting = [i for i, fault in enumerate(faults) if getattr(fault, "duration", None)]
     changed = faults

@@ -69,7 +69,8 @@ def _simpler(case: Case) -> Iterator[Case]:
 
 
 def _fewer_settings(job: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield ``job`` without all of its overrides, without half of them, and without each one."""
+    """Yield variants of ``job`` with fewer settings. The first turns off ``agreed_end``, if it is on. The
+    others drop all overrides, then each half of them, then each single one."""
     if job.get("agreed_end"):
         yield {**job, "agreed_end": False}
     overrides = job.get("overrides", {})

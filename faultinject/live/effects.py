@@ -134,7 +134,7 @@ def steps(i: Injector, works: Iterable[T]) -> Iterator[T]:
 
 def bytes_to_spoil(i: Injector, trainee: Any) -> Iterator[Any]:
     """For each due fault that corrupts the state, yield a view of the byte whose ``FLIPPED_BIT`` the caller
-    must flip. It is in the first parameter, or in the optimizer's first tensor that is no counter."""
+    must flip. The byte is in the first parameter, or in the optimizer's first non-scalar state tensor."""
     import torch
 
     states = (state for one in trainee.optimizers.all for state in one.state.values())

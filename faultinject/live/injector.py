@@ -107,8 +107,8 @@ class Injector:
     def due(self, point: str, step: int, operation: int = 0) -> Iterator[tuple[int, Written]]:
         """Yield the faults that would strike this process at ``point``, with their indices.
 
-        A fault with a time is due at the first point after that time. ``operation`` counts the file
-        operations in a step, and a fault is due only at the one that it names.
+        A fault with a time is due at the first point after that time. ``operation`` is the number of the
+        current file operation in the step, and must equal the fault's ``operation`` (0 if it has none).
         """
         for index, fault in self.faults.items():
             if fault.at is not None:
@@ -186,8 +186,8 @@ class Injector:
         _freeze_process(seconds)
 
     def freeze_as_zombie(self, fault: Written) -> None:
-        """Freeze for the delay of ``fault``, and mark it as having acted before any thread runs again. A
-        zombie that never wakes is just a crash."""
+        """Freeze this process for the delay of ``fault``. On waking, mark the fault as having acted before
+        any thread runs. It is not marked earlier, because a zombie that never wakes is just a crash."""
         marker = acted_file(self.folder, self.index_of(fault))
         _freeze_process(fault.delay, partial(ctypes.PyDLL(None).creat, bytes(marker), 0o644))
 

@@ -88,7 +88,7 @@ class Network:
         return left_s
 
     def duplicates(self, source: Address, target: Address) -> bool:
-        """Return whether a message arrives twice. Only those between replicas do."""
+        """Return whether a message is delivered twice. Only messages between replicas can be."""
         if source[0] == target[0]:
             return False
         for fault, _, written in self._hitting(source, target):

@@ -47,9 +47,10 @@ class Event(msgspec.Struct, frozen=True, array_like=True):
     repair_seconds: float | None = None
 
     def out_seconds(self, usual_repair_seconds: float) -> float:
-        """Return for how long the host cannot be used: as recorded, or else as its effect implies.
+        """Return the seconds for which the host is unusable.
 
-        A recorded time of zero counts as missing.
+        This is the recorded repair time, unless that is missing or zero, or the effect is a flap. Otherwise
+        it is ``usual_repair_seconds`` if the effect needs a repair, and 0 if it does not.
         """
         if self.repair_seconds and self.effect != "flap":
             return self.repair_seconds
@@ -70,9 +71,10 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
 
     kind:      the format: "table", "sacct", "Kubernetes events" or "kernel log"
     columns:   for a table, the columns that were used in each role
-    rows:      all rows below the header. Each is one of ``failures``, ``filtered`` out by the user, one of
-               ``others`` that are no failure, ``undated``, one of ``ends`` of a failure, or ``repeated``
-    listed:    the rows that were added because a row names several hosts
+    rows:      the number of rows below the header. Each is counted in one of ``failures``, ``filtered``
+               (removed by the user's filter), ``others`` (not a failure), ``undated``, ``ends`` (marks the
+               end of a failure) and ``repeated``
+    listed:    the number of rows that were added because a row names several hosts
     pauses:    the seconds of each pause that was cut out (``pauses.py``)
     first:     the date of the first failure, if the times are dates
     days:      the time from the first failure to the last

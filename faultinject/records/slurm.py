@@ -85,7 +85,7 @@ def from_json(jobs: list[Any]) -> Iterator[Row]:
 
 
 def _failed_host(failed_node: str, node_list: str) -> str:
-    """The host that failed; empty if sacct only lists the several hosts of the job."""
+    """Return the host that failed, or "" if sacct names no single host."""
     hosts = node_list if failed_node.lower() in _NO_NODE else failed_node
     match = None if hosts.lower() in _NO_NODE else _ONE_HOST.fullmatch(hosts)
     return "".join(match.groups("")) if match else ""

@@ -35,7 +35,8 @@ Cells = Sequence[str]
 
 
 class Table(NamedTuple):
-    """A table's column ``names``, the ``line`` that has them, and the line and cells of each other row."""
+    """Holds a table's column ``names``, and the number of their ``line``. ``rows`` yields (line number,
+    cells) for each other row."""
 
     names: list[str]
     line: int
@@ -109,7 +110,8 @@ def column_list(names: Sequence[str]) -> str:
 
 
 def likely_header(text: str) -> tuple[list[str], int]:
-    """Guess the column names and their line, for a message: the first line with the most cells."""
+    """Guess a table's header for an error message, and return (column names, line number). The guess is the
+    first line with the most cells."""
     lines = enumerate(text[: 2**20].split("\n")[:HEADER_LINES], 1)
     split = [(_split(line, separator), number) for number, line in lines for separator in SEPARATORS]
     return max(split, key=lambda found: sum(map(bool, found[0])))

@@ -111,7 +111,8 @@ def read_times(cells: Sequence[Cell], said: str = "", name: str = "time") -> lis
 
 
 def _with_compact_dates_spelt(cells: Sequence[Cell]) -> Sequence[Cell]:
-    """Write 20260131 and 20260131120000 as ISO dates, if all times look so. Otherwise they are numbers."""
+    """Rewrite cells such as 20260131 or 20260131120000 as ISO dates, if all times have that form. Otherwise
+    return the cells unchanged, to be read as numbers."""
     if not all(re.fullmatch(r"(19|20)\d{6}(\d{6})?", text) or text.lower() in _NONE for _, text in cells):
         return cells
     return [
@@ -273,8 +274,8 @@ def _midnight(year: int, month: int, day: int) -> float:
 def _order(
     dates: Sequence[_Moment], said: str, cells: Sequence[Cell], found: Sequence[_Value]
 ) -> Callable[[_Moment], float]:
-    """Decide whether the day or the month stands first: by a number above 12, or else by the order of the
-    rows."""
+    """Decide whether the day or the month comes first, and return a function that converts a date to seconds.
+    The choice in ``said`` decides, or else a number above 12, or else the order of the rows."""
     fits = [way for way in (_day_first, _month_first) if _fits(way, dates)]
     if said in (DAY_FIRST, MONTH_FIRST):
         asked = _day_first if said == DAY_FIRST else _month_first
@@ -312,8 +313,8 @@ def _in_order(seconds: Sequence[float]) -> bool:
 
 
 def _factor(numbers: Sequence[float], said: str, cells: Sequence[Cell], name: str) -> float:
-    """Return the unit of ``numbers`` in seconds: as the user or the header says, or else judged by their
-    size."""
+    """Return the seconds per unit of ``numbers``. The unit is ``said``, which comes from the user or the
+    header, or else is inferred from the numbers' size."""
     if said in UNITS:
         return UNITS[said]
     low, high = min(numbers), max(numbers)
