@@ -31,8 +31,8 @@ class Host(NamedTuple):
 def place_replica(seats: Sequence[Host | None], free: Sequence[Host]) -> list[Host | None]:
     """Choose the hosts for a replica's next start, in rank order, with None where no host is left.
 
-    seats:  the hosts of its last life in the order of their ranks; one that is not in ``free`` has left
-    free:   all available hosts, including the replica's own. Ties go to the earlier host
+    seats:  the hosts of its previous start, in rank order. A host that is not in ``free`` is replaced
+    free:   all available hosts, including the replica's own. Of equally good hosts, the first is chosen
     """
     seated = {host.name for host in seats if host is not None}
     usable = _least_flawed(free, len(seats), seated)

@@ -1,8 +1,8 @@
 """Records which samples each step has trained, so that an operator can look them up and have them skipped.
 
 The first two contributors of a step each append one JSON line to ``samples-REPLICA.jsonl`` among the
-journals. Two write it so that the record survives the loss of one, and no more so that its size grows only
-with the number of replicas.
+journals. With two writers, the log survives the loss of one. If all contributors wrote, its size would grow
+with the square of the number of replicas.
 """
 
 from __future__ import annotations
@@ -72,8 +72,8 @@ class SampleLog:
 def samples_of_steps(folder: Path, head: Head, first: Step, last: Step) -> list[SampleRange]:
     """Return the samples that the steps ``first`` to ``last`` have trained. Raises ConfigError.
 
-    If a rollback has made the job train step ``last`` more than once, the latest time counts, together with
-    the steps that led to it.
+    After a rollback, step ``last`` may have been trained more than once. The result then describes its latest
+    commit, and the commits that led to that one.
     """
     steps = {line.lineage: line for line in _lines(folder) if first <= line.step <= last}
     committed = [commit.lineage for commit in head.chain if commit.step == last]

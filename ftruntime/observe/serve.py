@@ -86,10 +86,10 @@ class LivePage:
     def publish(self, time: float, states: list[str], **facts: Any) -> None:
         """Publish the job's status at ``time`` (seconds).
 
-        states: of each replica: "up", "down" or "restarting"; any other value means recovering
-        facts:  the rest of a frame: title, step, steps (if they are known), facts (name -> text).
-                A real job adds status, alerts (lines), tables, and stale_seconds, after which the page no
-                longer trusts the frame
+        states: each replica's state: "up", "down" or "restarting"; any other value means recovering
+        facts:  the other fields of the update: title, step, steps (if they are known), facts (name -> text).
+                A real job adds status, alerts (lines), tables, and stale_seconds, the age at which the page
+                treats the update as out of date
         """
         with self._news:
             if not self._changes or self._changes[-1][1] != states:

@@ -60,13 +60,13 @@ class WorkloadMeter:
 
 
 def busiest(workloads: Iterable[Workload]) -> tuple[Workload, ...]:
-    """Return the workloads of the busiest ranks, highest first. It keeps enough to cover all ranks of a slow
-    host, plus one to compare them with."""
+    """Return the workloads of the busiest ranks, highest first. The result has room for all ranks of a slow
+    host, and for one more rank as a baseline."""
     return tuple(sorted(workloads, key=lambda one: -one.share)[: SUSPECTS + 1])
 
 
 def slow_ranks(ranked: tuple[Workload, ...], least_s: float) -> tuple[Workload, ...]:
-    """Return the stragglers in ``ranked``, for which all others wait more than ``least_s`` seconds a step."""
+    """Return the ranks in ``ranked`` that keep all others waiting more than ``least_s`` seconds per step."""
     for count in range(1, len(ranked)):
         gap = ranked[count - 1].share - ranked[count].share
         if gap >= GAP and gap * ranked[0].step_s > least_s:

@@ -1,6 +1,6 @@
-"""OpenTelemetry spans: one a round, with one for each phase in it. Needs ``fthsdp[observe]``.
+"""Emits one OpenTelemetry span per round, with a child span for each phase. Needs ``fthsdp[observe]``.
 
-They go to whatever provider the process has set up; without one the API throws them away.
+The spans go to the tracer provider that the process has set up. Without a provider, they are discarded.
 """
 
 from __future__ import annotations

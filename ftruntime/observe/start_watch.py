@@ -1,9 +1,9 @@
 """Records what a rank is doing during start-up, so that the launcher can tell which rank caused a hang.
 
 Until their replica has joined the job, ranks have no connections to each other in fthsdp, and the launcher
-kills a late life without warning. So a thread writes the rank's ``Activity`` to a file in advance, beside its
-failure record, and ``launch/rules/blame.py`` judges these notes of all ranks. A start of usual length writes
-nothing.
+kills a replica that starts too slowly without warning. So a thread writes the rank's ``Activity`` to a file
+in advance, beside the rank's failure record. ``launch/rules/blame.py`` compares these files of all ranks.
+Nothing is written if the start takes the usual time.
 """
 
 from __future__ import annotations

@@ -131,8 +131,8 @@ class Admission:
             self._leave_if_job_waits(head, own, members, out)
 
     def _learn_from_others(self, head: Head, members: Members) -> None:
-        """Copy from another replica's record whether replicas compute equal gradients, which a replica that
-        started alone cannot know. The answer is kept, as that replica may be gone when a third joins."""
+        """Learn from a peer's record whether different replicas compute equal gradients. A replica that
+        started alone cannot know this. It keeps the answer, as the peer may be gone when a third joins."""
         assert self.proof is not None
         if not self.proof.standard.is_settled:
             settled = _settled_standard(members.live_records(head))
@@ -349,7 +349,8 @@ def _settled_standard(records: list[Record]) -> Standard | None:
 
 
 def _refuse(reason: str, own: Record, other: Record, out: list[Effect]) -> None:
-    """Exit because admission failed: for good if the script was edited, or else marking this host suspect."""
+    """Exit because admission failed. If the script was edited, the exit is permanent. Otherwise the replica
+    may restart, and its host is marked as suspect."""
     found = compared(own.description, other.description)
     is_edited = bool(found.edits)
     if is_edited:

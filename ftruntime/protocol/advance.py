@@ -223,15 +223,16 @@ def accused(head: Head, members: Members) -> tuple[dict[Replica, frozenset[Repli
 
 
 def _fruitless(head: Head, opened: Plan) -> int:
-    """Return the new count of catch-up rounds without progress, which grows if ``opened`` repeats a plan."""
+    """Return the new count of catch-up rounds without progress. It grows if the next plan, ``opened``, has
+    catchers and assigns the same work as the current plan."""
     if opened.gist() != head.plan.gist():
         return head.fruitless if opened.kind is Kind.CATCH_UP else 0
     return head.fruitless + 1 if head.plan.catchers else 0
 
 
 def _all_accused(config: JobConfig, head: Head, members: Members, holders: Collection[MemberId]) -> bool:
-    """Whether no peer can reach any of the live ``holders`` of the state, after ``catch_up.fruitless`` rounds
-    without progress (design 3.2)."""
+    """Whether all live ``holders`` of the state are unreachable for their peers (design 3.2). The result is
+    False until ``catch_up.fruitless`` rounds have passed without progress."""
     if head.fruitless < config.catch_up.fruitless or not holders:
         return False
     out = unreachable_holders(head, members, {m.replica for m in holders})

@@ -136,8 +136,9 @@ def _hurries(config: JobConfig, head: Head, members: Members, catcher: MemberId)
     """Whether to delay a commit because ``catcher`` is about to fall more than ``catch_up.window`` steps
     behind, as it has before.
 
-    At first only the last step of its window is delayed; each further failure doubles the number of steps.
-    Delays stop once that number exceeds the window, so a catcher delays at most two windows of steps.
+    After it has fallen behind once, only the last step of the window is delayed. Each further time doubles
+    the number of delayed steps. Delays stop once that number exceeds the window, so in total a catcher delays
+    at most two windows of steps.
     """
     record, window = members.record(catcher), config.catch_up.window
     if record is None or record.fetching is None or not (record.outrun and members.live(head, catcher)):

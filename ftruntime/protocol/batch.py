@@ -37,9 +37,9 @@ def deal(
 ) -> dict[Replica, Ranges]:
     """Return the samples that each contributor trains in the step that starts at ``ledger``.
 
-    kept:       what contributors were dealt in the last attempt at this step. A contributor that is new in
+    kept:       each contributor's samples in the last attempt at this step. A contributor that is new in
                 this attempt is missing from the result if no microbatch is left for it
-    slowdowns:  how many times longer than usual a replica takes for a sample
+    slowdowns:  each slow replica's time per sample, as a multiple of the usual time
     layouts:    the layouts of the contributors that lack GPUs
     """
     layouts = layouts or {}

@@ -103,8 +103,8 @@ def is_stalled(penalty: Penalty, record: Record | None) -> bool:
 def reconsider(
     penalties: tuple[Penalty, ...], out: Collection[Replica], known: Iterable[Quarrel], round: Round
 ) -> tuple[Penalty, ...]:
-    """Return ``penalties`` with adjusted ends: the replicas in ``out`` also miss the round after ``round``.
-    Other replicas in ``known``, the pairs that failed to communicate in this step, may rejoin in it."""
+    """Return ``penalties`` with new expiry rounds. The replicas in ``out`` stay excluded in ``round + 1``.
+    ``known`` has the pairs that failed to communicate in this step; their other replicas may rejoin then."""
     quarrelled = {replica for pair in known for replica in pair}
     found = []
     for member, until, strikes in ((p.member, p.until, p.strikes) for p in penalties):

@@ -24,9 +24,10 @@ NOTHING = (0, 0)  # the order of an empty register
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True):
-    """A request in flight. ``purpose`` is the leader's label for the reason of the request.
+    """A store request in flight. ``purpose`` is a label that says why the leader sent it.
 
-    seen: ``Head.known`` of the newest head when the request was sent. A linearizable read must not be older
+    seen: ``Head.known`` of the newest head when the request was sent. If a linearizable read returns an older
+          head, the store has lost data
     news: how many changes the watch had delivered when the request was sent
     """
 

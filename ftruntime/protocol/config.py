@@ -1,7 +1,7 @@
-"""The configuration of a job: one validated object that every member of the job must share.
+"""Defines and validates the configuration of a job.
 
-``JobConfig`` is what the protocol needs to know and nothing more. ``load`` takes a mapping (from
-a file or a command line) and refuses what cannot work with one line that names the values.
+``JobConfig`` holds only the settings that the protocol needs. ``load`` builds it from a mapping, such as a
+file's content or a command line. If the settings cannot work, it raises a one-line error that names them.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class CatchUp(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     mode:         how a catcher gets the running rounds' sums: from outside the ring (``tap``), or as a member
                   that sends ``zeros``, which is the Trainer's default on GPUs
-    window:       the most steps that a catcher holds; after that it fetches a newer state
+    window:       the most steps whose sums a catcher buffers; if more pass, it fetches a newer state
     donors:       the most donors that serve one catcher
     ranges:       the number of checksummed ranges into which a shard is cut
     outstanding:  the most ranges that are asked of one donor at a time
@@ -84,14 +84,15 @@ class CatchUp(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Ftar(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The ring all-reduce across replicas (design 3.4).
 
-    buckets:      bytes of each gradient bucket of a rank
-    chunk_bytes:  bytes of a chunk (S)
-    slots:        chunks in flight to a neighbour at most (C)
-    retries:      fresh connections tried for one transient error
-    tier:         how far apart replicas are, for the congestion window of the links between them
-    sums:         who sums: ``ring``, the protocol over its driver's connections; or an all-reduce beside it:
-                  ``ftar`` (kernels and one-sided writes), ``nccl`` (a collective library) or a plug-in
-    wire_dtype:   ``bfloat16``: ``ftar`` sends float32 gradients rounded to it; ``same``: as they are
+    buckets:      the size in bytes of each gradient bucket of a rank
+    chunk_bytes:  the size in bytes of a chunk (S)
+    slots:        the most chunks that may be in flight to a neighbour (C)
+    retries:      how many times per round a rank reconnects to a neighbour after transient errors
+    tier:         how far apart replicas are; this sets the congestion window of the links between them
+    sums:         the all-reduce to use. ``ring`` runs in the protocol, over its driver's connections. Outside
+                  it run ``ftar`` (kernels and one-sided writes), ``nccl`` (a collective library) and plug-ins
+    wire_dtype:   with ``bfloat16``, ``ftar`` rounds float32 gradients to that type before it sends them; with
+                  ``same``, it sends them unchanged
     """
 
     buckets: tuple[int, ...] = (96 << 20,)
@@ -122,7 +123,8 @@ class Origin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Everything that the protocol needs to know about a job. All members must share it (``digest``).
+    """Holds the protocol's settings for a job. All members must have the same values (``digest``), except for
+    the settings in ``ADVISORY``. Of those, only ``compare_every`` must be equal, which is not checked.
 
     replicas:            the number of replicas
     ranks_per_replica:   the number of ranks in each replica
@@ -142,14 +144,15 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                          ``host``; with ``none`` it computes them again
     checkpoint_every:    the steps between two checkpoints; 0 means none
     checkpoints_kept:    how many of the newest checkpoints are kept
-    compare_every:       the steps between two comparisons of the replicas' states, which are also compared in
-                         the first steps; without a majority the job stops. 0 means none
-    checksum_every:      an alternative to ``compare_every`` that only reports if there is no majority (design
-                         3.10)
+    compare_every:       the replicas compare checksums of their states every this many steps, and also after
+                         steps 1, 4, 16 and 64. If no majority agrees, the job stops. 0 means never
+    checksum_every:      like ``compare_every``, but without the early comparisons, and the job only warns if
+                         no majority agrees. It is ignored if ``compare_every`` is set (design 3.10)
     not_finite:          what follows an infinite or NaN gradient: ``skip`` the update, or first ``exclude``
                          the replica that produced it and try again (design 3.11)
     max_skipped:         the number of skipped updates in a row after which the job stops; 0 means never
-    chain_limit:         the most commits that the head keeps
+    chain_limit:         the head keeps the commits of at most this many of the latest steps. The initial
+                         state and the commits of listed checkpoints stay regardless
     trail:               whether each head carries digests of earlier heads, which reveal a store that was
                          restored from a backup
     ftar:                the settings of the all-reduce
@@ -163,15 +166,16 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                          (docs/batch.md)
     slow_factor:         a straggler takes at least this many times as long for a step as the median replica
     slow_seconds:        a straggler also takes at least this many seconds longer
-    served_rounds:       for how many more rounds applied sums are kept for a catcher that lacks them
+    served_rounds:       for how many rounds after an update a rank keeps the summed gradients for a catcher
+                         that has not received them yet
     origin:              the step and ledger of the checkpoint from which the job begins, if there is one
     milestone_every:     steps between checkpoints that are never deleted; 0 means none
     batch:               ``elastic``: a missing replica makes steps smaller; ``constant``: the others train
                          its samples (docs/batch.md)
-    recompute_every:     steps between two in which all replicas compute the same microbatch and compare its
+    recompute_every:     every this many steps, all contributors compute the same microbatch and compare its
                          gradients; 0 means never. Needs deterministic kernels
-    duplicate_every:     steps between two that each rank computes twice; it exits if the gradients differ. 0
-                         means never. Needs deterministic kernels
+    duplicate_every:     every this many steps, each rank computes its step twice, and exits if the gradients
+                         differ; 0 means never. Needs deterministic kernels
     on_unreadable:       if no replica can read the newest checkpoint, ``wait`` for it, or ``skip`` it and go
                          back further
     save_last:           whether the last step is saved, with retries; None: one attempt is made if
@@ -179,10 +183,11 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     replaces:            the stopped job that this process may take over (``registry.identity``)
     random_key:          seeds the random numbers of steps in place of ``initial_digest``, so that a job draws
                          the same ones after it has continued from a checkpoint
-    commit_wait:         the seconds for which the other leaders leave a commit to the last contributor's
-    revision:            of the protocol's rules; 1 serves only to replay emulations of earlier releases
-    prove:               whether a life must compute what another replica has computed before it contributes
-                         (design 3.13); None: it need not
+    commit_wait:         the seconds that a leader waits for the last contributor's leader to commit a round,
+                         before it tries to commit the round itself
+    revision:            the version of the protocol's rules; 1 only replays emulations of earlier releases
+    prove:               whether a newly started replica must reproduce another replica's gradients before it
+                         contributes (design 3.13); None means False
     """
 
     replicas: int = 12
@@ -245,8 +250,8 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return next(self.digests())
 
     def digests(self) -> Iterator[str]:
-        """Yield ``digest``, and then the others that a stored job of this configuration may have: earlier
-        releases hashed a timeout of 20 and one of 20.0 differently."""
+        """Yield every digest that a stored job with this configuration may have, starting with ``digest``.
+        There are several because earlier releases hashed the timeouts 20 and 20.0 differently."""
         values = msgspec.to_builtins(self)
         if self.batch == "elastic" and not self.recompute_every:
             values["microbatch"] = 1  # it has no effect

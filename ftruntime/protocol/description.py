@@ -123,7 +123,7 @@ class Differences(NamedTuple):
 
 @lru_cache(maxsize=256)
 def compared(own: bytes, theirs: bytes) -> Differences:
-    """Return how two replicas' packed script settings differ. Entries that only one has are ignored."""
+    """Return how two replicas' descriptions differ. An entry that only one of them has is ignored."""
     here = _decoded(own)
     there = _decoded(theirs)
     program = here.program

@@ -1,7 +1,7 @@
 """Serves snapshots (*frozen* copies) of a rank's state to replicas that catch up.
 
-A donor copies the state that its plan names to host before anything changes it, so that every
-range of one fetch comes from one (step, lineage) however long the fetch takes (design 3.5).
+When a plan names a state to serve, the donor copies that state to host memory before anything changes it. So
+all ranges of a fetch come from the same (step, lineage), however long the fetch takes (design 3.5).
 
     request for a lineage ...           from ...                          answer
     ----------------------------------  --------------------------------  -----------------------

@@ -33,13 +33,13 @@ class Post(Effect, frozen=True, array_like=True, tag=True, gc=False):
     """Move one chunk of the ring: consume the received chunk ``take``, produce and send ``give``, or both.
 
     take:  sequence number of the received chunk to consume, or -1
-    give:  sequence number of the chunk to produce into its send slot (``give % slots``), or -1.
-           With ``take`` >= 0 it is the fused reduce-and-forward of ``take``; with ``take`` == -1
-           it is this rank's own first share.
-    send:  transfer ``give`` to the right neighbour at once (else a later Post with take == -1
-           and ``filled`` True transfers the slot that is already filled)
-    push:  ask the neighbour to acknowledge the chunk at once
-    The geometry of the round (``geometry.Geometry``) says what piece of which bucket a number is.
+    give:  sequence number of the chunk to produce into its send slot (``give % slots``), or -1. If ``take``
+           is not -1, that chunk is reduced and forwarded as ``give`` in one operation. Otherwise ``give`` is
+           a chunk of this rank's local gradient
+    send:  whether to transfer ``give`` to the right neighbour at once. If not, the chunk waits in its slot
+           for a later Post with ``take`` == -1 and ``filled`` True
+    push:  whether to ask the neighbour to acknowledge the chunk at once
+    The round's ``geometry.Geometry`` maps each sequence number to a part of a bucket.
     """
 
     round: Round
@@ -51,7 +51,7 @@ class Post(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class PostTap(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Send the finished chunk number ``index`` of ``round`` (order of finishing) to a learner."""
+    """Send a summed chunk of ``round`` to a learner. ``index`` counts chunks in the order of finishing."""
 
     to: Address
     round: Round
@@ -72,7 +72,7 @@ class Reconnect(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Connect(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Make connections to the ranks of this position in ``peers``, ahead of need."""
+    """Connect in advance to the rank at this rank's position in each replica of ``peers``."""
 
     peers: tuple[Replica, ...]
 
@@ -81,13 +81,14 @@ class Connect(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Launch(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Run the forward and backward passes of ``task.ranges``. Each bucket answers with BucketReady.
+    """Run the forward and backward passes of ``task.ranges``. Answered by one BucketReady per bucket.
 
     If ``ftar.sums`` is not ``ring``, gradients are summed as they become ready, and Summed reports the
-    result. With ``reuse``, the last Launch had the same base and ranges: its finished gradients are used and
-    its running work continues (design 3.3). Without it, running work is obsolete, unless ``kept`` is above 0:
-    then the last Launch had the same base and the first ``kept`` of these ranges, and only the others need to
-    be computed and added.
+    result. Running work of the last Launch is obsolete, unless ``reuse`` or ``kept`` is set (design 3.3).
+
+    reuse:  the last Launch had the same base and ranges. Use its finished gradients, and continue its work
+    kept:   if above 0, the last Launch had the same base and this many of the first ranges. Compute only the
+            other ranges, and add their gradients
     """
 
     plan: Plan

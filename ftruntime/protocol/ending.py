@@ -135,9 +135,9 @@ class Ending:
 def is_final(config: JobConfig, head: Head, members: Members) -> bool:
     """Whether the job has reached its last step, and must not roll back from it.
 
-    That is so once a checkpoint has the last state, or while a replica may have finished with it: its
-    script may have exported that model, and training the step again would give the job a second result (!).
-    With ``save_last`` no replica exits successfully without the checkpoint.
+    The step is final once a checkpoint has its state. It is also final while a replica may have exited
+    successfully with that state. That replica's script may have exported the model, and training the step
+    again would give the job a second result (!). With ``save_last``, such an exit requires the checkpoint.
     """
     if not head.finished or config.revision == 1:
         return head.finished

@@ -21,8 +21,8 @@ class ErrorClass(enum.IntEnum):
 class ErrorReport(msgspec.Struct, frozen=True, array_like=True):
     """Why a rank cannot finish a round, and which replicas it blames.
 
-    ``accused`` names replicas, seen from this rank: the neighbour whose connection was reset,
-    that never joined, or that joined and then stalled. It is empty when the fault is the rank's own.
+    ``accused`` has the replicas that this rank suspects, such as a neighbour that reset its connection, never
+    joined the ring, or joined and then stalled. It is empty when the fault is the rank's own.
     """
 
     error_class: ErrorClass

@@ -18,7 +18,7 @@ class Event(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
 class Started(Event, frozen=True, array_like=True, tag=True, gc=False):
     """The process has started. This is the first event of every rank.
 
-    until: the last step that it was asked for; 0: none
+    until: the last step that the process was asked to train; 0 means no limit
     """
 
     until: Step = 0
@@ -115,7 +115,7 @@ class Applied(Event, frozen=True, array_like=True, tag=True, gc=False):
 class Measured(Event, frozen=True, array_like=True, tag=True, gc=False):
     """Reports statistics of this rank's summed gradients, such as the squared norm, in a fixed order.
 
-    spoilt: this rank's own gradient is at least one cause of scalars that are infinite or NaN
+    spoilt: whether some statistic is infinite or NaN, and this rank's own gradient is among the causes
     """
 
     round: Round
@@ -186,8 +186,8 @@ class Leave(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Grow(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """Tells the leader of a replica that lacks GPUs that one is available again. The replica restarts to use
-    the GPU once a round is planned without the replica."""
+    """Tells a shrunk replica's leader that a GPU is available again. The replica waits until a round is
+    planned without it, and then restarts to use the GPU."""
 
 
 class Pause(Event, frozen=True, array_like=True, tag=True, gc=False):

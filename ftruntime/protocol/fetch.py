@@ -1,8 +1,7 @@
-"""The catcher's side of a fetch: one rank brings its shard over in ranges from several donors.
+"""The catcher's side of a fetch: one rank downloads its shard in pieces (*ranges*) from several donors.
 
-Every range of a fetch carries one lineage, the target's, so what arrives from different donors
-fits together bit for bit (design 3.5). A range that has arrived is never asked for again,
-whatever becomes of the donor that sent it.
+All ranges carry the lineage of the target state, so ranges from different donors fit together bit for bit
+(design 3.5). A range that has arrived is never requested again, even if its donor fails later.
 
     state      meaning                              leaves to
     ---------  -----------------------------------  ------------------------------------------
@@ -71,10 +70,11 @@ class _Source:
 class Fetch:
     """Fetches a rank's shard of the state ``target`` in ``ranges`` parts, one fetch at a time (design 3.5).
 
-    tag:            tells this fetch's timers from those of the process's other fetches
-    window:         requests that may be unanswered at one donor
-    range_timeout:  seconds; a range is late between one and two of them after it was asked for
-    max_strikes:    a donor is not asked once it has this many more late or corrupt ranges than intact ones
+    tag:            distinguishes this fetch's timers from those of the process's other fetches
+    window:         the most unanswered requests per donor
+    range_timeout:  the seconds that a donor has for a range; a late range is noticed within twice this time
+    max_strikes:    a donor with this many strikes is no longer asked. A timeout or a corrupt range adds a
+                    strike, and an intact range removes one
     """
 
     __slots__ = (

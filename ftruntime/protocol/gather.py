@@ -13,7 +13,7 @@ from .messages import Scalars
 
 
 def fold(parts: list[Scalars]) -> Scalars:
-    """Sum ``parts`` elementwise in list order, which only the shape of the tree determines (design 3.3)."""
+    """Sum ``parts`` elementwise in list order. That order depends only on the tree's shape (design 3.3)."""
     total = parts[0]
     for part in parts[1:]:
         total = tuple(a + b for a, b in zip(total, part, strict=True))
@@ -23,8 +23,8 @@ def fold(parts: list[Scalars]) -> Scalars:
 class Ballot:
     """Collects the yes or no votes on one round from a rank and its children in the replica's tree.
 
-    ``cast`` returns what to pass on: True with scalars when all of the subtree says yes, False at
-    the first no, None when there is nothing new to say. A later yes overwrites a no.
+    ``cast`` returns the vote to send to the parent: True once the whole subtree has voted yes (``scalars``
+    then has the sums), False at the first no, and otherwise None. A voter's later yes replaces its no.
     """
 
     __slots__ = ("_said_no", "_voters", "_yes", "report")
