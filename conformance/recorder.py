@@ -106,7 +106,7 @@ def _outcome(report: pytest.TestReport) -> Outcome:
 
 
 def excuse(report: pytest.TestReport) -> Outcome | None:
-    """Classify a skipped test by its reason as "not run" or "does not apply". Otherwise return None."""
+    """Return "not run" or "does not apply" if the test's skip reason says so, and otherwise None."""
     reason = reason_of(report)
     return next((outcome for begin, outcome in EXCUSES.items() if reason.startswith(begin)), None)
 
@@ -127,7 +127,8 @@ def _counted(checks: list[Check]) -> str:
 
 
 def unrelated_file(folder: Path) -> str:
-    """Name a foreign file in ``folder`` that the report would overwrite, or return "". Raises OSError."""
+    """Return the name of a file in ``folder`` that the report would overwrite, but that is not from an
+    earlier report. Return "" if there is none. Raises OSError."""
     for name, mark in (("report.json", b'"backends":'), ("index.html", b"docs/guarantees.md")):
         path = folder / name
         if path.exists() and (content := path.read_bytes()) and mark not in content:

@@ -90,7 +90,7 @@ def load(path: Path) -> Results:
 def differences(one: Results, other: Results) -> Iterator[tuple[str, str, str]]:
     """Yield (test, outcome in ``one``, outcome in ``other``) for each test on which two reports differ.
 
-    A test goes by its bare name unless a report has it for several back ends.
+    A test is given by its short name, or by its full names if a report has it for several back ends.
     """
     suites = {backend.name: backend.suite for backend in (*one.backends, *other.backends)}
     left, right = _by_name(one), _by_name(other)

@@ -12,16 +12,16 @@ test, and declare its capabilities::
 To write a suite, add a module or folder beside ``conformance.stores``, with a subclass of ``Conformance``
 whose name does not begin with "Test" (or pytest would run it by itself). Then
 
-- ``CAPABILITIES`` names what a back end may leave out, each with what is missing without it: that is the
-  reason with which the tests marked ``needs(...)`` are skipped. What is not optional has no capability.
+- ``CAPABILITIES`` maps each optional feature to a text that says what a back end lacks without it. The text
+  is the skip reason of the tests marked ``needs(...)``. Required features have no capability.
 - A test is called ``test_g<number>_<what holds>``: the number is that of the guarantee in docs/guarantees.md
   which breaks if the test fails. Tests are never renamed, since users keep lists of their names.
 - A test that draws examples is marked ``randomised``, draws them from ``self.seed``, and can be called again
   with the same fixtures. ``conformance.examples.for_all`` does the drawing.
 - A new suite is added to ``NAMES`` of ``conformance.plugin``, so that its assertions are explained.
 
-``tests/conformance`` has back ends that are broken in one way each: they must fail in the tests that they
-name.
+``tests/conformance`` has back ends that are each broken in one way. Each of them names the tests that it must
+fail.
 """
 
 from __future__ import annotations
@@ -54,10 +54,10 @@ class Conformance:
     """The base class of all suites. A suite lists in ``SEAMS`` the interfaces that a back end must implement;
     a missing method or attribute is reported only once.
 
-    capabilities:    what the back end under test declares
+    capabilities:    the optional features that the back end under test declares
     does_not_apply:  capabilities of ``INAPPLICABLE`` that it cannot have, each with the reason, as in
                      {"relayed": "it is a file"}; they do not prevent certification
-    seed:            of the tests marked ``randomised``; one seed always draws the same examples
+    seed:            the random seed for tests marked ``randomised``; equal seeds draw the same examples
     """
 
     CAPABILITIES: ClassVar[Mapping[str, str]] = {}

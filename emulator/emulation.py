@@ -362,8 +362,8 @@ class Emulation:
             self.crossing.report(report, now)
 
     def due(self, time: float, message: Command | Report) -> None:
-        """Schedule a message between the job's coordinator and its hosts for ``time``. Simultaneous exit
-        reports are sorted by sender across all workers, because a launcher acts on a replica's first one."""
+        """Schedule a message between the job's coordinator and its hosts for ``time``. A launcher acts on the
+        first exit report from a replica, so simultaneous reports are sorted by sender across all workers."""
         if isinstance(message, Died | Left):
             self.kernel.afar(time, (message.life[0], message.position, message.life[1]), self.hear, message)
         else:

@@ -27,7 +27,7 @@ Train = Callable[[Wish], JobUnderTest]
 class RuntimeConformance(Conformance):
     """Tests a runtime. Inherit from it, and let the fixture ``train`` start a job of at least 3 replicas.
 
-    stall_s:  the most that a death may add to a step of the others
+    stall_s:  the most seconds that one replica's death may add to a step of the other replicas
     """
 
     SEAMS: ClassVar = (JobUnderTest,)

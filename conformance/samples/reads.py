@@ -70,7 +70,8 @@ def of_a_job(chance: random.Random, start: int, steps: int) -> Iterator[Read]:
 
 
 def hold_consistent(make: Make, reads: list[Read]) -> None:
-    """Run ``reads``. If a sample differs between two, raise Broken with as few reads as reproduce it."""
+    """Run ``reads``, and raise Broken if two reads of one sample differ. The error lists the shortest
+    sequence of reads that was found to reproduce the difference."""
     broken = _inconsistency(make, reads)
     if broken is None:
         return

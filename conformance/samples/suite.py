@@ -41,7 +41,7 @@ class SampleSourceConformance(Conformance):
     source as each rank does, with ``STREAMS`` streams or more.
 
     maker:     that function as MODULE:NAME, for other processes, if it cannot be pickled
-    distinct:  below this index all samples of all streams differ; 0: the corpus may have duplicates
+    distinct:  the index below which no two samples of any streams are equal; 0: there may be duplicates
     """
 
     SEAMS: ClassVar = (SampleSource,)

@@ -38,12 +38,12 @@ def no_server() -> None:
 class Served(NamedTuple):
     """Describes a running, empty store that one test has to itself.
 
-    endpoint:  where it is reached; ``NOWHERE`` if that is no address, as for a store in a file
+    endpoint:  the store's network address; ``NOWHERE`` if it has none, like a store in a file
     connect:   makes a client that reaches the store at the given endpoint (a relay's, perhaps) and reports to
-               ``StoreCallbacks`` on the loop's thread. Other processes get it, too,
-               if it can be pickled
-    restart:   kills the store without a warning and starts it at the same endpoint; for "durable" ones that
-               have a server
+               ``StoreCallbacks`` on the loop's thread. If this function can be pickled, tests also use it
+               in other processes
+    restart:   kills the store without a warning and starts it at the same endpoint; needed only for stores
+               that declare "durable" and have a server
     """
 
     endpoint: Endpoint

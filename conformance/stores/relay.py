@@ -64,7 +64,7 @@ class Relay:
         self._muted = abs(self._muted) + 1
 
     def cut(self) -> None:
-        """Break all open connections. New ones are accepted, and a mute stays in effect."""
+        """Break all open connections. New connections are accepted, and ``mute`` stays in effect."""
         with self._lock:
             self._cut()
 

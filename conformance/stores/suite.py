@@ -93,8 +93,9 @@ class ConsensusStoreConformance(Conformance):
             pytest.skip(f"Served.connect cannot be sent to another process: {error}")
 
     def _is_alone(self) -> None:
-        """Fail or skip a test in which other processes do not see this one's writes. Fail if the test class
-        declares or waives "relayed" (access over TCP). Otherwise skip: the store may be in-process only."""
+        """End a test in which other processes did not see this process's writes. The test fails if the class
+        has "relayed" (access over TCP) in ``capabilities`` or ``does_not_apply``. Otherwise it is skipped,
+        since the store may exist only within one process."""
         if {"relayed"} & {*self.capabilities, *self.does_not_apply}:
             raise Broken("another process reads what this one has written", "it reads nothing")
         pytest.skip("it lives in the memory of one process, and other processes have a store of their own")
@@ -297,8 +298,8 @@ class ConsensusStoreConformance(Conformance):
             watcher.heard(changes, later)
 
     def test_g1_a_process_that_was_paused_misses_no_change(self, place: Place, other_processes: Pool) -> None:
-        """Suspend a watcher's whole process during a burst of writes. Only that gives a long backlog to a
-        client that polls on a thread."""
+        """Suspend a watcher's whole process during a burst of writes. A client that polls on a thread builds
+        up a long backlog only when that thread is suspended too."""
         work, member = self._packed(begin_watch, place), place.member()
         member.ask(s.Put(record(0, 1, 1)))
         with other_processes.some(1, [__name__]) as (watcher,):

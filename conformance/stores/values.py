@@ -20,7 +20,8 @@ def record(replica: int, incarnation: int, round: int = 0) -> Record:
 
 
 def following(before: Head | None, number: int) -> Head:
-    """Return the head ``before`` with one more incarnation registered, or a job's first head for None."""
+    """Return the head ``before`` with one more incarnation registered. If ``before`` is None, return a job's
+    first head."""
     return genesis(CONFIG) if before is None else register(CONFIG, before, number % 3, f"{number}", 0)[0]
 
 

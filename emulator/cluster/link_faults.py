@@ -4,8 +4,8 @@ Connections are reliable, as RDMA queue pairs and TCP are. A message into a link
 partitioned is held and sent again until the fault is over, and then arrives. If that would take longer
 than ``reset_after``, the connection is reset: the message, and all later ones until the reset, never
 arrive, and the sender learns ``PeerLost`` at the reset. What is sent after the reset goes over a fresh
-connection. A ``lossy`` link breaks the connection at a message instead: the sender learns of a
-*transient* failure after ``TRANSIENT_AFTER`` and what it sends until then is lost.
+connection. On a ``lossy`` link, some messages break the connection instead. The sender learns of a
+*transient* failure after ``TRANSIENT_AFTER``, and what it sends until then is lost.
 A randomly lost message is sent again with a growing delay, and after ``TRIES`` losses the connection breaks.
 A late message delays only the later messages on the same link.
 
@@ -42,7 +42,7 @@ class LinkFaultKind(enum.StrEnum):
 
 
 class Group(NamedTuple):
-    """A set of ranks: all that match every field; an empty field matches all."""
+    """Selects the ranks that match every field. An empty field matches any rank."""
 
     replicas: frozenset[Replica] = frozenset()
     buildings: frozenset[int] = frozenset()

@@ -9,8 +9,8 @@ message occupies the sender's NIC, so one that is sent later arrives later: link
 only short control messages travel, on a network of their own: they wait for nothing, and their size does not
 matter.
 
-Everything is a function of what the sender sent and of the faults, so each worker can work it out
-for its own ranks. Faults are in ``link_faults.py``, and cost nothing while there is none.
+An arrival time depends only on the sender's messages and on the faults, so each worker can compute it for its
+own ranks. Faults are modelled in ``link_faults.py``, which costs no time while there are none.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ HOST: Final = -1  # size of a message about a fetch
 class Topology:
     """The placement of ranks. Pure arithmetic on addresses; nothing is stored for each rank.
 
-    first_building:  the replicas in the first building; the others are laid out alike
+    first_building:  the replicas in the first building; the other buildings have the same layout
     """
 
     def __init__(self, replicas: int, ranks_per_replica: int, config: NetworkConfig) -> None:
@@ -77,9 +77,9 @@ class Network:
 
     faulty:  whether any fault may matter now; if not, messages take the fast path
     doubled: whether the message of the last call of ``arrival`` arrives twice; valid only while ``faulty``
-    rings_per_nic: by replica, the most rings that share one NIC after shrinking. All its ranks are slowed by
-                   this factor: a step waits for its slowest ring anyway, and identical positions can still be
-                   emulated only once
+    rings_per_nic: for each replica, the most rings that share one NIC after shrinking. All ranks of the
+                   replica are slowed by this factor. A step waits for its slowest ring anyway, and this way
+                   identical positions still need to be emulated only once
     """
 
     def __init__(self, replicas: int, ranks_per_replica: int, config: NetworkConfig) -> None:

@@ -55,31 +55,32 @@ Faults = Schedule | Iterator[tuple[AnyFault, ...]]
 class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Holds the settings of an emulation. Equal settings (and faults) give equal traces.
 
-    Fields that ``JobConfig`` has too are defined there. Only ``min_replicas`` has another default here.
+    Fields shared with ``JobConfig`` are documented there. Only ``min_replicas`` has a different default here.
 
     steps:              the run ends when this step is committed
     agreed_end:         the replicas stop at ``steps`` themselves; the run ends when each is done or down
     faults:             "none", "table" (drawn from the table of causes), or the path of a schedule
     mtbf_minutes:       for "table": virtual minutes between failures; None: the published figure, scaled
-    min_replicas:       None becomes half of the replicas, whereas a real job trains on with one
+    min_replicas:       None means half of the replicas; in a real job the default is one
     buckets, bucket_mib, chunk_mib, slots:  a rank's buckets, their size, chunk size, chunks in flight
     step_seconds:       virtual seconds for the forward and backward pass of ``samples_per_step`` samples
-    jitter:             share by which a replica's step may be longer or shorter
+    jitter:             the fraction by which a replica's step time may vary, up or down
     corpus:             text files; without any, faker makes documents in ``locales`` (by default, several)
     max_virtual_hours:  stops a run that does not end; None: far beyond what ``steps`` need
     restart_seconds:    how long a replica takes to restart and warm up; None: drawn from published figures
     restart_backoff:    a life of under two minutes delays the next restart by 10 s or more
     delays_overlap:     the delays of one restart overlap, as the boots of its hosts do, and do not add up
     restart_ranks:      how many GPUs a replica's emulated ranks stand for; 0: ranks_per_replica
-    on_gpu_loss:        what a replica does that has a broken GPU and no spare host (``job/gpu_pool.py``)
+    on_gpu_loss:        what a replica does if a GPU breaks and there is no spare host (``job/gpu_pool.py``)
     shrink_by:          whether a shrinking replica leaves out the GPU's whole domain, or the GPU alone
     domain_gpus:        the number of GPUs in a domain, which is a tensor-parallel group
-    extra_power:        share of their rated power that the other GPUs of that domain may draw on top
+    extra_power:        the extra power that the domain's other GPUs may draw, as a fraction of their rating
     spare_hosts:        the number of hosts that stand by to replace those with broken GPUs
     repair_hours:       for "table": how long a GPU stays broken; None: 24. But if neither this, nor
                         ``spare_hosts``, nor shrinking is set, no GPU stays broken beyond a restart
     reshard_seconds:    how long a restart into another layout takes; None: as long as any restart
-    grow_gain:          share of a whole replica that growing must gain; None: what pays for the restart
+    grow_gain:          the throughput that a shrunk replica must gain to restart with more GPUs, as a
+                        fraction of a whole replica's throughput; None: enough to make up for the restart
     state_gib:          the size of a rank's parameters and optimizer, which a returning replica fetches
     host_gbps:          the speed of the link over which a rank fetches them
     hbm_gib:            memory of a mock GPU
@@ -87,9 +88,9 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     fold:               run only one of the positions that behave alike (fingerprint fidelity only)
     workers:            processes that run the job together; any number gives the same trace
     port:               the port on which the workers of one machine meet; 0: any free one
-    worker_timeout:     seconds that workers wait for each other at most
+    worker_timeout:     the longest time that workers wait for each other, in seconds
     clock:              "virtual", or "wall": workers are hosts that can be killed, each with whole replicas
-    speed:              virtual seconds in a second of the wall clock
+    speed:              virtual seconds per second of wall-clock time
     revision:           the version of the protocol's rules; a run stored by an earlier release keeps its own
     overrides:          any other key of JobConfig, nested as there; they win over the fields above
     """

@@ -29,7 +29,7 @@ class Storage(dict[str, dict[Position, Shard]]):
     def damage(self, position: Position, damage: str, device: FingerprintDevice | None) -> None:
         """Damage the shard of ``position`` in the newest checkpoint; if there is none, in the next one.
 
-        ``device``: any device, used to flip a bit of a torn state; without one, the shard is truncated
+        ``device``: any device, which flips a bit if ``damage`` is "torn"; if None, the shard is truncated
         """
         names = [name for name, shards in self.items() if position in shards]
         if names:
@@ -47,7 +47,7 @@ class Storage(dict[str, dict[Position, Shard]]):
             self._missing.add((name, position))
 
     def read(self, name: str, position: Position, device: FingerprintDevice) -> tuple[Any, str]:
-        """Return the state in a shard and "", or None and what is wrong with the shard."""
+        """Read a shard. Return (state, "") if it is intact, and otherwise (None, the problem)."""
         shard = self.get(name, {}).get(position)
         if shard is None or (name, position) in self._missing:
             return None, "has no such shard"

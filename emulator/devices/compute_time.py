@@ -32,7 +32,7 @@ class ComputeModel:
 class Stream:
     """Models the timing of a GPU stream: each queued operation starts once the previous one has ended.
 
-    free: when all that was enqueued is done; also what an event recorded now on this stream waits for
+    free: the time at which all queued work is done, and at which an event recorded now would complete
     """
 
     __slots__ = ("free",)

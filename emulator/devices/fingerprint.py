@@ -39,7 +39,8 @@ class Shared(NamedTuple):
     bucket_bytes:  the size of each gradient bucket of a rank
     ranges:        into how many checksummed ranges a state is cut
     retention:     where gradients stay after a step, for a retry: "device", "host" or "none"
-    samples_per_step:  the samples that take the time of one step in ``compute``; 0: any number does
+    samples_per_step:  the number of samples that take the step time given by ``compute``. Other numbers take
+                       proportionally more or less time; 0: the time does not depend on the number
     """
 
     seed: int
@@ -230,7 +231,7 @@ class FingerprintDevice:
         return Launched(self._ready, False, finite)
 
     def recompute(self, ranges: Ranges, corpus: Corpus, now: float) -> tuple[bytes, float]:
-        """Compute and discard gradients. Return their checksums, 8 bytes a bucket, and the end time."""
+        """Compute and discard gradients. Return their checksums, 8 bytes per bucket, and the end time."""
         grads = self._gradients(corpus)
         self._miscompute(grads, ranges)
         sums = b"".join(self.chunk_sum(bucket).to_bytes(8, "little") for bucket in self._by_bucket(grads))
@@ -408,8 +409,8 @@ class FingerprintDevice:
     # -- states: frozen, staged, installed ----------------------------------------------------------
 
     def freeze(self, lineage: Lineage, now: float) -> float:
-        """Copy the state to the host under ``lineage``; repeating it has no effect. Returns when it is done.
-        Raises OutOfMemory."""
+        """Copy the state to the host under ``lineage``, and return the completion time. A repeated call has
+        no effect. Raises OutOfMemory."""
         if lineage in self._frozen:
             return now
         self.host.take("frozen", self.shared.memory.state)
@@ -447,7 +448,8 @@ class FingerprintDevice:
         return self._copied(now, self.shared.memory.state)
 
     def twin(self, position: Position, state: State) -> FingerprintDevice:
-        """Clone this device for ``position``, with ``state`` as its shard. It must hold no other buffers."""
+        """Return a clone of this device for ``position``, with ``state`` as its shard. Buffers are not
+        cloned, so this device must hold none besides its state."""
         other = FingerprintDevice(self.replica, position, self.shared, self.lineage)
         other.step, other.state, other.slow, other.speed = self.step, state, self.slow, self.speed
         for own, its in ((self.hbm, other.hbm), (self.host, other.host)):
@@ -492,7 +494,8 @@ class FingerprintDevice:
         self.slow = factor
 
     def flip_bit(self, bit: int, probability: float = 0.0) -> None:
-        """Flip one bit of the next gradient or, if ``probability`` is given, of each with that chance."""
+        """Flip one bit of the next gradient. If ``probability`` is given, instead corrupt every later
+        gradient with that probability."""
         self.flip, self.flip_probability = bit & 63, probability or self.flip_probability
 
     def overflow(self) -> None:

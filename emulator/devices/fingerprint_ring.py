@@ -7,8 +7,8 @@ modulo 2**64. The bucket's digest comes back from all finished chunks together:
 The weights w and v are fixed and differ for each k: a chunk that is missing, doubled, delivered to
 the wrong place or out of another round gives another G, as it would spoil the tensor.
 
-Weights have 30 bits, one digit of Python's integers: a multiplication costs a third of a full one.
-Tables are shared by all ranks of one ring index.
+Weights have 30 bits, which is one digit of a Python integer, so multiplying by one costs a third as much as a
+full 64-bit product. All ranks with the same index in their rings share the lookup tables.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from ftruntime.protocol.errors import ConfigError
 class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Shape and speed of the network. ``replicas`` and ``ranks_per_replica`` come from the job.
 
-    hosts_per_rack, racks_per_zone:  with 8 ranks a host, the defaults give 3,072 ranks a zone
+    hosts_per_rack, racks_per_zone:  with 8 ranks per host, the defaults give 3,072 ranks per zone
     latency_s:         the latency between two ranks in one rack
     latency_factors:   multiply ``latency_s`` within a rack, a zone, a building and the region
     nic_gbps:          the bandwidth of one rank, in each direction
@@ -47,7 +47,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class ComputeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Times and speeds of an emulated GPU. The defaults give the published step of about 20 s.
 
-    jitter:        a replica's step takes up to this share more or less, drawn by (seed, replica, step)
+    jitter:        the most by which a step's time varies, as a fraction; drawn from (seed, replica, step)
     first_step_s:  the time of a new process's throw-away step, which warms up allocator, compiler and loader
     reduce_bps:    the speed at which a chunk is reduced and forwarded, or copied
     copy_bps:      the speed of copies between device and host

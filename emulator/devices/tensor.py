@@ -1,8 +1,8 @@
 """Emulates a GPU with small real tensors and a real torch optimizer (the fidelity "tensor").
 
-What is trained is small but real: each bucket of a rank fits the frequencies of bytes in the samples,
-shifted by position and bucket, by least squares. Sums in ring order have the same bits at every
-member, since every chunk is reduced in one place; digests are of the tensors' bytes.
+The model is small but real. The parameters of each bucket are fitted by least squares to the byte frequencies
+of the samples, rotated by an amount that depends on position and bucket. All ring members get bitwise equal
+sums, since every chunk is reduced in one place. Digests are hashes of the tensors' bytes.
 
 States and chunks are never changed in place: a snapshot, a chunk in flight and the current state can safely
 share memory.
