@@ -36,8 +36,8 @@ class Piece(NamedTuple):
     """Describes a slice of ``bucket`` that the ring reduces as a unit: ``per_step`` chunks of each member's
     partition, starting at ``chunk``.
 
-    first:     number of its first chunk on every link
-    finished:  index of its first finished chunk, in the order of finishing
+    first:     the sequence number of its first chunk, which is the same on every link
+    finished:  how many chunks of earlier pieces are fully summed at a member before this piece's first
     """
 
     bucket: int

@@ -88,7 +88,7 @@ class Rollback(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Footprint(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Identifies an earlier head by its (epoch, version), ``order``, and its content's digest, ``mark``."""
+    """Identifies an earlier head. ``order`` is its (epoch, version), and ``mark`` its content's digest."""
 
     order: tuple[int, int]
     mark: str
@@ -114,8 +114,8 @@ class Steering(msgspec.Struct, frozen=True, array_like=True):
 
     skips:  samples that no plan may contain, as sorted ranges that do not touch
     save:   the latest request for a checkpoint
-    goal:   while the job is told to stop, the value that ``Head.until`` has without that order
-    revive: the latest request to the launcher: the version of the head, and the replicas to start again
+    goal:   the value that ``Head.until`` would have without the operator's stop; None if there is no stop
+    revive: the latest request that the launcher restart replicas, as (the head's version then, the replicas)
     """
 
     skips: tuple[SampleRange, ...] = ()
@@ -174,7 +174,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def goal(self) -> Step:
-        """The last step that the job's processes were asked for, whatever stop an operator has ordered."""
+        """The last step that the job's processes were asked to train, ignoring an operator's stop."""
         return self.until if self.steering.goal is None else self.steering.goal
 
     @property

@@ -1,8 +1,8 @@
 """Saves the newest state before all replicas exit, at the job's end or on preemption (design 3.7).
 
-One holder writes at a time: the one that has failed least often, and of those the first. Each holder counts
-its failures in its record, so the turn passes on when a writer fails or dies. The holders give up when every
-one of them has used up its attempts.
+The replicas that hold the state take turns. The live holder with the fewest failed attempts writes, and on a
+tie the one with the lowest id. Each holder counts its failures in its record, so the turn passes on when a
+writer fails or dies. The holders give up when all of them have used up their attempts.
 """
 
 from __future__ import annotations

@@ -320,7 +320,7 @@ class Leader(Orders):
         self._reconcile(out)
 
     def sketched(self, result: Result, tried: bool, out: list[Effect]) -> None:
-        """Pass a gradient fingerprint to the test of new replicas. ``tried``: it is not from training."""
+        """Pass a gradient fingerprint to the admission test. It is from a test pass if ``tried``."""
         if tried:
             self.admission.computed(result, self.session.said, out)
         else:
@@ -404,7 +404,7 @@ class Leader(Orders):
         out.append(Note("over", last.round, f"step {last.step}"))
 
     def _go(self, head: Head, out: list[Effect]) -> None:
-        """Exit if asked to leave or to restart with more GPUs, unless peers may train from its state (!)."""
+        """Exit to leave the job or to gain GPUs, unless peers may train from this replica's state (!)."""
         holder = head.plan.kind is not Kind.TRAIN and self.held.lineage == head.end.lineage
         needed = holder or self.run is not None or self.session.me in head.plan.contributors
         if self._leaving and not needed and head.status is Status.RUNNING:

@@ -59,10 +59,11 @@ def shorten(
     shares: Mapping[Replica, int],
     max_lag: int,
 ) -> dict[Replica, tuple[SampleRange, ...]]:
-    """Return the ``assigned`` sample ranges, with each replica in ``shares`` cut to its sample count there.
+    """Return the ``assigned`` sample ranges, shortened so that replica r gets ``shares[r]`` samples.
 
-    A lagging data stream would fall further behind at such a replica (!). So the replica swaps it for the
-    most advanced stream of a replica that trains more samples, which keeps the lag bounded.
+    Replicas that are not in ``shares`` keep their count. A lagging data stream would fall further behind at a
+    replica with fewer samples (!). So that replica swaps it for the most advanced stream of a replica that
+    trains more samples, which keeps the lag bounded.
     """
     streams = {replica: ranges[0].stream for replica, ranges in assigned.items()}
     counts = {replica: shares.get(replica, ranges[0].count) for replica, ranges in assigned.items()}

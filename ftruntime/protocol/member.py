@@ -133,8 +133,8 @@ class Member(Voter):
             self._compared(out)
 
     def _kept_ranges(self, base: Lineage, ranges: tuple[SampleRange, ...]) -> int:
-        """Return how many leading ``ranges`` need not be computed again: all those of the last Launch, if
-        they are a prefix of ``ranges`` and were computed on ``base``, and otherwise 0."""
+        """Return how many leading ``ranges`` need not be computed again. The last Launch's ranges count if
+        they are a prefix of ``ranges`` and their gradients on ``base`` are kept. Otherwise return 0."""
         if self._launched is None or self._config.gradient_retention == "none":
             return 0
         count = len(self._launched[1])

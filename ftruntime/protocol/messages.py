@@ -70,9 +70,9 @@ class Seal(Message, frozen=True, array_like=True, tag=True):
 
 
 class StartFetch(Message, frozen=True, array_like=True, tag=True):
-    """Tells the ranks to fetch the state (step, lineage) from ``donors``. It is resent if those change.
+    """Tells the ranks to fetch the state (step, lineage) from ``donors``. It is resent if donors change.
 
-    number:      names this fetch among all of the replica's, so that a late answer is known as such
+    number:      identifies this fetch, so that a late answer to an earlier fetch is recognised
     checkpoint:  name of a recorded checkpoint to restore instead of fetching, or ""
     """
 
@@ -88,7 +88,7 @@ class StopFetch(Message, frozen=True, array_like=True, tag=True):
 
 
 class Install(Message, frozen=True, array_like=True, tag=True):
-    """Tells the ranks, which have all fetched their shards, to make those their state."""
+    """Tells the ranks to replace their state with the fetched shards. It is sent once all ranks have one."""
 
     order: int
     step: Step
@@ -241,7 +241,8 @@ class Waiting(Message, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Checksums(Message, frozen=True, array_like=True, tag=True, gc=False):
-    """To the peers of this position: the checksum of each part of the round's base state."""
+    """Carries a rank's checksums to the rank at the same position in each other contributor. They cover the
+    parts of the round's base state, a test microbatch's gradients, or both (``comparison.py``)."""
 
     lineage: Lineage
     replica: Replica

@@ -508,8 +508,8 @@ class Orders:
         return max(seconds, found.lateness_s(plan.ranges_by_replica()))
 
     def _strict(self, head: Head, plan: Plan) -> bool:
-        """Whether a rank with a non-finite gradient votes no in this round (design 3.11). It does not for
-        samples that have already got this replica excluded, or it would never get past them."""
+        """Whether a rank with a non-finite gradient votes no in this round (design 3.11). The result is False
+        if the same samples have already got this replica excluded, or it would never get past them."""
         me = self.session.me
         if self._config.not_finite != "exclude" or me not in plan.contributors:
             return False

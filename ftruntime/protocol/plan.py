@@ -142,8 +142,8 @@ def lineage_after(
 ) -> Lineage:
     """Return the lineage of the state after committing these contributions onto ``base`` (design 3.1).
 
-    ``zeros``: other members of the ring. They add nothing, but the length of the ring decides how buckets
-    are cut, and so in which order floating-point sums are made.
+    ``zeros``: the catchers that send zeros in the ring. They add nothing, but the length of the ring decides
+    how buckets are cut, and so in which order floating-point sums are made.
     """
     content = msgspec.msgpack.encode((base, round, contributors, ranges, divisor, lr_factor, zeros))
     return hashlib.blake2b(content, digest_size=16).hexdigest()

@@ -173,8 +173,8 @@ def _kept(
 ) -> dict[Replica, Ranges]:
     """Return the samples whose gradients each contributor has, or is computing, from the last attempt.
 
-    Return none if the same members keep failing with the whole of a constant batch, so that it is reassigned.
-    Otherwise no other member would get any samples, and nobody could notice which member is stalled.
+    The result is empty if a constant batch keeps failing on the same members while others get none of it. The
+    batch is then reassigned. Otherwise those others would stay idle, and could not notice who is stalled.
     """
     last = head.plan
     if (

@@ -48,10 +48,10 @@ FEWER_BITS: Final = Floors(1e-2, 1e-1, 5e-1)
 class Result(msgspec.Struct, frozen=True, array_like=True):
     """Holds a fingerprint of a replica's gradients for the samples ``ranges`` on the state ``lineage``.
 
-    whole:   whether ``ranges`` were all samples of its attempt, and not only the first microbatch
+    whole:   whether ``ranges`` are all of the replica's samples in the step, not only its first microbatch
     loss:    the mean loss, for messages, if the loop reports a finite one
     sketch:  a short linear projection of the gradient, or empty if the gradient is not finite
-    coarse:  whether it has computed with fewer bits than float32 has; only test passes check this
+    coarse:  whether the replica computed at a lower precision than float32; only test passes check this
     state:   a checksum of sampled elements of the state, if that was asked for
     tuned:   whether the process may have chosen its kernels by timing them
     """

@@ -41,15 +41,15 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     """One member's published status, keyed by (replica, incarnation) and overwritten in place.
 
     held:      what the replica holds now, never what it expects
-    as_of:     the highest head round such that every rank has carried out (applied or dropped)
-               the outcome of every earlier round; reading a head does not move it
-    round:     the round that ``stance`` is about
-    ready:     may be a contributor: warm, and connected to its future neighbours
+    as_of:     the highest round such that all ranks have applied or dropped every earlier round; merely
+               reading a newer head does not raise it
+    round:     the round to which the vote ``stance`` applies
+    ready:     whether it may contribute: it has warmed up, and is connected to its future neighbours
     accuses:   replicas that this member could not talk to in ``round``; itself, if its gradient is not finite
     fetching:  the state from which a catch-up in progress started; set while there is
                an unfinished fetch, or held gradients that wait to be applied
     unreadable: recorded checkpoints that some rank of this member could not restore
-    seen:      the newest head that the member has seen; only while the store has lost its own
+    seen:      the newest head that the member has seen; set only while the store has lost the job's head
     leaving:   it exits as soon as a round is planned without it
     outrun:    how often its catch-up fell too far behind since it last trained
     pace:      how fast it computes and sends, once that is measured

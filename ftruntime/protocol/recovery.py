@@ -162,15 +162,16 @@ def newest_of(heads: Sequence[Head]) -> Head:
 def rebuild(config: JobConfig, records: Sequence[Record], stands: Head | None, confirmed: bool) -> Advance:
     """Rebuild the head of a store that came back empty or older (!), from the records of all replicas.
 
-    Each record carries the newest head that its member has seen. A replica restarted by its launcher reports
-    incarnation 0 and no head: it holds nothing, and its earlier incarnation has certainly exited. The head
-    with the most commits is set to ``recovering``, so that members report what they hold. Without all
-    records, a rebuild needs the operator's confirmation (``confirmed``); if no member has seen a head, it
-    then uses the stored one (``stands``). Version and round exceed all that were seen on any branch, so no
-    number is reused.
+    Each record carries the newest head that its member has seen. The head with the most commits is set to
+    ``recovering``, so that members report what they hold. Its version and round exceed those of all heads
+    that were seen, so no number is reused. A replica restarted by its launcher reports incarnation 0 and no
+    head: it holds nothing, and its earlier incarnation has certainly exited.
 
-    A second loss may bring back records of the first. A record therefore counts only if it has the newest
-    epoch of all records. Members that are behind learn that epoch from the others' records.
+    If a record is missing, the rebuild needs the operator's confirmation (``confirmed``). A confirmed rebuild
+    uses the stored head (``stands``) if no member has seen a head.
+
+    A second loss may bring back records from the first loss. A record therefore counts only if it has the
+    newest epoch of all records. Members that are behind learn that epoch from the others' records.
     """
     epoch = max((r.seen.epoch for r in records if r.seen is not None), default=0)
     current = [r for r in records if (r.seen.epoch == epoch if r.seen else r.member.incarnation == 0)]

@@ -109,12 +109,13 @@ def register(
 ) -> tuple[Head, Incarnation]:
     """Register a new incarnation of ``replica``. Returns the head to write and the incarnation.
 
-    ``attempt``: how many processes of this replica there were before. The incarnation is above it too: in a
-    store that came back older, the head's count alone could give two processes the same one.
-    until: the last step that this process was asked for. The job runs to the largest of all, so a finished
-    job resumes only if it is restarted with a larger one.
-    The same nonce returns the same incarnation and the head unchanged (!). Raises ConfigError if
-    the member was configured for another job: it must stop, both values are named.
+    Repeating a ``nonce`` returns the same incarnation and an unchanged head (!). Raises ConfigError if
+    ``config`` or the initial state differs from the job's; the process must then stop.
+
+    attempt:  the number of earlier processes of this replica. The new incarnation exceeds this as well as the
+              head's count, which alone could repeat an incarnation after the store has reverted to older data
+    until:    the last step that this process was asked to train. The job runs to the largest such step, so a
+              finished job resumes only if it is restarted with a larger one
     """
     differs = head.job not in config.digests()
     if differs and config.initial_digest and head.chain[0] != genesis(config).chain[0]:

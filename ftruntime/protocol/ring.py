@@ -72,13 +72,13 @@ class Ring(RingTimeouts):
 
     geometry:       the chunks of the round, shared between ranks
     me, left, right: this member and its neighbours in the plan's ring order
-    position:       of this rank and its neighbours in their replicas
-    window:         congestion window to begin with; ``ring.window`` is the one to go on with next round
+    position:       the position that this rank and its neighbours have in their replicas
+    window:         the initial congestion window; the next round starts with the final ``ring.window``
     contributing:   False for a catcher in zeros mode: its share is zeros, and it withholds its last ack
     chunk_timeout:  seconds without progress after which a neighbour is probed, and then accused
-    max_retries:    fresh connections to each neighbour in a round
+    max_retries:    the most reconnections per neighbour in a round
 
-    With one member, or no bucket, no message is sent and no Post is wanted: the local gradient is the sum.
+    With one member or no buckets, the ring emits no message and no Post: the local gradient is the sum.
     """
 
     __slots__ = RING_SLOTS

@@ -84,10 +84,10 @@ class Flow:
     """Does one rank's flow control in one round: it counts chunks, and consumes, sends and acknowledges them
     as slots and credits allow. ``copy.copy`` makes an independent copy.
 
-    received, consumed:  chunks 0 .. n-1 arrived from the left neighbour / used up
-    acknowledged:        what the left neighbour has been told of ``consumed``
-    filled, posted:      chunks 0 .. n-1 got into their send slots / went to the right neighbour
-    acked, freed:        chunks 0 .. n-1 are consumed by it / no longer need their send slots
+    received, consumed:  how many chunks have arrived from the left neighbour, and how many are processed
+    acknowledged:        the value of ``consumed`` that was last sent to the left neighbour
+    filled, posted:      how many chunks were put into send slots, and how many sent to the right neighbour
+    acked, freed:        how many chunks that neighbour has consumed, and how many need their slots no more
     """
 
     __slots__ = FLOW_SLOTS

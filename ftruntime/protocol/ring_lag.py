@@ -26,11 +26,11 @@ class StepTime(NamedTuple):
 class RingLag(NamedTuple):
     """Holds a contributor's step times, to notice a catcher that slows the ring. Methods return a new value.
 
-    began_at:    when the running round began; None if it reuses gradients, and so shows nothing
-    last:        the newest step without a catcher in the ring
-    widest:      the newest such step of the largest ring, because a ring of one sends nothing
-    catchers:    those in the ring of the newest step
-    slow_steps:  the consecutive slow steps with them; once the warning was given, every step counts
+    began_at:    when the running round began; None if it reuses gradients, and so is not timed
+    last:        the time of the newest step without a catcher in the ring
+    widest:      like ``last``, but for the largest ring so far, because a ring of one sends nothing
+    catchers:    the catchers that were in the ring in the newest step
+    slow_steps:  the number of consecutive slow steps with those catchers; after the warning, all steps count
     """
 
     began_at: float | None = None
