@@ -29,6 +29,6 @@ def most_chunk_bytes(gradient_bytes: int, slots: int) -> int:
 
 
 def wire_bytes(gradient_bytes: int, wire_dtype: str) -> int:
-    """Return the bytes of a rank's gradients as ``wire_dtype``. In a ring of N ranks, each sends 2 (N - 1) /
-    N times as many."""
+    """Return the size in bytes of a rank's gradients after conversion to ``wire_dtype``. In a ring of N
+    ranks, each rank sends 2 (N - 1) / N times this size."""
     return gradient_bytes * WIRE_VALUE_BYTES[wire_dtype] // GRADIENT_VALUE_BYTES

@@ -153,14 +153,15 @@ class Summing(NamedTuple):
     round:        the number of the round, which increases from call to call
     members:      the members of the ring in their order, including this rank
     sizes:        the bytes of each bucket
-    grads, sums:  a byte tensor for each bucket, padded to 16. If ``grads`` is None, this rank adds nothing
-    given_up:     returns True once another member has failed. Poll it often, and then abort the round
+    grads, sums:  a byte tensor for each bucket, padded to a multiple of 16 bytes. If ``grads`` is None, this
+                  rank adds nothing
+    given_up:     returns True once another member has failed. Poll it often, and abort the round on True
     begins:       a device event after which ``sums`` may be written, or None if that is allowed at once
     events:       for each gradient, a device event after which it is complete, or None if it already is. The
                   sequence grows while later gradients are computed. If it is None, all are complete
     patience_s:   seconds by which a member may be late in this round, on top of the usual timeouts
-    news:         if given, it is set whenever ``events`` grows or the round is given up, so one thread may
-                  wait for it in place of polling, and clear it
+    news:         an optional ``threading.Event`` that is set whenever ``events`` grows or the round is given
+                  up. One thread may wait for it and clear it, instead of polling
     """
 
     round: Round
@@ -199,7 +200,8 @@ class Failure(Exception):
 class AllReduce(Protocol):
     """One rank's all-reduce across replicas (design 3.4). All calls come from one thread.
 
-    notices:  it detects a member's death itself; if False, the caller signals that through ``given_up``
+    notices:  whether it detects a member's death by itself. If not, the caller signals the death through
+              ``Summing.given_up``
     """
 
     notices: bool
@@ -223,7 +225,7 @@ class AllReduce(Protocol):
 class AllReduceOptions(NamedTuple):
     """The options passed to the factory of an all-reduce.
 
-    dtype:   of the gradients, as torch names it: "float32", "bfloat16" or "float16"
+    dtype:   the gradients' type, as torch names it: "float32", "bfloat16" or "float16"
     host:    the address at which other members reach this rank
     device:  where gradients and sums are, as "cpu" or "cuda:0"
     config:  the job's settings; ``config.timeouts.chunk`` is how many seconds to wait for a member

@@ -19,9 +19,9 @@ FILE: Final = "rules.json"
 class ShrinkRules(msgspec.Struct, frozen=True):
     """Says to which sizes a replica may shrink. The rules are the same for all replicas of a job.
 
-    groups:   positions that leave together: single ones, or tensor-parallel groups
-    counts:   numbers of groups with which the replica can train
-    refusal:  why it cannot shrink at all
+    groups:   the sets of positions that are dropped together: single positions, or tensor-parallel groups
+    counts:   each number of groups with which the replica can train
+    refusal:  why the replica cannot shrink at all; "" if it can
     """
 
     groups: tuple[tuple[int, ...], ...] = ()

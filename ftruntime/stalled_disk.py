@@ -15,8 +15,8 @@ T = TypeVar("T")
 class DiskCalls:
     """Runs the file operations of one disk in order on other threads, so a stall cannot block the caller.
 
-    The caller waits for each only briefly, and not at all while an earlier one is overdue. Both methods then
-    raise TimeoutError, which callers treat like a full disk.
+    The caller waits only briefly for an operation, and not at all while an earlier one is overdue. If no
+    result comes in time, both methods raise TimeoutError, which callers treat like a full disk.
     """
 
     def __init__(self) -> None:

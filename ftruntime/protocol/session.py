@@ -59,12 +59,12 @@ class Session:
     """The store session of one incarnation of a replica.
 
     nonce:    names this process's registration, so that a repeat is recognised (!)
-    attempt:  0 for the first process of this replica ever: only then may it create the job. Later
-              processes count up, so incarnations stay unique even if the store loses some
+    attempt:  the number of earlier processes of this replica. It keeps incarnations unique even if the store
+              loses data. Unless the operator confirms it, only a process with 0 may create the job
     lone_polls: consecutive polls before registration that found neither a head nor a lease
     said:     the last record that was put, whether or not the store has answered yet
     draft:    the leader's current record, published or not
-    done:     whether the script has left its loop, which every later record says
+    done:     whether the script has left its training loop; every later record carries this flag
     description: the settings of this process (``description.py``), if its driver gives them
     """
 
@@ -156,8 +156,8 @@ class Session:
         self._look(out)
 
     def unanswered(self, number: int, out: list[Effect]) -> None:
-        """Handle the timeout of store call ``number``. A write of the record is repeated; a compare-and-set
-        or a repeated read is followed by a new read."""
+        """Handle the timeout of store call ``number``. If it wrote the record, write the record again. If it
+        was a compare-and-set or a repeated read, read the store again."""
         call = self.client.expired(number)
         if call is None or self.phase is Phase.GONE:
             return
@@ -282,7 +282,7 @@ class Session:
         return head is None or self.client.lost or head.status is Status.LOST or self._outdated(head)
 
     def _outdated(self, head: Head) -> bool:
-        """Whether any record, even of a member that has exited, has a newer head than the store (!)."""
+        """Whether any record carries a head newer than ``head``. Records of exited members count too (!)."""
         records = self.client.members.records
         return any(record.seen is not None and record.seen.known > head.known for record in records)
 

@@ -49,7 +49,8 @@ class ShrunkLayout(msgspec.Struct, frozen=True, array_like=True):
 def owned_positions(ranks: int, missing: Collection[Position]) -> dict[Position, tuple[Position, ...]]:
     """Map each position that has a GPU to the positions that its process runs, its own first.
 
-    Missing positions go to the survivors in turn, from the last: the first ones have most work in the tree.
+    Missing positions are dealt round-robin to the survivors, starting with the last, because the lowest
+    positions have the most work in the tree of votes.
     """
     survivors = sorted(set(range(ranks)) - set(missing))
     assert survivors and len(survivors) + len(missing) == ranks, f"{missing} are no part of {ranks} positions"

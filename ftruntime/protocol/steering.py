@@ -43,8 +43,11 @@ def save(head: Head, keep: bool = False) -> Head:
 
 
 def save_asked_of(config: JobConfig, head: Head, me: MemberId, members: Members) -> SaveRequest | None:
-    """Return the operator's unmet request for a checkpoint if ``me`` must write it and no periodic one is
-    due. The writer is the first contributor, or while nobody trains, the first holder of the newest state."""
+    """Return the operator's pending request for a checkpoint if ``me`` must write it, or else None.
+
+    The writer is the first contributor or, while nobody trains, the first holder of the newest state. The
+    result is also None if a periodic checkpoint is due, or if the job has finished.
+    """
     request = head.steering.save
     if request is None or any(map(request.met_by, head.checkpoints)):
         return None

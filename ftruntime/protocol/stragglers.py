@@ -48,7 +48,7 @@ class Stragglers:
         self.eased = self.slowdowns if config.stragglers in ("ease", "replace") else {}
 
     def sitting_out(self, able: Sequence[Replica]) -> list[Replica]:
-        """Return those of ``able`` without which the job is faster. At least ``min_replicas`` remain."""
+        """Return the stragglers in ``able`` to leave out for a faster job. At least ``min_replicas`` stay."""
         slow = sorted((r for r in able if r in self.eased), key=lambda r: (-self.eased[r], r))
         most = min(len(slow), len(able) - self._config.min_replicas)
         if most <= 0:

@@ -56,7 +56,7 @@ class TapLag(NamedTuple):
 
     named:  whether its lag was logged
     until:  the last round whose commit may wait for it; 0 if it has not asked for that
-    timed:  the round whose timer ``tap`` runs; 0 if a tap has delivered since it was set
+    timed:  the round for which the timer named ``tap`` is running; 0 if a tap has delivered since then
     trailing: the rounds in a row in which only late sums have kept it from training
     """
 

@@ -34,8 +34,8 @@ class Task(msgspec.Struct, frozen=True, array_like=True):
     members, index:  size of the ring, and this replica's place in it (-1: not in it)
     left, right:     neighbours in the ring
     ranges:          samples to train
-    tap:             for LEARN: whose ranks forward finished chunks
-    learners:        members that tap this replica's ranks
+    tap:             for the part LEARN, the contributor that forwards summed chunks to this replica
+    learners:        the catchers to which this replica forwards summed chunks
     wanted:          states to keep snapshots of, and which catchers may fetch each
     strict:          a rank with a non-finite gradient votes no instead of summing it (design 3.11)
     patience_s:      seconds by which a member of the ring may be late, on top of the usual timeouts

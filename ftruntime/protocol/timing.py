@@ -63,7 +63,7 @@ def merged(one: Timing | None, other: Timing) -> Timing:
 
 
 class Pace(msgspec.Struct, frozen=True, array_like=True):
-    """A replica's ``median`` timing as of ``step``, and the median that it had published ``before``."""
+    """Holds a replica's ``median`` timing as of ``step``. ``before`` is its previously published median."""
 
     step: Step
     median: Timing

@@ -5,10 +5,10 @@ others started. So no leader commits a step until it knows that all contributors
 update. Before the forward pass, the first contributor's leader sends its settings to the next, which passes
 them on if it has the same. After two turns of the ring, every leader knows that all are equal.
 
-A leader that has other settings, or that has waited in vain, sends its own to all others, and so does each
-that hears of this. A replica that differs from the job's settings then exits for good, and the others repeat
-the step without it. The job's settings are those of the replica that has trained longest, then those of the
-majority, then those of the lowest replica.
+After a mismatch or a timeout, a leader sends its settings to all other leaders, and each of them does the
+same. A replica whose settings differ from the job's then exits for good, and the others repeat the step
+without it. The job's settings are those of the replica that has trained longest. Ties go to the most common
+settings, and then to the lowest replica number.
 """
 
 from __future__ import annotations
@@ -120,8 +120,8 @@ class UpdateCheck:
 
 
 def _agree(messages: list[UpdateSettings]) -> bool:
-    """Whether no setting has two values. Only some replicas may have a setting, since another version of
-    torch may add options."""
+    """Whether the ``messages`` agree on every setting. A setting that some replicas lack is no mismatch,
+    since another version of torch may add options."""
     pairs = {pair for message in messages for pair in message.settings}
     return len(pairs) == len({name for name, _ in pairs})
 

@@ -122,8 +122,9 @@ def are_twins(one: Record, other: Record) -> bool:
 def reference_among(claims: Sequence[Claim]) -> Claim:
     """Choose, among the test gradients (``claims``) of new replicas, the one that the others must match.
 
-    If a majority agrees, the others are wrong. Otherwise the most frequent program counts as the job's. If
-    the lives that run it have no majority either, results depend on the replica, as with per-replica seeds.
+    If a majority agrees, the choice is from that majority. Otherwise only the replicas that run the most
+    common program count. If they have no majority either, the result says that gradients depend on the
+    replica, as they do with per-replica seeds.
     """
     steady = [claim for claim in claims if claim.standard.is_steady]
     if 2 * len(steady) >= len(claims):  # the script repeats itself, so the others' hosts are at fault
@@ -248,8 +249,9 @@ class Founding:
     def reference(self, training: Collection[MemberId] = ()) -> Claim | None:
         """Return the test gradients that the other replicas must match, or None if there are none yet.
 
-        An untested replica cannot supply them while a tested one is in ``training``. If the tested one is
-        only away, as in a pause, the untested one must at least have the same code, arguments and data (!).
+        An admitted replica's gradients are preferred. A new replica's are not used while an admitted replica
+        is in ``training``. If the admitted replicas are only away, as in a pause, the new replica must at
+        least have their code, arguments and data (!).
         """
         admitted = [r for r in self._records if not (is_unproven(self._head, r) or r.done or r.leaving)]
         for record in admitted:

@@ -202,8 +202,8 @@ class Voter(Shard):
         self._compared(out)
 
     def _checksums(self, source: Address, message: m.Checksums, now: float, out: list[Effect]) -> None:
-        """Compare a peer's checksums. Before registration they are ignored (!): they are for an earlier
-        incarnation, and this one has no id."""
+        """Compare a peer's checksums with this rank's. Before registration they are ignored (!), because
+        they were meant for an earlier incarnation, and this process has no member id yet."""
         if self._config.compares and self.phase is not Phase.NEW:
             self._compare().heard(message)
             self._compared(out)

@@ -68,8 +68,8 @@ def remains(folder: Path) -> Remains:
 
 
 def is_served(folder: Path) -> bool:
-    """Whether the server seems to be alive. Some cluster file systems show its lock only on its own host, so
-    on other hosts a recent write counts too. Raises OSError."""
+    """Whether the server seems to be alive, judging by its lock on ``folder``. Some cluster file systems hide
+    the lock from other hosts, so a recent write by a remote server counts too. Raises OSError."""
     remote = _pulse(folder).host != socket.gethostname()
     return is_claimed(folder) or (remote and time.time() - _written(folder) < SILENT_S)
 

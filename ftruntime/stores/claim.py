@@ -22,8 +22,8 @@ NONE: Final = frozenset({errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK})  # e.g. 
 class Claim:
     """Locks ``folder`` until ``close`` or the end of the process, however it ends.
 
-    On a file system without locks it warns and continues unlocked. If another process has the lock, raises an
-    OSError that names it.
+    If another process has the lock, it raises an OSError that names that process. On a file system without
+    locks, it warns and continues unlocked.
     """
 
     def __init__(self, folder: Path) -> None:

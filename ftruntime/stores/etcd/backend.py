@@ -99,7 +99,8 @@ class EtcdBackend:
     # -- watch ---------------------------------------------------------------------------------
 
     def watch(self) -> Iterator[Changed | RankEndpoints | CurrentState]:
-        """Yield the job's changes after the last delivered revision or, failing that, a snapshot first."""
+        """Yield the job's changes after the last delivered revision. If the watch cannot resume there, yield
+        a snapshot first, and then the changes after it."""
         if self._goes_on():
             yield RankEndpoints(())
         else:

@@ -54,8 +54,8 @@ class Book:
     # -- reading -------------------------------------------------------------------------------
 
     def opened(self, kv: Any) -> bytes:
-        """Verify the MAC of the etcd entry ``kv`` and return its body. Call it even for an unused
-        body (!)."""
+        """Verify the MAC of the etcd entry ``kv`` and return its body. Call it even if only the key is needed
+        (!), because the MAC also authenticates the key."""
         return self._seal.open(kv.key.decode(errors="replace"), kv.value)
 
     def written(self, kv: Any) -> Written:
