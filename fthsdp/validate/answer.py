@@ -48,21 +48,25 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
 
     go:           whether every check passed
     reasons:      one line for each failed check
-    capacity:     whether the job fits its machines; ``acceptance``: whether its runs are good enough
-    gap_seconds:  the time between failures in the whole job; ``read``: lines that summarise its failure log
-    effective:    share of the time that trains, with its interval; null where nothing was emulated
-    lost:         the rest of the time: shares of each phase of a stall, and of replicas that were away
-    stalls:       the seconds of each pause of all replicas; ``catch_ups``: those of each replica's return
-    systems:      the same failures with a synchronous job and with FT-HSDP as published
-    parts:        the stall at one failure, part by part
+    capacity:     the checks that the job fits its machines
+    acceptance:   the checks that its emulated runs are good enough
+    gap_seconds:  the time between failures in the whole job
+    read:         lines that summarise the job's failure log
+    effective:    the share of time spent training, with its confidence interval; null if nothing was emulated
+    lost:         the remaining time, as a share for each cause, such as a phase of a stall or absent replicas
+    stalls:       the seconds that each pause of all replicas lasted
+    catch_ups:    the seconds that each returning replica needed to catch up
+    systems:      how a synchronous job and FT-HSDP as published would fare at the same failure rate
+    parts:        the duration of each phase of the stall after one failure
     levers:       possible improvements, largest first
     plan:         duration, cost and spares (``plan.py``); null where nothing was emulated
     gpu_loss:     restarting against shrinking (``gpu_loss.py``); null where it was not estimated
     invariants:   name -> [times checked, times violated]
     seeds:        (seed, effective training time, failures that struck, trace hash) of each run
     assumptions:  the figures that the answer rests on, each with its source
-    survey:       what the whole log contains (``survey.py``); ``bursts`` says it in lines
-    job:          the configuration, without the failures of a record
+    survey:       statistics of the whole failure log (``survey.py``)
+    bursts:       report lines on the worst bursts of failures
+    job:          the configuration, without the failures read from a log
     """
 
     schema: int = SCHEMA
@@ -304,7 +308,7 @@ def _effective_check(
 
 
 def _training_time_text(job: PlannedJob, effective: Spread, runs: Sequence[SeedResult]) -> str:
-    """Say what share of the time trains, and on how many failures that figure rests."""
+    """Return a sentence with the share of time spent training, and the number of failures behind it."""
     struck, hours = sum(len(run.history.strikes) for run in runs), sum(run.seconds for run in runs) / 3600
     if not struck:
         rare = f"one comes in {mtbf_seconds(job) / 3600:,.0f}"

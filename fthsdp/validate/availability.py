@@ -103,7 +103,7 @@ def steps_per_rollback(job: PlannedJob) -> float:
 
 
 def _rollback_share(job: PlannedJob) -> float:
-    """Return the share of time that outages cost: the steps since the last checkpoint, and reading it. Their
-    restarts are counted with those of all other failures."""
+    """Return the share of time that outages of all replicas cost. Each outage loses the steps since the last
+    checkpoint and the time to read that checkpoint. Restart time is counted with the other failures."""
     seconds = steps_per_rollback(job) * job.model.step_seconds + storage_seconds(job)
     return outages_in_plan(job) * seconds / (86_400 * job.plan.days)

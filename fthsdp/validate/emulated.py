@@ -118,8 +118,8 @@ def shape_of(job: PlannedJob) -> JobShape:
 
 
 def mtbf_seconds(job: PlannedJob) -> float:
-    """Return the time between failures of the whole job: the log's, scaled to the job's size, or else the job
-    file's, or else the published one."""
+    """Return the mean time between failures of the whole job. It comes from the failure log, scaled to the
+    job's size. Without a log it is the job file's value, or else the published figure."""
     if job.recorded:
         return gap_seconds(job.recorded) / failure_share(job)
     minutes = job.failures.mtbf_minutes
@@ -206,7 +206,8 @@ def faults_with_repairs(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, 
 
 
 def _broken_gpus(job: PlannedJob, fault: GpuBroken) -> tuple[int, ...]:
-    """Return the GPUs that break. Drawn faults name hosts of 8 GPUs, which become hosts of the job's size."""
+    """Return the GPUs that ``fault`` breaks. Random host faults assume 8 GPUs per host, so they are mapped to
+    a host of the job's actual size."""
     gpus = broken_gpus(fault, job.shape)[1]
     if fault.host is None:
         return gpus

@@ -136,7 +136,8 @@ def _model_size(folder: Folder, gradient_bytes: int) -> Figures:
 
 
 def _rehearsed(folder: Folder, planning: Planning, ranks: int) -> Figures:
-    """Return job-file values from a mock-GPU run. Peak memory beyond state and gradients is activations."""
+    """Return job-file values from a mock-GPU run. Activation memory is taken to be the peak memory minus the
+    state and the gradients."""
     measured = _source(folder)
     rehearsed_ranks = folder.config.ranks_per_replica
     other_size = "" if ranks == rehearsed_ranks else f", with replicas of {rehearsed_ranks:,} GPUs"

@@ -41,9 +41,9 @@ class Stall(msgspec.Struct, frozen=True, array_like=True):
 class History(msgspec.Struct, frozen=True):
     """Holds the replicas' states, faults, stalls and catch-ups in one run. Times are virtual seconds.
 
-    spans:      of each replica, one after the other, without gaps
+    spans:      the periods that each replica spent in each state, in order and without gaps
     catch_ups:  how long each return took, from the new incarnation's registration until it trained
-    stalls:     longer than a tenth of a step
+    stalls:     the pauses of all replicas that lasted longer than a tenth of a step
     """
 
     seconds: float

@@ -4,10 +4,10 @@ A key is the msgpack encoding of all of an object's slots. A protocol object's b
 else, and a new slot is included automatically. ``Rank.simplify`` has already removed obsolete state. These
 items are omitted, because they can affect only diagnostics:
 
-* ``_config`` and ``geometry``, which are the same for all or follow from the task beside them
-* ``stale``, a count of messages without effect
-* the reason in an ``ErrorReport``: no code looks at it but to print it
-* the order of sets and of the table of records, which the protocol sorts or takes a minimum of
+* ``_config``, which is the same for all objects, and ``geometry``, which follows from the object's task
+* ``stale``, a count of messages that had no effect
+* the reason in an ``ErrorReport``, which is only printed
+* the order of sets and of the table of records, since the protocol sorts them or takes their minimum
 """
 
 from __future__ import annotations

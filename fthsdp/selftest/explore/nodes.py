@@ -6,10 +6,10 @@ transitions recur throughout a search.
 
 ``Rank.simplify`` merges states that differ only in their bookkeeping of store calls:
 
-* the numbers of store calls are names, compared for equality alone, so the next one is always one above those
-  in use. An answer to a call that was given up is given number 0, which no call has;
-* the answer to a ``Put`` or ``Renew`` that was carried out tells the leader nothing that it acts on, so it is
-  not waited for (their repetition after a time-out is not explored: it writes the same record again).
+* Call numbers are only compared for equality, so the next number is always one above those in use. The answer
+  to an abandoned call gets number 0, which no call has.
+* A leader does not act on the answer to a successful ``Put`` or ``Renew``, so that answer is not awaited.
+  Retries of these calls after a time-out are not explored, since they only write the same record again.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ Event = tuple[object, ...]
 class Node:
     """Holds the canonical state of one rank and its device. It is never modified once it is cached.
 
-    timers:    (name, tag) that may fire, in order, without those of ``IDLE_TIMERS``
-    calls:     store calls that an answer may still come to
+    timers:    the sorted (name, tag) of the timers that may fire, except ``IDLE_TIMERS``
+    calls:     the store calls that still await an answer
     promised:  the round in which this replica promised to keep its state while a rollback is planned, or 0
     """
 

@@ -26,9 +26,11 @@ FIRST = (1, 1)  # the order of a job's first head
 class Served(NamedTuple):
     """Holds the result of one request to the store: its next content, its answer, and any violations.
 
-    changes:           watch events for every leader
-    cut, trimmed:      lineages that a rollback removed from the chain, and those dropped to limit its length
-    founded, rebuilt:  a store without a head got one from nothing, or from the members' records
+    changes:  the watch events that every leader receives
+    cut:      the lineages that a rollback removed from the chain
+    trimmed:  the lineages that were dropped to limit the chain's length
+    rebuilt:  whether the request wrote a head into a store that had none, or a head of a later epoch
+    founded:  whether that head is the first head of a new job, and not one built from the members' records
     """
 
     register: int
@@ -76,9 +78,10 @@ class Registers:
         return len(self.table[number].backups)
 
     def forget(self, number: int, heads: int, again: bool) -> tuple[int, tuple[Lineage, ...]]:
-        """Undo the last ``heads`` writes of the head in store state ``number``, or wipe it if that is 0.
+        """Simulate a data loss in store state ``number``: undo the last ``heads`` writes of the head, or wipe
+        the store if ``heads`` is 0. ``again`` allows another loss later.
 
-        Return the number of its new content, and the commits that it lost. ``again`` allows another loss.
+        Return the number of the new store state, and the lineages of the lost commits.
         """
         register = self.table[number].clone()
         before = () if register.head is None else register.head.chain[1:]

@@ -27,8 +27,8 @@ class Report(msgspec.Struct, frozen=True):
     """Holds the statistics of one run of the model checker.
 
     states, transitions:  distinct states reached, and transitions taken between them
-    depth:       length of the longest shortest path
-    beyond:      states whose round lies beyond the bound: checked, not expanded
+    depth:       the greatest distance of a state from the start, or the longest walk, in transitions
+    beyond:      states whose round lies beyond the bound; they are checked, but not expanded
     at_rest:     states in which the job is idle until a timer fires
     continued:   states from which a fair run without faults reached a new commit by all replicas
     walks:       long random orders that were taken, if not every order was tried

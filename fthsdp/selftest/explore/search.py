@@ -147,7 +147,8 @@ class Search:
         self.violation = Violation(invariant, tuple(self._tell((*reversed(path), *then), len(path))))
 
     def _tell(self, moves: tuple[Move, ...], explored: int) -> list[str]:
-        """Describe each transition in a line. Those after the first ``explored`` are the liveness check's."""
+        """Describe each transition in a line. The first ``explored`` transitions come from the search, and
+        the rest from the liveness check."""
         row, lines = self.start, []
         for i, move in enumerate(moves):
             lines.append(label(self.job, row, move))
@@ -165,9 +166,9 @@ def explore(bounds: Bounds, progress: Progress | None = None) -> Report:
 
 
 def walk(bounds: Bounds, walks: int, seed: int, progress: Progress | None = None) -> Report:
-    """Try ``walks`` long random orders of events within ``bounds``. One seed always gives the same ones.
+    """Try ``walks`` long random orders of events within ``bounds``. A seed always gives the same orders.
 
-    progress: called after each with (moves of the longest, states so far, walks so far)
+    progress: called after each walk with (moves in the longest walk, states so far, walks so far)
     """
     search = Search(bounds)
     return report_of(search, search.walk(walks, seed, progress))

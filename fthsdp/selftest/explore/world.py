@@ -47,14 +47,14 @@ class Action(NamedTuple):
 class World:
     """Holds a whole job's state without time. ``ranks`` has the live ranks, ``notes`` the protocol's log.
 
-    links:      messages under way, per (from, to)
-    requests, answers, watches:  between each leader and the store, in order
-    timers:     per rank: (name, tag) that may fire; time does not exist, so any order is possible
-    until:      the last step that processes are asked for; 0: none
+    links:      the messages in flight, for each (sender, receiver)
+    requests, answers, watches:  the queues between each leader and the store
+    timers:     each rank's pending timers as (name, tag). There is no clock, so they may fire in any order
+    until:      the step at which processes are told to stop; 0 for no limit
     over:       (address, step) of processes that exited successfully at the end of the job
     exits:      (replica, reason, restart) of processes that ended by their own decision
     committed:  lineages that were ever on the chain
-    now:        seconds; constant unless a script advances it, which timers that check the clock need
+    now:        the time in seconds. Only a script advances it, for timers that check the clock
     """
 
     def __init__(self, config: JobConfig) -> None:

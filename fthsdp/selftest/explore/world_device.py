@@ -42,8 +42,8 @@ class RoundBuffer:
 class WorldDevice:
     """Imitates a GPU with symbolic sums. ``state`` is its (step, lineage); ``wrong`` lists violations.
 
-    flipped:    some bit of the state is not what its lineage says
-    overflows:  the next gradient is not finite
+    flipped:    whether a bit of the state was flipped, so that the state no longer matches its lineage
+    overflows:  whether the next gradient will contain an infinity or a NaN
     """
 
     __slots__ = (

@@ -1,7 +1,7 @@
 """Saves a failing case: its smallest form, the command that replays it, and its events.
 
-case.json is the shrunk case, and all that it takes to run it again; schedule.json and settings.json are the
-same for ``fthsdp emulate``. drawn.json is the case as it was drawn.
+case.json holds the minimised case, and is enough to run it again. schedule.json and settings.json hold the
+same case as input for ``fthsdp emulate``. drawn.json holds the case before it was minimised.
 """
 
 from __future__ import annotations

@@ -32,14 +32,14 @@ COLLECT_EVERY = 16  # cases between two collections of garbage
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of a case. ``wall_seconds`` alone depends on the machine.
+    """The result of a case. Only ``wall_seconds`` depends on the machine.
 
     labels:   what failed, for grouping: invariants' names, "stuck", or an error and its place; () if nothing
-    details:  the same in readable form
+    details:  the same failures in readable form
     checked:  how often each invariant was checked
-    faults:   faults that took effect, by kind; ``phases``: by the phase in which they were to strike
-    points:   how often each fault point was reached; ``struck``: by how many faults
-    events:   what the job went through, by name
+    faults:   how many faults took effect, by kind. ``phases`` counts them by their scheduled phase
+    points:   how often each fault point was reached. ``struck`` counts the faults injected at each point
+    events:   how often each notable event, such as a restart, occurred
     """
 
     number: int

@@ -20,14 +20,14 @@ class Violation(NamedTuple):
     lost step        a commit was rolled back though a live member holds it or took part in it
     two lineages     a step changed without a rollback on record, or training went on off the chain
     nothing reduced  a round was committed by a replica that lacks buckets of it
-    wrong data       a device applied, installed, copied or staged something else than it was told
+    wrong data       a device applied, installed, copied or staged other data than it was told to
     samples          along the chain a sample was trained twice or never
-    false record     a record says that its replica holds something else than it does
+    false record     a record misstates what its replica holds
     two quorums      a step was taken from replicas that could still train it, and given to a disjoint set
     overdue          something that should happen at once happens only after a time-out
-    torn             the ranks of a replica rest in different states
-    stuck            without further faults not all replicas come to train together
-    assertion        the protocol stopped itself
+    torn             the ranks of a replica hold different states although nothing is in flight
+    stuck            the replicas never all train together again, even without further faults
+    assertion        an assertion in the protocol failed
     """
 
     kind: str

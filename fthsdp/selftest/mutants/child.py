@@ -24,9 +24,9 @@ class Hunted(msgspec.Struct, frozen=True):
     labels:           what failed; empty if nothing caught it
     schedules, states, exhibits:  how many fuzzing cases, model checker states and regression schedules were
                       tried until the mutant was caught; 0 if none were
-    failed, counted:  ``failed`` of ``counted`` schedules failed, if they were counted
-    differed:         how many of the fuzzing cases the mutant affects, or None. Only those ran
-    witnessed:        the stored case that caught it before has caught it again
+    failed, counted:  if counting was requested, ``failed`` out of ``counted`` fuzzing cases failed
+    differed:         how many fuzzing cases the mutant affects, or None if unknown. Only those cases ran
+    witnessed:        whether the stored case that caught the mutant before has caught it again
     witness:          the fuzzing case, model-checked job or regression schedule that caught it
     """
 
@@ -50,8 +50,8 @@ def hunt(
     counting: float = 0.0,
     worth: Sequence[int] | None = None,
 ) -> Hunted:
-    """Apply mutant ``name``, and test it until something fails: with fuzzing cases, the case that caught it
-    before, model checking of up to ``states`` states per job (0: none), and the regression schedules.
+    """Apply mutant ``name``, and run these tests in order until one fails: fuzzing cases, the case that
+    caught it before, model checking (up to ``states`` states per job; 0 skips it), and regression schedules.
 
     counting: seconds to spend counting how many of all ``schedules`` fuzzing cases fail
     worth:    numbers of the schedules that the mutant affects; None: unknown

@@ -19,8 +19,12 @@ NOTES, COMPARES = "__passes__", "__compares__"  # names of the two probes in ins
 
 
 class Place(NamedTuple):
-    """Locates a mutant's first change: statement ``at`` of the list ``within``, which is None if the change
-    acts at import time. If only the statement's AST field ``name`` changes, ``other`` is its new value."""
+    """Locates the first change that a mutant makes.
+
+    within, at:   the changed statement is ``within[at]``. ``within`` is None if the change acts at import
+                  time
+    name, other:  if only one AST field of the statement changes, that field's name and its new value
+    """
 
     within: list[ast.stmt] | None
     at: int = 0

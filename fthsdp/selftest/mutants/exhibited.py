@@ -16,7 +16,7 @@ from fthsdp.selftest.museum import Player, files, read, violations_without
 def caught_by_exhibits(only: str = "") -> tuple[int, str, str]:
     """Replay all regression schedules, or the one named ``only``, until one fails.
 
-    Returns how many were replayed, and the failure and the name of the last one, or "" for both.
+    Returns (number replayed, failure, name of the failing schedule). The last two are "" if none fails.
     """
     replays = {path.stem: partial(_played, path) for path in files()}
     replays |= {each.file.stem: partial(_emulated, each.file, each.options) for each in exhibits()}

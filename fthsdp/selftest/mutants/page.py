@@ -23,8 +23,8 @@ def survivors(table: Sequence[Mutant], found: Sequence[Hunted]) -> list[str]:
 
 
 def page(table: Mapping[str, Mutant], found: Sequence[Hunted], command: str) -> str:
-    """Render the Markdown page of results: what caught each mutant, after how much search, and how many
-    schedules would have. ``command`` is quoted as the page's source."""
+    """Render the results as a Markdown page. For each mutant it shows what caught it, after how much search,
+    and how many schedules catch it. ``command`` is quoted as the page's source."""
     rows = [_row(table[hunted.name], hunted, found) for hunted in found]
     caught = sum(bool(hunted.labels) for hunted in found)
     left = len(survivors(list(table.values()), found))

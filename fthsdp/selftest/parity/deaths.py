@@ -62,8 +62,11 @@ def _step(fault: AnyFault, before: int, place: str) -> int:
 
 
 def _check_rest(left: int, least: int, for_good: bool, place: str) -> None:
-    """Raise ScheduleError if the number of survivors, ``left``, makes a schedule unusable. After a permanent
-    loss (``for_good``), ``least`` must remain to train on. After a crash, fewer must remain, so they wait."""
+    """Raise ScheduleError if the number of surviving replicas, ``left``, makes a schedule unusable.
+
+    After a permanent loss (``for_good``), at least ``least`` replicas must remain, so that the job trains on.
+    After a crash, fewer must remain, so that the job waits for the restart.
+    """
     if for_good and left < least:
         raise ScheduleError(
             f"{place}: {left} of the {least} replicas that the job needs would be left for good; "
