@@ -45,19 +45,19 @@ class Trainer(Job):
     data:              A DataLoader or a feed (docs/data.md). It is usually given as the third argument.
     epochs:            The job ends when every sample was trained this often.
     max_damaged:       How many unreadable samples a process may skip.
-    accumulation:      The microbatches of a rank in a step. A dict such as ``{0: 1, 1000: 4}`` gives them
-                       from each of its steps on.
+    accumulation:      The number of microbatches per rank and step. A dict such as ``{0: 1, 1000: 4}`` maps a
+                       step to the number used from that step on.
     batch:             While a replica is away, the global batch shrinks (``elastic``, the default) or stays
                        ``constant``.
     lr:                A function of ``step.number`` that returns one rate, or one for each parameter group.
     scheduler:         One or several schedulers in place of ``lr``. They are stepped after each update.
     max_norm:          Gradients are clipped to this norm over all ranks and replicas, unless it is 0.
     state:             More state by name: dicts, or objects with a ``state_dict``.
-    values_bytes:      The room for what the state holds besides tensors, if that grows beyond 64 KiB.
+    values_bytes:      The bytes reserved for the state's non-tensor values. Set it if they grow past 64 KiB.
     buffers:           Patterns of buffer names, each with ``mean``, ``sum``, ``constant`` or ``local``.
     before_update:     Is called with the ``Update`` when the parameters have their summed, clipped gradients.
-    after_update:      Is called after optimizer and scheduler. Both hooks may change the state, alike
-                       everywhere.
+    after_update:      Is called after optimizer and scheduler. Both hooks may change the state, but must make
+                       the same change in every replica.
     save_every:        The number of steps between checkpoints.
     save_last:         Whether the last step is saved. By default it is, if the job has a folder of
                        checkpoints.

@@ -1,4 +1,4 @@
-"""Defines what a script learns about an update, and the hooks by which it takes part in one."""
+"""Defines ``Update``, which describes an optimizer update to the script, and the script's update hooks."""
 
 from __future__ import annotations
 

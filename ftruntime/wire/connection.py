@@ -58,9 +58,11 @@ def tune(sock: socket.socket) -> None:
 
 @functools.cache
 def allowed(limit: str, folder: Path = Path("/proc/sys/net/core")) -> int:
-    """Return the kernel's maximum socket buffer size ``limit``, such as "wmem_max", or 0 if it is unknown. If
-    it is small (208 KiB by default), set no size: that stops the kernel's auto-tuning to
-    megabytes (!)."""
+    """Return the kernel's maximum socket buffer size ``limit``, such as "wmem_max", or 0 if it is unknown.
+
+    If the maximum is small (208 KiB by default), callers must not set a buffer size. Setting one turns off
+    the kernel's auto-tuning, which can grow the buffer to megabytes (!).
+    """
     try:
         return int((folder / limit).read_text())
     except (OSError, ValueError):
@@ -76,8 +78,8 @@ class Connection:
     on_lost:     called with the reason, once, at the end of the loop's turn: never from within ``send``
     limit:       the longest body accepted; short until the peer is authenticated
     payloads:    the longest payload accepted; 0 until the peer is authenticated
-    turn:        bytes that it receives, or sends, before other connections get their turn
-    room:        bytes that may be queued; beyond that the peer counts as stalled and the connection as lost
+    turn:        how many bytes it receives, or sends, before the loop serves other connections
+    room:        the most bytes to queue; beyond that the peer counts as stalled and the connection as lost
     """
 
     def __init__(self, loop: Loop, sock: socket.socket, decode: Decode, limit: int = MAX_BODY) -> None:
@@ -162,8 +164,9 @@ class Connection:
         return not self._queue
 
     def _send_some(self, most: int) -> int:
-        """Send at most ``most`` bytes in one call, and return how many: either a zero-copy (``lent``)
-        payload, or up to ``GATHERED`` ordinary buffers that come before one."""
+        """Send at most ``most`` bytes in one system call, and return how many were sent. A zero-copy
+        (``lent``) payload is sent by itself. Ordinary buffers before it are sent together, up to ``GATHERED``
+        at a time."""
         views: list[memoryview] = []
         for frame in self._queue:
             for view in frame.views:

@@ -80,7 +80,8 @@ class Listener:
         self._admit(Connection(self._loop, sock, decode_handshake))
 
     def _rest(self) -> None:
-        """Stop accepting for a while when out of descriptors, or pending connections would spin the loop."""
+        """Stop accepting connections for a while, because the process is out of file descriptors. Otherwise
+        the pending connections would make the loop spin."""
         self._loop.forget(self._sock)
         self._loop.after(REST_S, self._go_on)
 

@@ -38,8 +38,8 @@ class PeerIdentity(msgspec.Struct, frozen=True, array_like=True):
 
     kind:         "rank", "store", "launcher", "observer", "operator", or "child" for a rank that connects to
                   its parent in the replica's tree
-    life:         how often its launcher has started it before
-    incarnation:  0 while it is not registered
+    life:         how often the launcher has started this peer before
+    incarnation:  the number by which the head knows this life; 0 until it has registered
     lane:         what this connection is for: "ring" or "bulk" between ranks
     """
 

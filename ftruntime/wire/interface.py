@@ -31,9 +31,11 @@ def resolve(host: str, port: int) -> Endpoint:
 def local_address(wanted: str, towards: Endpoint | None = None) -> str:
     """Return the address of this machine at which to listen.
 
-    wanted:   an interface ("eth1"), a network ("10.1.0.0/16", "fd00::/8"), an address, or "": the one from
-              which the system would reach ``towards``
-    Raises ConfigError, listing the interfaces, if nothing fits; UnknownHost while ``towards`` has no address.
+    ``wanted`` is an interface ("eth1"), a network ("10.1.0.0/16", "fd00::/8") or an address. If it is "", the
+    result is the address from which the system would reach ``towards``.
+
+    Raises ConfigError, listing the interfaces, if nothing fits, and UnknownHost if ``towards`` does not
+    resolve yet.
     """
     if not wanted:
         return _towards(towards)

@@ -39,7 +39,8 @@ class _Pipe:
         fcntl.fcntl(self._in, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
 
     def send(self, sock: socket.socket, view: memoryview) -> int | None:
-        """Splice ``view`` into ``sock``. Return the bytes that it took, or None if splicing is forbidden."""
+        """Splice ``view`` into ``sock``. Return the number of bytes sent, or None if splicing is
+        forbidden."""
         address = ctypes.addressof(ctypes.c_char.from_buffer(view))
         pipe_in, pipe_out, to = self._in.fileno(), self._out.fileno(), sock.fileno()
         sent = 0

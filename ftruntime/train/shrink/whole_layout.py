@@ -21,8 +21,11 @@ DIGEST_BYTES: Final = 16
 
 
 class PositionKind(msgspec.Struct, frozen=True):
-    """The ``JobConfig`` (``settings``) of all positions that have the same buckets. ``buckets`` lists, for
-    each bucket, its parameters as pairs of the parameter's number and its offset in the bucket."""
+    """Describes all positions that have the same gradient buckets.
+
+    settings:  the fields of their ``JobConfig``
+    buckets:   for each bucket, a list of pairs (parameter number, offset in the bucket)
+    """
 
     settings: dict[str, Any]
     buckets: list[list[tuple[int, int]]]

@@ -216,8 +216,9 @@ class Buffers:
             block.restore()
 
     def apply(self, changes: Tensor, shares: float) -> None:
-        """Add the all-reduced deltas ``changes`` to the buffers. For averaged buffers, first divide by the
-        ranks that hold the buffer and by ``shares``, the number of replica-sized batches in the step."""
+        """Add the all-reduced deltas ``changes`` to the buffers. The delta of an averaged buffer is first
+        divided by the number of ranks that hold it, and by ``shares``, the number of replica-sized batches in
+        the step."""
         for block in self._blocks:
             change = changes[block.index]
             mean = block.buffers[0].rule == "mean"

@@ -28,9 +28,12 @@ class FrozenState:
             self.views.append((fetched if isinstance(view, Tensor) else fetched.copy()).data)
 
     def restore(self, parts: Sequence[Part], round_trips: bool) -> str:
-        """Copy the saved bytes back into the tensors ``parts``. Return the name of the first that differed by
-        more than rounding, or "". In 16-bit types rounding could hide a real change, so it is tolerated only
-        if weights are known to be transformed and restored (``round_trips``), as by schedule-free optimizers.
+        """Copy the saved bytes back into the tensors ``parts``. Return the name of the first tensor that had
+        changed by more than a rounding error, or "".
+
+        In 16-bit types a real change could pass for rounding, so no difference is tolerated there unless
+        ``round_trips`` is set. Set it if weights are changed and then restored, as schedule-free optimizers
+        do.
         """
         changed = ""
         for part, view in zip((p for p in parts if local(p.tensor).numel()), self.views, strict=False):

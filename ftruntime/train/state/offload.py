@@ -1,8 +1,8 @@
 """Keeps an optimizer's state in host memory, and brings it to the device for each step (docs/driver.md).
 
-Between steps each tensor is in its *home* on the host, where donors and checkpoints read it. A step updates
-one bucket after the other. Meanwhile a copy queue brings the state of the next bucket and takes that of the
-last one home, so the device holds the state of three buckets at most.
+Between steps each tensor is in a host buffer, its *home*, where donors and checkpoints read it. A step
+updates one bucket after the other. Meanwhile a copy queue moves the next bucket's state to the device, and
+the previous bucket's state back to the host. The device thus holds the state of three buckets at most.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ class Offload:
     The optimizer must treat each parameter independently, as all of torch's do except LBFGS.
 
     buckets:  the parameters of each bucket
-    homes:    host memory for each tensor that the optimizer has or will make; by default for those that it
-              has
+    homes:    a host buffer for each state tensor that the optimizer has or will create. By default, buffers
+              are allocated only for the tensors that it has now
     """
 
     def __init__(
@@ -109,8 +109,8 @@ class Offload:
         self._leaving.append((new, self._queue.copy(_pairs(home, new))))
 
     def _free_but_one(self) -> None:
-        """Free the device memory of all but the newest bucket whose optimizer state is being copied to the
-        host. Later work on the device waits for those copies."""
+        """Among the buckets whose optimizer state is being copied to the host, free the device memory of all
+        but the newest. Later work on the device waits for the copies of the freed buckets."""
         while len(self._leaving) > 1:
             self._leaving[0][1].before_next()
             self._leaving.popleft()

@@ -24,7 +24,8 @@ class Cell(NamedTuple):
     """Identifies one entry (cell) of an optimizer's dicts, in the same way in every process.
 
     table:      the index of the dict that contains the cell
-    parameter:  the number of the parameter that is the cell's key in that dict, or -1 if the key is ``key``
+    parameter:  if the cell's key in that dict is a parameter, the number of that parameter; otherwise -1
+    key:        the cell's key if it is not a parameter
     """
 
     table: int

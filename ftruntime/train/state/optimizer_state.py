@@ -224,7 +224,7 @@ class OptimizerState:
     def begin_update(self, step: int) -> bool:
         """At step 0, remove the placeholder tensors by resetting the optimizers to how the script made them.
 
-        Returns whether their tensors may have changed by that.
+        Returns True if it reset them, in which case their tensors may have changed.
         """
         resets = self._undecided and step == 0
         if self._undecided:

@@ -146,8 +146,9 @@ def by_parameter(optimizer: optim.Optimizer) -> bool:
     """Return whether the optimizer is known to treat each parameter independently, so that stepping buckets
     one by one gives the same bits.
 
-    Step hooks and wrappers of ``step`` rule that out, because they would run once for each bucket (!). A
-    scheduler's wrapper, and the hooks of the guards, the crash test and mock GPUs, only observe.
+    Step hooks and wrappers of ``step`` rule that out, because they would run once for each bucket (!). Some
+    are allowed because they only observe: a scheduler's wrapper, and the hooks of the guards, the crash test
+    and mock GPUs.
     """
     if not is_torch_optimizer(optimizer):
         return False
@@ -188,8 +189,9 @@ _ON_SHARDS: Final = {name: _on_shards(getattr(torch, name)) for name in FUSED}
 def fused_on_shards() -> Iterator[None]:
     """Inside the block, pass the local shards of DTensors straight to torch's fused Adam kernels.
 
-    The kernels are elementwise, so the bits are the same. DTensor would work that out again for each list,
-    which takes most of a step's host time, and on the first call grows with the square of the list's length.
+    The kernels are elementwise, so the bits are the same. This skips DTensor's dispatch for each list of
+    tensors, which takes most of a step's host time. On the first call, that cost is quadratic in the list's
+    length.
     """
     kernels = {name: getattr(torch, name) for name in FUSED}
     vars(torch).update(_ON_SHARDS)

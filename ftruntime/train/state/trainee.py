@@ -53,7 +53,8 @@ class TorchTrainee:
     address:          replica and position of this rank
     fixed_replicas:   if not 0, gradients are averaged as if this many replicas had contributed
     norm_of_buckets:  returns this rank's share of the squared norm of the model's buckets
-    on_contributed:   gets each step with this replica's gradients, and the metrics that it has values for
+    on_contributed:   called in each update to which this replica contributed, if any metric got a value. Its
+                      arguments are the step number and the names of those metrics
     """
 
     dtype = "float32"
@@ -205,8 +206,8 @@ class TorchTrainee:
         return self._totals.read(blocks, self._read_ahead(sums)[0])
 
     def _combined(self, sums: Sequence[Any]) -> Sequence[Any]:
-        """Return the gradient buckets. With named losses, divide each one's gradients by its weight and add
-        up."""
+        """Return the gradient buckets. With named losses, divide each loss's gradients by its weight, and
+        return the sum over all losses."""
         if self.losses is None:
             return sums
         buckets = self.losses.combine(list(map(self.place.tensor, sums)), self._read_totals(sums)[0].weights)
@@ -239,9 +240,9 @@ class TorchTrainee:
         self._update(sums, plan, scalars, (self._offload or self.optimizers).step, _nothing_is_copied)
 
     def turns(self) -> list[int]:
-        """Return the indices of the state's byte buffers in the order in which a snapshot should copy them:
-        that in which an update changes them. The non-tensor values change last, but are small and go first.
-        """
+        """Return the indices of the state's byte buffers in the order in which a snapshot should copy them.
+        It is the order in which an update changes them, except that the non-tensor values go first: they
+        change last, but are small."""
         return [self._values_view, *self._other_views, *(view for views in self._views for view in views)]
 
     @record_function("fthsdp.apply")

@@ -40,8 +40,8 @@ class State:
     trained:       the parameters that get gradients, in the order of the buckets
     outside:       names of the tensors outside the model that the optimizers update
     objects:       schedulers and the script's own objects, with their names
-    values_bytes:  room for non-tensor values; by default 64 KiB, or at least four times their initial size if
-                   they exceed that
+    values_bytes:  the bytes reserved for non-tensor values. The default is 64 KiB; if the initial values need
+                   more, it is at least four times their size
     last_update:   the statistics (loss, norm and so on) of the update that led to this state, or None
     """
 
