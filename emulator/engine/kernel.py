@@ -130,16 +130,17 @@ class Kernel:
 
     now:        the time of the event that is running, or of the last one that ran
     events:     how many events have run
-    lookahead:  the least seconds that a message from one lane to another takes
+    lookahead:  the minimum latency of a message from one lane to another, in seconds
     careful:    returns the lanes that must not run ahead, as a fault may make them differ; None means all
     tie:        returns the latest time to which lanes may run ahead
     settle:     updates a lane's ranks with the results that ``lockstep.py`` has not yet copied to them
     runner:     runs the lanes that may run ahead, and returns the number of events (``lockstep.py``)
-    horizon:    the least seconds from a vote to its effect
+    horizon:    the minimum time from a vote to its effect, in seconds
     until:      all events before this time may run now; leaf lanes may go further
-    limit:      lanes may run up to this time, voting ones to ``voting_limit``, the current to ``lane_limit``
-    heavy:      a queue length; a timestamp that exceeds it waits for the next ``run``, so that other workers
-                get this worker's results first
+    limit:      the time up to which lanes may run; ``voting_limit`` is that time for lanes that vote, and
+                ``lane_limit`` for the lane that is running
+    heavy:      a timestamp with more queue entries than this waits for the next ``run``, so that other
+                workers get this worker's results first
     inner_lanes: the lanes below this number belong to positions with children in the vote tree
     border:     only the lanes below this number receive votes from other processes
     outside_events: counts the scheduled outside events that may affect a lane sooner than ``horizon``
@@ -331,7 +332,7 @@ class Kernel:
 
     def _run_inner(self, lanes: list[Lane], leaves: list[Lane], first: float) -> None:
         """Run the ``lanes`` of positions that collect their children's commit votes, deepest level first.
-        Each stops before a child's vote could arrive, or else its own vote would count too early."""
+        Each lane stops before a child's vote could arrive, so that the parent's vote is not early."""
         deeper = min((lane.next_time for lane in leaves), default=math.inf)
         for begin, end in zip(self._levels[-2::-1], self._levels[:0:-1], strict=True):
             level = [lane for lane in lanes if begin <= lane.number < end]
@@ -475,11 +476,11 @@ def settled_heap(ranks: int = 0) -> Iterator[None]:
 
     A job of 98,304 ranks has some ten million long-lived objects and no cyclic garbage; scanning them costs
     more than the run. One collection moves them to the oldest generation, which these thresholds leave alone.
-    Young collections are rare, not off, so a stray cycle of a long run is still found. How rare depends on
-    the ranks: with a million, collections took a tenth of the time.
+    Collections of the young generation are made rare but not disabled, so a long run's stray cycles are still
+    freed. The threshold grows with ``ranks``: with a million ranks, collections took a tenth of the time.
 
-    Nothing is frozen here: ``gc.unfreeze`` would also release what the caller has frozen, and each later run
-    would walk all of that. A caller that has disabled the collector manages it alone.
+    ``gc.freeze`` is not used, because ``gc.unfreeze`` would also release the objects that the caller froze,
+    and each later run would scan them. If the caller has disabled the collector, this function does nothing.
     """
     if not gc.isenabled():
         yield

@@ -14,8 +14,8 @@ from .injector import Effects, Injector
 def hinder(
     i: Injector, fault: v.AnyFault, kind: LinkFaultKind, amount: float, begin: float, end: float
 ) -> None:
-    """Add a link fault of ``kind`` for all messages that the target of ``fault`` sends, or that pass between
-    the two ranks or the groups that it names."""
+    """Add a link fault of ``kind`` from ``begin`` to ``end``. If ``fault`` names two ranks or several groups,
+    it affects the messages between them. Otherwise it affects all messages that its target sends."""
     seed = int(begin * 1000.0)
     for source, target in _ways(i, fault):
         i.job.network.add(LinkFault(kind, begin, end, source, target, amount, seed))

@@ -18,7 +18,7 @@ class Overlap:
         return math.prod(factors, start=1.0)
 
     def end(self, target: object, factor: float = 1.0) -> float:
-        """Remove a fault's ``factor``, and return the product of the others, which is exactly 1 for none."""
+        """Remove a fault's ``factor``. Return the product of the remaining factors (exactly 1 if none)."""
         factors = self._factors[target]
         factors.remove(factor)
         if not factors:

@@ -44,7 +44,7 @@ class Block:
 
     requested:   bytes that were asked for; 0 while it is free
     has_values:  whether it holds data, or only counts as used memory; None until its first kernel
-    constant:    what all elements of a block without values are taken to be, in comparisons
+    constant:    the value that comparisons assume for every element, if the block holds no data
     invented:    it holds placeholders from a skipped operation, so bad values are not the program's fault
     """
 
@@ -154,7 +154,7 @@ class Allocator:
         return dict(sizes.most_common())
 
     def empty_cache(self) -> None:
-        """Release the segments, or the pages of expandable ones, that are free. Those of CUDA graphs stay."""
+        """Release free segments, or the free pages of expandable segments. CUDA graphs keep their memory."""
         blocks = [block for pool, free in self._free.items() if not pool[1] for *_, block in free]
         if self.expandable:
             self._release_pages(blocks)

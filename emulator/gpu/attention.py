@@ -42,8 +42,8 @@ def _suits_flash(q: Tensor, v: Tensor, mask: Tensor | None) -> bool:
 
 
 def can_use_flash(call: Any, debug: bool = False) -> bool:
-    """Return whether FlashAttention supports this call on nested (jagged) CUDA tensors. torch chooses their
-    kernel in Python, and asks this function."""
+    """Return whether FlashAttention supports this call on nested (jagged) CUDA tensors. For such tensors,
+    torch chooses the kernel in Python, and calls this function to decide."""
     return bool(call.query.is_nested and call.query.is_cuda) and _suits_flash(
         call.query, call.value, call.attn_mask
     )

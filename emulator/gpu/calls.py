@@ -10,7 +10,8 @@ from torch import Tensor
 
 
 class Call(NamedTuple):
-    """Holds an operator's arguments from the dispatcher. Tensors may be in lists, and defaults left out."""
+    """Holds an operator's arguments as the dispatcher passes them. Tensors may be inside lists, and arguments
+    that have their default value may be missing."""
 
     args: tuple[Any, ...]
     kwargs: dict[str, Any]

@@ -59,8 +59,8 @@ class _EventType(type):
 
 
 class Event(metaclass=_EventType):
-    """Replaces ``torch.cuda.Event``, and measures the host's time. It makes a plain ``torch.Event``, because
-    that class's methods refuse subclasses."""
+    """Replaces ``torch.cuda.Event``. Its timings are measured on the host. The constructor returns a plain
+    ``torch.Event``, because the methods of ``torch.Event`` reject instances of subclasses."""
 
     def __new__(
         cls,

@@ -1,7 +1,7 @@
 """Messages between the processes of one process group, over gloo.
 
-A collective goes through the group's first process, which compares what all have called. Calls that differ,
-which would hang NCCL or corrupt data, are an error that names both ranks and their lines.
+A collective goes through the group's first process, which compares the calls of all ranks. Mismatched calls
+would hang NCCL or corrupt data. Here they raise an error that names both ranks and their source lines.
 """
 
 from __future__ import annotations
@@ -57,8 +57,8 @@ def _duplicate_gpu(first: int, second: int, message: Message) -> str:
 class Exchange:
     """Carries one group's messages. ``ranks`` are its global ranks, and ``own`` is this rank's index in them.
 
-    process_of:  for each member, the process that acts for it. A folded rank has no process of its own, and
-                 uses that of the nearest lower rank that has one
+    process_of:  for each member, the process that acts for it. A folded rank has no process of its own, so
+                 the nearest lower rank with a process acts for it
     weights:     for each process, how many members it acts for
     """
 
@@ -120,7 +120,7 @@ class Exchange:
         )
 
     def peer(self, member: int, on_folded: Callable[[list[int]], object]) -> int:
-        """Return the index of the process that runs rank ``member``. Raises Unsupported if it has none."""
+        """Return the index of the process that runs ``member``. Raises Unsupported for a folded rank."""
         if (rank := self.ranks[member]) not in self._real:
             on_folded(list(self.ranks) if len(self.ranks) <= MAX_STAGES else [rank])
             raise Unsupported(f"send or recv with the folded rank {rank}", f"add --unfold {rank}")

@@ -1,7 +1,7 @@
 """Runs the operators of other libraries, such as torchvision's, by their meta and CPU kernels.
 
-A kernel that a library has written in Python stays, because it calls torch or Triton, which are mocked. One
-that was compiled would call the real CUDA runtime, so it is replaced as torch's own are.
+A library's Python kernels are kept, because they call torch or Triton, which are mocked. Its compiled kernels
+would call the real CUDA runtime, so they are replaced, like torch's own kernels.
 """
 
 from __future__ import annotations

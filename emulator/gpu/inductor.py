@@ -159,10 +159,10 @@ class _SkippedKernel:
             skip_kernel(machine, self._name, accesses, Work(self._name, kind, flops, moved))
 
     def _moved_bytes(self, name: str, tensor: Tensor, visits: int) -> int:
-        """Return the bytes of an argument that the kernel reads and writes in ``visits`` turns of its loops.
+        """Return how many bytes of an argument the kernel reads and writes in ``visits`` loop iterations.
 
         Inductor passes the whole tensor even to a lookup or a slice, but a load or a store touches only one
-        element in each turn. If the loops or the uses are not known, the whole tensor counts.
+        element per iteration. If the loops or the argument's uses are not known, the whole tensor counts.
         """
         whole = distinct_bytes(tensor) * (2 if "in_out" in name else 1)
         return min(whole, self._uses[name] * visits * tensor.itemsize) or whole

@@ -151,8 +151,8 @@ class Kernel:
     def _accesses(self, read: list[Tensor], written: list[Tensor]) -> list[Access]:
         """Return one ``Access`` for each tensor that the operator reads or writes.
 
-        An output counts as holding real values only if all inputs do, and it has at most twice as many
-        elements as they have. A larger broadcast, such as a mask, would be too large to compute.
+        An output counts as holding real values only if all inputs hold them. It must also have at most twice
+        as many elements as all inputs together: a larger broadcast, such as a mask, is too large to compute.
         """
         inputs = [self._machine.access(tensor) for tensor in read]
         exact = all(access.exact for access in inputs)

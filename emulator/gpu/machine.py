@@ -102,10 +102,11 @@ class Machine:
     on_folded_peer: called with the ranks that a call needs and that have no process, before the call fails
     flops:       the FLOPs of matrix products and convolutions, whether computed or skipped
     recorder:    lists the operations of the first steps, to predict their time
-    communicators: the groups of NCCL that have been used
+    communicators: the NCCL process groups that have been used
     in_flight:   the asynchronous collectives of each group
     fault:       if set, it is called before each kernel, to raise an error or to hang
-    on_substitute: called once for each part of the program that is not run as on a GPU, and what runs instead
+    on_substitute: called once for each part of the program that is not run as on a GPU; its arguments
+                   describe that part and what runs instead
     """
 
     def __init__(self, model: Model, count: int, compute_bytes: int, order_seed: int | None) -> None:

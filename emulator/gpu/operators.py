@@ -30,7 +30,8 @@ CPU = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
 
 
 def register(machine: Machine) -> torch.library.Library:
-    """Register a mock CUDA kernel for each operator. They stay as long as the result is referenced."""
+    """Register a mock CUDA kernel for each operator. The kernels stay registered only while the caller keeps
+    a reference to the returned library."""
     library = torch.library.Library("aten", "IMPL")
     own: dict[str, Callable[..., Any]] = {
         "copy_": partial(copy, machine),

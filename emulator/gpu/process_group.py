@@ -1,6 +1,6 @@
 """The process group that a program gets for ``nccl`` or ``gloo`` on mock GPUs.
 
-As with NCCL, an asynchronous collective has its own stream, for which ``wait`` makes the current stream wait.
+As with NCCL, an asynchronous collective has its own stream, and ``wait`` orders the current stream after it.
 Unlike with NCCL, the host blocks in ``wait``, ``get_future`` and a synchronous collective until all ranks
 have called it.
 """
@@ -239,8 +239,8 @@ class MockGroup(_Group):  # type: ignore[misc]
 
     def broadcast(self, tensors: Tensors, opts: Any) -> Work:
         """Copy the root's tensors to all ranks. If the root has no process (it is folded), the nearest lower
-        rank that has one sends its own tensors instead. That cannot do for pickled objects, of which
-        only the root knows the size."""
+        rank that has one sends its own tensors instead. This does not work for pickled objects, because only
+        the root knows their size."""
         root, process_of = opts.rootRank, self.exchange.process_of
         if self._is_folded(root):
             # torch sends objects as plain tensors, so only the caller tells them apart.
@@ -298,7 +298,7 @@ class MockGroup(_Group):  # type: ignore[misc]
     def all_to_all_single(
         self, output: Tensor, own: Tensor, output_rows: list[int], rows: list[int], opts: Any = None
     ) -> Work:
-        """Send each rank its number of ``rows`` from ``own``, or equally many if ``rows`` is empty."""
+        """Send ``rows[i]`` rows of ``own`` to rank i. If ``rows`` is empty, split ``own`` evenly."""
         rows = list(rows) or [len(own) // self._size] * self._size
         if sum(rows) != len(own) or len(rows) != self._size:
             raise ValueError(f"all_to_all: {rows} does not split {len(own)} rows over {self._size} ranks")

@@ -175,9 +175,9 @@ def _packed_attention(name: str, named: dict[str, Any], backward: bool) -> tuple
 def unpacked(
     q: Tensor, k: Tensor, sequences: int, longest: int, causal: bool, window: int | None
 ) -> tuple[Sequence[int], int, bool]:
-    """Approximate a variable-length FlashAttention call by a fixed-length one with as many scores.
+    """Approximate a variable-length FlashAttention call by a fixed-length call with equally many scores.
 
-    Returns the shape of its query, its number of keys, and whether it is causal.
+    Returns the fixed-length call's query shape, its number of keys, and whether it is causal.
     """
     tokens, all_keys = (t.shape[:-2].numel() for t in (q, k))
     length = tokens // max(1, sequences)

@@ -40,7 +40,7 @@ class ProcessFaults:
     clock:        its wrong clock, or None if it has the true time
     doom:         the error with which the next kernel fails
     chunks, ranges: how many of the next chunks and state ranges that it sends are corrupted in transit
-    asks:         how many of its next requests for a range of a state kill the donor that they go to
+    asks:         how many of its next requests for a state range kill the donor that receives them
     host_slow:    how many times slower than usual it serves the ranges of its state
     late:         pairs (until, seconds): a step that begins before ``until`` waits ``seconds`` for samples
     samples_at:   the time before which the loader delivers no samples

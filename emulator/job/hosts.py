@@ -87,7 +87,7 @@ class Hosts:
 
     def _attach_older(self, address: Address) -> None:
         """Route the messages for ``address`` back to its previous process, if that is still alive. This is
-        needed when a successor started too early, and ended before registering and fencing that process."""
+        needed if a successor started too early, and ended before its registration fenced the old process."""
         replica, position = address
         for life in sorted((life for life in self.teams if life[0] == replica), reverse=True):
             older = self.teams[life].get(position)

@@ -52,7 +52,7 @@ class Hub:
     """Holds the parts of ``job`` that exist only once, such as the consensus store and the launchers.
 
     hears_of_ends: whether hosts report when a life has ended
-    over:    when the run is over, virtual seconds; infinity while that is not known
+    over:    the virtual time at which the run ends, in seconds; infinity until that is known
     rounds:  the number of the last round that was opened
     """
 
