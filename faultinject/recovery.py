@@ -87,8 +87,9 @@ def synchronous_share(
 def best_interval(mtbf_seconds: float, checkpoint_seconds: float) -> float:
     """Return the seconds between checkpoints that maximise a synchronous job's effective training time.
 
-    There the derivative of ``synchronous_share`` is 0: x + exp(-x - c) = 1, in units of the time between
-    failures. Halving the range finds it, since the left side grows with x.
+    At the optimum the derivative of ``synchronous_share`` is 0, so x + exp(-x - c) = 1. Here x is the
+    interval and c the checkpoint time, both divided by the MTBF. The left side grows with x, so bisection
+    finds the root.
     """
     written, low, high = checkpoint_seconds / mtbf_seconds, 0.0, 1.0
     for _ in range(60):
@@ -99,7 +100,8 @@ def best_interval(mtbf_seconds: float, checkpoint_seconds: float) -> float:
 
 def published_share(mtbf_seconds: float, recovery_seconds: float, replicas: int) -> float:
     """Return FT-HSDP's effective training time by its published model. In each recovery, all replicas stall
-    for at most ``STALL_S``, and one is missing for the rest of it. With 12 replicas, a failure every 18
-    minutes and a recovery of 10, of which 3 are a stall, that gives (8 + 7 x 11/12) / 18."""
+    for at most ``STALL_S``, and one replica is missing for the remaining time. For example, 12 replicas with
+    a failure every 18 minutes and a 10-minute recovery, 3 minutes of it a stall, give (8 + 7 x 11/12) / 18.
+    """
     stall = min(STALL_S, recovery_seconds)
     return max(0.0, 1.0 - (stall + (recovery_seconds - stall) / replicas) / mtbf_seconds)

@@ -29,8 +29,8 @@ class Part(msgspec.Struct, frozen=True):
 class RestartTime(msgspec.Struct, frozen=True):
     """Holds the durations of the consecutive phases of a replica's restart, without its catch-up.
 
-    A runtime with a warm-up (design 3.5) spends ``first_step`` before it joins, and then its peers do
-    not wait for it; without one, the first step of the returned replica takes that long for all.
+    With a warm-up (design 3.5), the replica spends ``first_step`` before it joins, so its peers do not wait.
+    Without a warm-up, all replicas wait that long for the restarted replica's first step.
     """
 
     allocation: Part
@@ -59,9 +59,9 @@ def draw_restart(
     """Draw the duration of a replica's ``life``-th restart. Equal arguments give equal results.
 
     seconds: the total duration, if it is known; the drawn phases are then scaled to it
-    Only communicator init grows with the replica. Allocation and first step are done by all processes
-    side by side, and the published ranges are those of whole jobs already. Raises ScheduleError
-    for fewer ranks than one.
+    Only communicator init grows with the replica's size. All processes do the allocation and the first step
+    in parallel, and the published ranges for these already cover whole jobs. Raises ScheduleError if
+    ``ranks_per_replica`` is below 1.
     """
     rng = Random(f"faultinject/restart/{seed}/{replica}/{life}")
     drawn = RestartTime(

@@ -24,7 +24,8 @@ MAX_BYTES = 64 * 2**20
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     """Lists the faults of a run. Those due together strike in the listed order (``docs/schedules.md``).
 
-    The optional ``job`` is the shape of the job that it was written for. A run checks against its own shape.
+    The optional ``job`` is the shape of the job that the schedule was written for. A run validates the faults
+    against its own shape instead.
     """
 
     schema: int = SCHEMA

@@ -27,8 +27,8 @@ class Target(NamedTuple):
 
     @property
     def replica(self) -> int | None:
-        """The replica that is hit, or for a link that of its first rank. It is None for the store, a
-        building, or the network between replicas."""
+        """The replica that the fault hits. For a link, it is the replica of the link's first rank. It is None
+        for the store, a building, or the network between replicas."""
         if self.name in IN_ONE_REPLICA:
             return int(self.value[0])
         if self.name == "link":

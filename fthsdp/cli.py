@@ -31,7 +31,7 @@ USE_COMPILED_CORE = ("emulate", "replay", "validate", "sweep")  # others patch o
 
 
 class Command(NamedTuple):
-    """Where a command is, as "module:function", and the line about it in the list of commands."""
+    """Holds the import path of a command, as "module:function", and its line in the list of commands."""
 
     target: str
     help: str
@@ -183,7 +183,8 @@ class Commands(click.Group):
 
 
 def _end_on_full_disk(error: OSError) -> NoReturn:
-    """Report that the disk is full, and exit. The file is named if known; an already open file is not."""
+    """Report that the disk is full, and exit. The message names the file if ``error`` does, which is not the
+    case for a write to a file that is already open."""
     target = error.filename or "its output"
     with contextlib.suppress(OSError):
         click.echo(f"fthsdp: cannot write {target}: {error.strerror}; make room, and run it again", err=True)

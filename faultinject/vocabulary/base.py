@@ -41,12 +41,14 @@ class Fault(
 ):
     """The base class of all faults. It holds the fault's onset (when it is triggered) and its cause.
 
-    at: onset in virtual seconds from the start of the job; or else
-    step, phase: onset when the target's replica (for a fault without one: any replica) first
-        reaches that phase in that step, or in a later step if it is not there in that one; or else
-    point: onset when a rank that the fault hits (for a fault that hits none: any rank) reaches this
-        named point (``faultinject.points``), in ``step`` or later if one is given.
-    cause: the row of the cause table that it was drawn from, for reports. Empty for a fault
+    The onset is given in exactly one of three ways: ``at``, ``step`` with ``phase``, or ``point``.
+
+    at: the time in virtual seconds from the start of the job.
+    step, phase: the fault strikes when its target's replica first reaches ``phase`` in ``step`` or a later
+        step. If the fault targets no replica, any replica triggers it.
+    point: the fault strikes when a rank that it hits reaches this named point (``faultinject.points``), in
+        ``step`` or later if a step is given. If the fault hits no rank, any rank triggers it.
+    cause: the row of the cause table that the fault was drawn from, for reports. It is empty for a fault
         written by hand and for one that only accompanies another.
     """
 

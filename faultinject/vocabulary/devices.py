@@ -27,7 +27,8 @@ class GpuLost(Fault, frozen=True, kw_only=True, tag="gpu_lost"):
 class GpuBroken(Fault, frozen=True, kw_only=True, tag="gpu_broken"):
     """GPUs fail until repaired. Their processes die; the replica takes a spare host, waits or shrinks.
 
-    gpus: their numbers in the replica, where a few ranks stand for a larger one; default: the target's
+    gpus: the numbers of the broken GPUs within the replica; by default, the target's GPUs. Give them when a
+        few emulated ranks stand for a larger replica
     """
 
     ONE_OF: ClassVar[tuple[str, ...]] = ("rank", "host")

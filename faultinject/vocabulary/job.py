@@ -23,12 +23,13 @@ class LauncherKilled(Fault, frozen=True, kw_only=True, tag="launcher_killed"):
 class JobKilled(Fault, frozen=True, kw_only=True, tag="job_killed"):
     """Every process of the job is killed at once, and the job is submitted again.
 
-    folder: what the next submission gets: the ``same`` folder, the folder ``moved`` elsewhere, a new one with
-        ``checkpoints_only``, or a new one that is to ``begin_with`` the old one's checkpoints. The old
-        one is then deleted at the next fault. With ``unmounted`` the volume of the checkpoints appears only
-        after the job has started. With ``url`` a URL is first given as the folder, which must be refused
-    operation: at the point ``checkpoint.save``, the file operation of the step before which the job is
-        killed, counted from 1 in each process. By default it is the first that writes a checkpoint
+    folder: the folder of the next submission. It is the ``same`` one, the old one ``moved`` elsewhere, or a
+        new one with ``checkpoints_only``. With ``begin_with``, a new job starts from the old folder's
+        checkpoints, and the old folder is deleted at the next fault. With ``unmounted``, the checkpoints'
+        volume appears only after the job has started. With ``url``, a URL is first given as the folder, and
+        must be refused
+    operation: at the point ``checkpoint.save``, the job is killed just before this file operation of the
+        step. Each process counts from 1. The default is the first operation that writes a checkpoint
     """
 
     folder: Literal["same", "moved", "checkpoints_only", "begin_with", "unmounted", "url"] = "same"

@@ -18,9 +18,9 @@ WAYS = (*PLACES, "link", "groups")
 class Partition(Fault, frozen=True, kw_only=True, tag="partition"):
     """Messages between different groups are lost for a time. A party that is in no group reaches all.
 
-    With ``link``, the messages between its two ranks are lost instead. With ``building``, those between its
-    replicas and everything outside, including the store. With ``one_way``, only messages sent by the first of
-    two groups, the first rank or the building are lost.
+    With ``link``, the messages between its two ranks are lost instead. With ``building``, that building's
+    replicas are cut off from everything outside it, including the store. With ``one_way``, only messages from
+    the first side are lost: the first of two groups, the link's first rank, or the building.
     """
 
     ONE_OF: ClassVar[tuple[str, ...]] = ("groups", "link", "building")

@@ -72,7 +72,7 @@ class Pause(Fault, frozen=True, kw_only=True, tag="pause"):
 
 
 class ClockSkew(Fault, frozen=True, kw_only=True, tag="clock_skew"):
-    """Clocks and timers run ``rate`` times as fast. No decision may depend on two clocks that agree."""
+    """Clocks and timers run ``rate`` times as fast. No decision may assume that two clocks agree."""
 
     ONE_OF: ClassVar[tuple[str, ...]] = ("rank", "host")
 

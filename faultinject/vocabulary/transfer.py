@@ -44,8 +44,8 @@ class DonorSlow(Fault, frozen=True, kw_only=True, tag="donor_slow"):
 
 
 class CheckpointDamaged(Fault, frozen=True, kw_only=True, tag="checkpoint_damaged"):
-    """A shard of the newest checkpoint is ``torn``, ``truncated`` or ``missing``. Torn: its checksum fails.
-    Without a checkpoint, the next one is damaged."""
+    """A shard of the newest checkpoint is ``torn``, ``truncated`` or ``missing``. A torn shard fails its
+    checksum. If there is no checkpoint yet, the next one is damaged."""
 
     position: int
     damage: Damage = "torn"

@@ -42,7 +42,8 @@ def read_evaluations(trainer: Any) -> int:
     """Load the best result and the callbacks' state from the evaluations before the trainer's step, and
     return how many there are. Later evaluations are ignored: a rollback has discarded their steps.
 
-    Two replicas can evaluate at once, so files are read backwards until one that covers all earlier results.
+    Two replicas can evaluate at once, so the newest file may lack some results. Files are therefore read
+    from newest to oldest, until one includes all earlier results.
     """
     folder = folder_of(trainer)
     steps = sorted(int(file.stem) for file in folder.glob("*.json") if file.stem.isdigit())

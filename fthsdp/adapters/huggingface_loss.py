@@ -4,11 +4,11 @@ In a stock run a process adds up the losses of its microbatches, and processes a
 receives the number of labels in the whole step. A replica cannot know that number, so it extrapolates from
 the current microbatch, and the job's weighted mean corrects the error:
 
-    the loss                             its weight    against stock
-    -----------------------------------  ------------  -----------------------------------------------------
-    is not told the number, or ignores   1             equal
-    is a sum divided by the number       its labels    equal
-    has a part of either kind            its labels    equal if microbatches have equally many labels
+    the loss                             microbatch's weight  update, compared with stock
+    -----------------------------------  -------------------  ----------------------------------------------
+    does not get or use the number       1                    equal
+    is a sum divided by the number       its label count      equal
+    has terms of both kinds              its label count      equal if microbatches have equally many labels
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ class Losses:
             raise ConfigError("training_step does not call self.accelerator.backward(loss): call it")
 
     def _counted(self, inputs: Any) -> tuple[Any, Any]:
-        """Return a microbatch and the number of its labels, or None if the trainer does not count them."""
+        """Return (microbatch, label count). The count is None if the trainer does not count labels."""
         trainer = self._trainer
         with patch.object(trainer.args, "average_tokens_across_devices", False):
             (inputs,), labels = trainer.get_batch_samples(iter([inputs]), 1, trainer.args.device)

@@ -59,8 +59,8 @@ def check_setup(chunks: list[Any], optimizer: Any) -> None:
 
 
 def check_names(chunks: list[Any], optimizer: Any) -> None:
-    """Raise ConfigError if Megatron lacks an attribute that the adapter only sets, or uses only in an update
-    or a recovery. Without this check, the missing attribute would be noticed late or never."""
+    """Raise ConfigError if Megatron lacks an attribute whose absence would be noticed late or never. These
+    are the attributes that the adapter only sets, or uses only in an update or a recovery."""
     needed = [(optimizer, "step_with_ready_grads")]
     for chunk in chunks:
         needed += [(chunk, "start_param_sync")]

@@ -172,7 +172,7 @@ def _check(config: Any) -> None:
 def parse_arguments(arguments: list[str]) -> Any:
     """Start torchtitan's log, and return the configuration that its command line gives.
 
-    That has no flag for CUDA graphs, so they are turned off here.
+    The command line has no flag for CUDA graphs, so they are turned off here.
     """
     init_logger()
     config = ConfigLoader().load(arguments)

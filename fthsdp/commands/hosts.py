@@ -30,7 +30,8 @@ SLOWDOWN = click.Option(
 
 
 def _extended(command: click.Command, rehearse: Callable[..., int], *options: click.Option) -> click.Command:
-    """Return ``command`` with further ``options``. With --mock-gpu it calls ``rehearse`` instead."""
+    """Return a copy of ``command`` with extra ``options``. With --mock-gpu, the copy calls ``rehearse``
+    instead of the command's own callback."""
 
     def run(mock_gpu: str | None, **given: Any) -> Any:
         if mock_gpu:

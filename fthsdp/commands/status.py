@@ -176,6 +176,5 @@ def _table(rows: text.Rows) -> Table:
 
 
 def _cells(*values: object) -> list[Text]:
-    """Return values as literal table cells, so that rich reads no markup and a terminal no escapes in
-    them."""
+    """Return values as literal table cells, so that neither rich markup nor terminal escapes take effect."""
     return [Text(plain(str(value))) for value in values]

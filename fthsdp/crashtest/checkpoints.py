@@ -101,8 +101,8 @@ def exports(records: Sequence[Record], folder: Path) -> set[Path]:
 
 
 def exported_weights(records: Sequence[Record], folder: Path) -> dict[str, Whole | None]:
-    """Return the weights that were last written or renamed to each path, relative to ``folder``. They are
-    None if they cannot be compared, as when only other ranks than the first write them."""
+    """Map each exported file's path, relative to ``folder``, to the weights that were last written or renamed
+    there. The value is None if the weights cannot be compared, as when rank 0 did not write them."""
     found: dict[Path, Whole | None] = {}
     for each in records:
         if isinstance(each, Exported) and each.position:
@@ -154,8 +154,8 @@ class Damage:
 
 
 def _torn(content: bytes, has_checksums: bool) -> bytes:
-    """Invert the second half of a file. If it ``has_checksums``, invert only one byte of one tensor, because
-    more would stop even a reader that verifies nothing."""
+    """Return ``content`` with its second half inverted. If the file ``has_checksums``, invert only one byte
+    of one tensor, because more damage would make even a reader that verifies nothing fail."""
     start = len(content) // 2
     end = len(content)
     if has_checksums and (headers := list(ELEMENTS.finditer(content))):

@@ -32,8 +32,8 @@ Outcomes = dict[Aspect, list[Difference]]  # of the aspects that both steps show
 class Comparison:
     """Compares a run's steps with the ``expected`` ones, which messages refer to as ``name``.
 
-    other_script: the two come from different scripts, which may name and keep their state differently
-    held:         for each aspect, the steps at which it was observed in both and found equal
+    other_script: whether the runs are of different scripts, which may name and keep their state differently
+    held:         for each aspect, the steps at which it was observed in both runs and found equal
     averages:     maps each moving average's path to its parameter; by default found in ``expected``
     measured:     the relative differences that are not zero, by part and name, and by step
     """

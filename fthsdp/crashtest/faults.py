@@ -200,8 +200,8 @@ class Menu:
         """Return the fixed fault cases that run before the random ones, the likeliest to find a bug first.
 
         They kill the job between two saves, after the restore that follows, after the last update, and at
-        each file operation of one save and of the last. A Trainer also gets a torn checkpoint, must
-        let a replica catch up, and goes through its other ``_recoveries``.
+        each file operation of the last save and of one earlier save. A job with a Trainer also gets a torn
+        checkpoint, a crash after which a replica must catch up, and the cases of ``_recoveries``.
         """
         cases: list[Case] = []
         if "job_killed" in self.kinds and self._saves:
