@@ -271,9 +271,9 @@ DERIVED = (
 class PlannedJob(Section, frozen=True, kw_only=True):
     """A job file, and what was derived from it.
 
-    recorded, read:  the failures of ``failures.trace``, and how that log was read
-    sources:         the source of each figure that is no default, by a path such as "model.step_seconds"
-    burst_at:        in the run of a burst, the second of the job's failures at which that run begins
+    recorded, read:  the failures in the log ``failures.trace``, and how that log was read
+    sources:         where each non-default value comes from, keyed by a path such as "model.step_seconds"
+    burst_at:        for a run that emulates a burst, its start time in seconds on the job's failure timeline
     """
 
     name: str = ""

@@ -65,7 +65,8 @@ def kind_of(key: str) -> Kind:
 
 
 def full_name(key: str, keys: Iterable[str]) -> str:
-    """Return the one of ``keys`` that is ``key`` plus a unit, as "mtbf_minutes" is for "mtbf", or ""."""
+    """Return the name in ``keys`` that consists of ``key`` and a unit suffix, or "" if there is none. For
+    example, "mtbf" gives "mtbf_minutes"."""
     return next((name for name in keys for ending in _BY_ENDING if name == key + ending), "")
 
 

@@ -41,7 +41,7 @@ def failure_share(job: PlannedJob) -> float:
 
 
 def repair_times(events: Iterable[Event]) -> list[float]:
-    """Return the seconds of the repairs that the log has timed."""
+    """Return the duration in seconds of each repair for which the log gives one."""
     return [event.repair_seconds for event in events if event.repair_seconds]
 
 

@@ -67,7 +67,8 @@ def rendered(
 ) -> str:
     """Render the template ``name`` as a self-contained page.
 
-    summary: embedded as JSON; charts: by the id of the element that each is drawn in
+    summary: is embedded in the page as JSON
+    charts:  maps the id of an HTML element to the chart that is drawn in it
     """
     import jinja2
     from plotly.offline import get_plotlyjs
@@ -99,7 +100,7 @@ def _gap(seconds: float) -> str:
 
 
 def _spared(history: History) -> float:
-    """Return the share of the failures that took no replica away, such as a link that flaps."""
+    """Return the share of failures that took no replica down, such as flapping links."""
     downs = sum(span.state == DOWN for span in history.spans)
     return max(0.0, 1 - downs / len(history.strikes)) if history.strikes else 0.0
 

@@ -31,12 +31,12 @@ def stalled_share(lost: Mapping[str, float]) -> float:
 
 
 class SeedResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of one seed. Shares are of its virtual time and add up to 1 with ``effective``.
+    """The result of one seed. ``effective`` and ``lost`` are shares of its virtual time, and add up to 1.
 
-    lost:       share of each phase of a stall (docs/emulate.md), and of replicas that were away
+    lost:       the share lost to each phase of a stall (docs/emulate.md), and to absent replicas
     checked:    invariant -> [times checked, times violated]
-    failures:   what is wrong with the run, a line each; none: all well
-    trace_hash: equal for equal settings and faults, on every machine
+    failures:   one line for each problem found in the run; empty if there is none
+    trace_hash: a hash of the run's log. Equal settings and faults give the same hash on every machine
     """
 
     seed: int
@@ -73,8 +73,8 @@ class ProgressFile(Progress):
 def run_seed(job: PlannedJob, seed: int, keep: Path | None = None, noted: Path | None = None) -> SeedResult:
     """Emulate ``seed`` of ``job`` and check its log.
 
-    keep:   folder for what the run leaves behind (docs/emulate.md); None: nothing is kept
-    noted:  file for the number of steps committed so far
+    keep:   the folder for the run's output files (docs/emulate.md), or None to discard them
+    noted:  a progress file, to which the run writes the number of steps committed so far
     Raises ConfigError.
     """
     with tempfile.TemporaryDirectory(prefix="fthsdp-") as scratch:

@@ -38,8 +38,8 @@ class Burst(msgspec.Struct, frozen=True):
 
 
 class Survey(msgspec.Struct, frozen=True, kw_only=True):
-    """Summarises the job's failures over ``seconds``. If the logged cluster is larger than the job, the
-    counts are those of the worst part that the job could occupy.
+    """Summarises the job's failures over a period of ``seconds``. If the logged cluster is larger than the
+    job, the counts assume that the job runs on the worst part of that cluster.
 
     outages:  how often all replicas were down at once, so that the job went back to a checkpoint
     worst:    the bursts that took most replicas down, the most sudden first
@@ -137,7 +137,7 @@ def _surveyed(
 
 
 def _bursts(downs: Iterable[_Down]) -> Iterator[Burst]:
-    """Yield a ``Burst`` of all replicas that are down, whenever a failure takes one more replica down."""
+    """Each time a failure takes another replica down, yield a ``Burst`` of the replicas that are down."""
     down_since: dict[int, tuple[float, float]] = {}  # For each replica: when it failed, and when it is back.
     for down in downs:
         down_since = {replica: span for replica, span in down_since.items() if span[1] > down.at}
@@ -151,8 +151,8 @@ def _bursts(downs: Iterable[_Down]) -> Iterator[Burst]:
 def _hosts_out(downs: Iterable[_Down]) -> tuple[int, float]:
     """Return the largest number of hosts in repair at once, and the total host-seconds of repair.
 
-    A host of the log that fails again during its repair needs no second spare. Nor does a host that fails at
-    a place in the job which is still vacant after another failure.
+    A logged host that fails again during its repair needs no second spare. A failure also needs no spare if
+    it maps to a host slot of the job that is still vacant after an earlier failure.
     """
     back_at: dict[tuple[int, tuple[int, int]], float] = {}
     empty_until: dict[tuple[int, int], tuple[float, int]] = {}  # with the logged host that has left it

@@ -133,9 +133,10 @@ class Plan:
 
 
 def _best(axes: Sequence[str], points: Sequence[Point]) -> dict[str, Any] | None:
-    """Return the settings with the most training time, averaged over the varied ``failures`` settings.
+    """Return the settings with the highest effective training time, or None if no settings qualify.
 
-    Under each ``failures`` setting they must pass all checks, except possibly that of the training time.
+    If ``failures`` settings are swept too, the training time is averaged over their values. To qualify,
+    settings must pass every check under each of those values, except the check of the training time.
     """
     chosen = [number for number, place in enumerate(axes) if not place.startswith("failures.")]
     groups: dict[tuple[Any, ...], list[Answer]] = {}

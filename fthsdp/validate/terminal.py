@@ -34,9 +34,9 @@ LONGEST_DAYS = 36_500  # A plan that takes longer gets no end date.
 
 
 class ProgressBar:
-    """Shows progress on standard error while it is entered: as a bar on a terminal, else as rare lines.
+    """A context manager that shows progress on standard error: a bar on a terminal, else occasional lines.
 
-    total: steps that all runs will commit
+    total: the number of steps that all runs together will commit
     """
 
     def __init__(self, total: int, quiet: bool = False, stream: TextIO | None = None) -> None:

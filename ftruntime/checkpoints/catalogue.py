@@ -91,11 +91,11 @@ class Manifest(msgspec.Struct, frozen=True):
 
 class Seal(Manifest, frozen=True, forbid_unknown_fields=True):
     """The content of ``recorded.json``, which is written last and marks a checkpoint as valid. It holds
-    everything that a job reads to continue, or else a checksum of it.
+    everything that a job reads to resume, either directly or as a checksum.
 
-    name:      under which the checkpoint was written, which tells it from a copy
+    name:      the name under which the checkpoint was written. It distinguishes the original from a copy
     job:       the id of the job that wrote it
-    files:     the checksum of rank 0's checksum file, which names the same checkpoint as those of all ranks
+    files:     the hash of rank 0's checksum file. All ranks' checksum files must name the same checkpoint
     settings:  the description of its run (``runs.Run``), if there is one
     skips:     the samples that the job had been told to skip
     """
@@ -213,7 +213,7 @@ def read_into(buffers: Sequence[memoryview], path: Path, start: int) -> int:
 
 
 def with_checksum(value: object) -> bytes:
-    """Return ``value`` as a JSON object whose last key holds the checksum of all that stands before it."""
+    """Encode ``value`` as a JSON object, and add a last key with the checksum of the preceding bytes."""
     content = msgspec.json.encode(value)[:-1]
     return content + _CHECKSUM_KEY + checksum_of(content).encode() + b'"}'
 
@@ -301,9 +301,11 @@ def files_of(path: Path) -> Path:
 
 
 def recorded(path: Path) -> list[Path]:
-    """Return ``path`` if it is a checkpoint marked as valid, or else all such checkpoints up to two levels
-    below it that no operator has withdrawn. Copied or renamed checkpoints are returned only if there are no
-    others. Raises OSError."""
+    """Return the checkpoints at or below ``path`` that are marked as valid. Raises OSError.
+
+    If ``path`` is such a checkpoint, only it is returned. Otherwise two levels below it are searched, and
+    withdrawn checkpoints are left out. Copied or renamed checkpoints count only if there are no originals.
+    """
     if (path / RECORDED).exists():
         return [path]
     sealed = [one for one in below(path, 2) if holds(one, RECORDED)]
@@ -392,8 +394,8 @@ def whole(path: Path) -> bool:
 
 
 def damage(path: Path, hashed_bytes: float = math.inf) -> str:
-    """Read the checkpoint at ``path``, and return what is wrong with it, or "" if nothing is. After
-    ``hashed_bytes``, files only have to exist."""
+    """Read the checkpoint at ``path``, and return what is wrong with it, or "" if nothing is. Checksums are
+    verified for at most ``hashed_bytes`` bytes. The remaining files only have to exist."""
     try:
         if (path / RECORDED).exists():
             manifest(path)
@@ -446,7 +448,7 @@ def _torch_damage(folder: Path, sizes: dict[str, int], hashed_bytes: float) -> s
 
 
 def write_shard(path: Path, state: memoryview) -> None:
-    """Write one rank's raw ``state`` to ``path``, behind its format and its checksum. Raises OSError."""
+    """Write one rank's raw ``state`` to ``path``, after a format and checksum header. Raises OSError."""
     durable(path, SHARD + b"%d" % SHARD_FORMAT + hashlib.blake2b(state, digest_size=16).digest(), state)
 
 
@@ -511,7 +513,7 @@ def _hasher(like: str) -> tuple[str, Any]:
 
 
 def checksum(file: Path, like: str = FAST) -> str:
-    """Return the checksum of a file's content, of the same kind as ``like``. Raises OSError."""
+    """Return a file's checksum, computed by the same algorithm as the checksum ``like``. Raises OSError."""
     prefix, hasher = _hasher(like)
     size = file.stat().st_size
     buffer = memoryview(bytearray(min(size, READ_BYTES)))

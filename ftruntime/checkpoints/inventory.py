@@ -51,9 +51,12 @@ _PASSING_VARIABLE: Final = re.compile(
 
 
 class JobHome(msgspec.Struct, frozen=True):
-    """Where a job was last launched, and where its checkpoints are. It is stored as ``job-ID.json`` in a
-    place that jobs may share. ``command`` and the values of the ``variables`` that its script reads are only
-    checksums, because they may hold secrets."""
+    """Records where a job was last launched, and where its checkpoints are. It is stored as ``job-ID.json``
+    in the checkpoint location, which jobs may share.
+
+    ``variables`` are the environment variables that the script reads. Their values and ``command`` are stored
+    only as checksums, because they may hold secrets.
+    """
 
     host: str
     folder: str
@@ -94,9 +97,9 @@ def checkpoints_of(folder: Path) -> Path:
 def choose_checkpoints(folder: Path, given: str, command: Sequence[str] = ()) -> Path:
     """Return where the run in ``folder`` stores checkpoints: ``given``, or else the location used so far.
 
-    Unless that is the default place in ``folder`` or a volume that is not mounted, it saves a tiny checkpoint
-    there first, so that wrong credentials stop the launch and not the first save. Raises ConfigError and
-    OSError.
+    A tiny test checkpoint is saved there first, so that wrong credentials stop the launch and not the first
+    save. The test is skipped for the default location in ``folder``, and for a volume that is not mounted.
+    Raises ConfigError and OSError.
     """
     place = location(given).resolve() if given else checkpoints_of(folder)
     here = _home(folder, place, command)
@@ -230,9 +233,11 @@ def _uses(folder: Path, place: Path) -> bool:
 
 
 def _claim_place(folder: Path, place: Path) -> None:
-    """Write the path of ``folder`` into a file there, so that copies of it can be detected. Raises
-    ConfigError if ``folder`` is a copy and the original also keeps its checkpoints at ``place``, because each
-    job would delete those of the other."""
+    """Record the path of ``folder`` in a file inside it, so that a copy of the folder can be detected.
+
+    Raises ConfigError if ``folder`` is a copy and the original also keeps its checkpoints at ``place``,
+    because each job would delete the other's checkpoints.
+    """
     original = Path(read_note(folder / OWNER, str) or folder)
     if original.exists() and not original.samefile(folder) and checkpoints_of(original) == place:
         raise ConfigError(

@@ -97,8 +97,11 @@ class ObjectPath:
         return self._with_client(lambda client: request(lambda: act(client), size_bytes))
 
     def _get(self, act: Callable[[Any], T], size_bytes: int = 0) -> T:
-        """Run ``act`` on the file system, for an object that may be missing. S3 answers "access denied" for a
-        missing object unless the user may list the whole bucket, so its prefix is then listed to find out."""
+        """Run ``act`` on the file system, for an object that may be missing.
+
+        S3 answers "access denied" for a missing object unless the user may list the whole bucket. After that
+        answer, the object's prefix is listed to find out whether the object exists.
+        """
 
         def get(client: Any) -> T:
             try:
@@ -213,7 +216,7 @@ def is_url(text: object) -> bool:
 def location(text: object) -> Path:
     """Return the folder or the object store's prefix that ``text`` names. Raises ConfigError.
 
-    An ``ObjectPath`` is returned under the type of a path, which is how all callers use it.
+    For an object store, the result is an ``ObjectPath`` cast to ``Path``, since all callers use it as one.
     """
     match = _URL.fullmatch(str(text))
     if match is None:

@@ -58,11 +58,11 @@ class Run(msgspec.Struct, frozen=True):
     script:      the script's other settings, such as learning rates, as text by name. It is None for a
                  run of a release that did not record this
     number:      how many runs came before this one in the same folder
-    began_with:  the name of the other job's checkpoint with which the job's first run began, if any
-    model:       release 0.2's digest of the state's names, shapes and types; now ``program`` has them
+    began_with:  if the job started from another job's checkpoint, the name of that checkpoint
+    model:       release 0.2's digest of the state's names, shapes and types; ``program`` replaces it
     feed:        the constants that divide the data up (``FeedState``). With these and ``program``, a
                  process can join the run without reading its initial state
-    job_id:      tells the job from others in the same folder; "" for a run of a release that had no ids
+    job_id:      distinguishes jobs that share a folder; "" for a run of a release that had no ids
     program:     the code, data, tensors and initial weights; None for a run of a release that did not
                  record them
     key:         names the job's other files, such as bookmarks. Unlike the id, it outlasts the launcher's
@@ -159,8 +159,8 @@ def read_skips(folder: Path) -> tuple[SampleRange, ...]:
 
 
 def origin_at(step: int, ledger: Ledger, skips: Iterable[SampleRange]) -> Origin:
-    """Return the starting point of a run at ``step`` and ``ledger``. Of ``skips``, the samples that an
-    operator has told the job to skip, it keeps those that the ledger has not passed."""
+    """Return the starting point of a run at ``step`` and ``ledger``. ``skips`` are the samples that an
+    operator has told the job to skip. The result keeps only the skips that the ledger has not yet passed."""
     return Origin(step, ledger, ahead(ledger, merged(skips)))
 
 
@@ -190,9 +190,9 @@ def last_saved(checkpoints: Path, others: Collection[str] = ()) -> Path | None:
     of the jobs with the ids ``others``, which share the folder, are ignored.
 
     The result is the newest checkpoint, intact or not, of the latest run that has recorded any. A run's
-    initial state counts too if an operator has told that run to skip samples. Otherwise the run may never
-    have begun (!), so its initial state is a last resort, and only if it came from a checkpoint. Raises
-    BadCheckpoint.
+    initial state counts as a checkpoint if an operator has told that run to skip samples. Any other run may
+    never have begun (!), so its initial state is only a last resort, and must itself come from a checkpoint.
+    Returns None if nothing qualifies. Raises BadCheckpoint.
     """
 
     def own(paths: Iterable[Path]) -> list[Path]:

@@ -24,8 +24,8 @@ class StatefulLoader:
     Each round: ``read`` the ranges of the plan, ``speculate`` on the next, and ``follow`` the
     ledger of the state once the round is decided. A closed round needs no call at all.
 
-    max_ahead:  the most samples kept that no plan has asked for yet; 0 turns reading ahead off
-    executor:   where to read ahead; None reads within ``speculate``. It is not shut down here.
+    max_ahead:  the maximum number of prefetched samples; 0 turns prefetching off
+    executor:   runs the prefetching, and is not shut down here. With None, prefetching is synchronous
     """
 
     def __init__(
