@@ -124,7 +124,7 @@ class Origin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Holds the protocol's settings for a job. All members must have the same values (``digest``), except for
-    the settings in ``ADVISORY``. Of those, only ``compare_every`` must be equal, which is not checked.
+    the settings in ``ADVISORY``. Of those, ``compare_every`` must be equal too: a Trainer takes the job's.
 
     replicas:            the number of replicas
     ranks_per_replica:   the number of ranks in each replica

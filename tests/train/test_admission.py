@@ -106,3 +106,13 @@ def test_a_script_that_disagrees_with_itself_is_told_once_and_then_held_to_its_f
         assert job.said().count("computes other gradients each time") == 1
         off = Difference("the proof is off", "settings.json", "{", '{"config": {"prove": false}, ')
         assert job.restart(off) == ""
+
+
+def test_a_replica_that_returns_with_another_compare_every_takes_the_jobs_value(tmp_path):
+    """With its own value it would wait for checksums that no peer sends, and accuse the peers."""
+    with closing(Job(tmp_path, 2, 1)) as job:
+        job.wait(lambda: "@step 3 2" in job.said())
+        every_step = Difference("compares", "settings.json", "{", '{"config": {"compare_every": 1}, ')
+        assert job.restart(every_step) == ""
+        assert "replica 1 does not change compare_every from 100 to 1" in job.said()
+        assert "no checksums" not in job.said()

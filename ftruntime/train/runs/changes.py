@@ -5,7 +5,7 @@ A *run* is a stretch of a job in which no STATE setting changes. A new run start
 kind     examples                                while the job runs           when it starts again
 -------  --------------------------------------  ---------------------------  ----------------------
 OWN      stragglers, served_rounds               the process keeps its value  the run continues
-SHARED   timeouts, save_every, checkpoints_kept  it takes the job's value     the run continues
+SHARED   timeouts, save_every, compare_every     it takes the job's value     the run continues
 UPDATE   max_norm, the function ``lr``           it is refused                the run continues
 STATE    replicas, layout, the optimizer's rate  it is refused                a new run begins
 """
@@ -23,7 +23,7 @@ from ftruntime.protocol.description import ARGUMENTS, FOLLOWING, LAYOUT
 
 from .script_settings import FACTOR, RATE_AT, shown
 
-SHARED_SETTINGS: Final = ("timeouts", "checkpoint_every", "checkpoints_kept")
+SHARED_SETTINGS: Final = ("timeouts", "checkpoint_every", "checkpoints_kept", "compare_every")
 # The data and the state decide these, after the comparison.
 DERIVED: Final = (
     "initial_digest",
@@ -93,9 +93,9 @@ def _script_kind(name: str) -> Kind:
 
 
 def _config_kind(name: str) -> Kind:
-    if name in ADVISORY:
-        return Kind.OWN
-    return Kind.SHARED if name.partition(".")[0] in SHARED_SETTINGS else Kind.STATE
+    if name.partition(".")[0] in SHARED_SETTINGS:
+        return Kind.SHARED
+    return Kind.OWN if name in ADVISORY else Kind.STATE
 
 
 def _flattened(table: msgspec.Struct, prefix: str = "") -> Iterator[tuple[str, Any]]:
