@@ -23,6 +23,10 @@ follow_imports = silent
 [mypy-faker.*,hypothesis.*,numpy.*,rich.*,torch.*]
 follow_imports = skip
 """
+COMPILER_FLAGS = [
+    "-ffp-contract=off",  # a fused multiply-add would round differently from Python
+    "-Wno-misleading-indentation",  # for this warning, GCC spends minutes rereading the generated source
+]
 
 
 def build(folder: Path, opt_level: str = "3") -> None:
@@ -49,8 +53,8 @@ def build(folder: Path, opt_level: str = "3") -> None:
             target_dir=f"{temporary}/c",
             group_name=LIBRARY,
         )
-        for extension in extensions:  # a fused multiply-add would round differently from Python
-            extension.extra_compile_args.append("-ffp-contract=off")
+        for extension in extensions:
+            extension.extra_compile_args += COMPILER_FLAGS
         command = build_ext(Distribution({"name": "fthsdp", "ext_modules": extensions}))
         command.build_lib, command.build_temp = str(folder), f"{temporary}/objects"
         command.ensure_finalized()
