@@ -22,37 +22,6 @@ LOG_LINE = BY_TITLE["a new log line"]
 
 
 @pytest.fixture(scope="module")
-def job(tmp_path_factory):
-    with closing(Job(tmp_path_factory.mktemp("job"))) as started:
-        started.wait(lambda: "@step 3 2" in started.said())
-        yield started
-
-
-@pytest.mark.parametrize(
-    "title",
-    [
-        "a new log line",
-        "a hook of the update",
-        "only the backward pass",
-        "the placement of shards",
-        "the token file, at the same size",
-        "a host that computes at random",
-        "noise in the last bits",
-    ],
-)
-def test_a_returning_replica_is_refused_with_the_cause_or_else_admitted(job, title):
-    difference = BY_TITLE[title]
-    since = len(job.said())
-    refusal = job.restart(difference)
-    assert difference.named in refusal and bool(refusal) == bool(difference.named), job.said(since)
-    assert "@discarded 0" not in job.said(since), "the survivor computes nothing more"
-    if (
-        difference.file == "host-1" and not refusal
-    ):  # at each of two ranks: two microbatches to warm up, and one as the proof
-        assert job.said(since).count("@discarded 1") == 2 * 3
-
-
-@pytest.fixture(scope="module")
 def forked(tmp_path_factory):
     """The folder of the jobs of ``admission_jobs.py``, which one process runs to import torch only once."""
     folder = tmp_path_factory.mktemp("forked")
@@ -116,3 +85,35 @@ def test_a_replica_that_returns_with_another_compare_every_takes_the_jobs_value(
         assert job.restart(every_step) == ""
         assert "replica 1 does not change compare_every from 100 to 1" in job.said()
         assert "no checksums" not in job.said()
+
+
+@pytest.fixture(scope="module")
+def job(tmp_path_factory):
+    """It trains until this file ends and would slow any other test, so its own tests come last."""
+    with closing(Job(tmp_path_factory.mktemp("job"))) as started:
+        started.wait(lambda: "@step 3 2" in started.said())
+        yield started
+
+
+@pytest.mark.parametrize(
+    "title",
+    [
+        "a new log line",
+        "a hook of the update",
+        "only the backward pass",
+        "the placement of shards",
+        "the token file, at the same size",
+        "a host that computes at random",
+        "noise in the last bits",
+    ],
+)
+def test_a_returning_replica_is_refused_with_the_cause_or_else_admitted(job, title):
+    difference = BY_TITLE[title]
+    since = len(job.said())
+    refusal = job.restart(difference)
+    assert difference.named in refusal and bool(refusal) == bool(difference.named), job.said(since)
+    assert "@discarded 0" not in job.said(since), "the survivor computes nothing more"
+    if (
+        difference.file == "host-1" and not refusal
+    ):  # at each of two ranks: two microbatches to warm up, and one as the proof
+        assert job.said(since).count("@discarded 1") == 2 * 3
