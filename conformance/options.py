@@ -1,7 +1,7 @@
 """The pytest options of the conformance suites (docs/backends.md).
 
-A project may have an option of the same name, such as ``--backend``. The name then belongs to the project,
-so the suites keep their values under keys of their own.
+A user's project may define a pytest option of the same name, such as ``--backend``. The project's option then
+wins. The suites store their values under keys of their own, so that they never read the project's value.
 """
 
 from __future__ import annotations

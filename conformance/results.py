@@ -115,8 +115,12 @@ def _by_name(results: Results) -> dict[str, list[Check]]:
 def _pairs(
     ones: list[Check], others: list[Check], suites: dict[str, str]
 ) -> Iterator[tuple[Check | None, Check | None]]:
-    """Pair up one test's results from two reports: by full test name, else by back end, class name or suite.
-    A result with several matches is paired with each, and one without any is paired with None."""
+    """Pair up the results that two reports have for one test, so that they can be compared.
+
+    Results are matched by full test name first. Those that remain are matched by back end, then by class
+    name, then by suite. A result with several matches is paired with each, and one without any is paired with
+    None.
+    """
     keys: tuple[Callable[[Check], object], ...] = (
         lambda check: check.test,
         lambda check: check.backend,

@@ -235,8 +235,11 @@ class Emulation:
         return positions | self._injector.careful
 
     def tie(self) -> float:
-        """Return the latest virtual time to which one ring may be simulated ahead of the others. It is
-        infinite unless a fault is scheduled for the commit vote, which a leader could then trigger."""
+        """Return the latest virtual time to which one ring may be simulated ahead of the others.
+
+        Normally there is no limit. But if a fault is scheduled for the commit vote, a leader may trigger that
+        fault at its next event. The other rings must then not run past the time at which the fault would hit.
+        """
         waits = self.hub is not None and self.hub.agenda.waits_for(Phase.VOTE)
         return self.lanes[0].next_time + COMMAND_S if waits else math.inf
 
@@ -307,8 +310,12 @@ class Emulation:
         }
 
     def _stated(self, t: Timeouts) -> dict[str, float]:
-        """Return two limits for the log checker: how long a hung replica may survive, and how long a
-        fault-free step may take. They hold only in virtual time, since a real machine may stall."""
+        """Return two time limits for the log checker, which hold only in virtual time: a real machine may
+        stall.
+
+        ``hang_bound_s`` is how long a hung replica may survive. ``calm_bound_s`` is how much longer than
+        twice the usual time a step without faults may take.
+        """
         return {"hang_bound_s": 2 * (t.lease + LOOKS_EVERY_S) + t.round, "calm_bound_s": 3 * t.chunk}
 
     # -- faults ------------------------------------------------------------------------------------
@@ -362,8 +369,11 @@ class Emulation:
             self.crossing.report(report, now)
 
     def due(self, time: float, message: Command | Report) -> None:
-        """Schedule a message between the job's coordinator and its hosts for ``time``. A launcher acts on the
-        first exit report from a replica, so simultaneous reports are sorted by sender across all workers."""
+        """Schedule a message between the job's coordinator and its hosts for ``time``.
+
+        A launcher acts on the first exit report from a replica. Simultaneous reports are therefore sorted by
+        sender across all workers, so that the same report always comes first.
+        """
         if isinstance(message, Died | Left):
             self.kernel.afar(time, (message.life[0], message.position, message.life[1]), self.hear, message)
         else:

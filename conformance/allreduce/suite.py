@@ -191,8 +191,11 @@ class AllReduceConformance(Conformance):
 
     @pytest.mark.randomised
     def test_g6_members_come_and_go(self, ring: Ring, join: Join) -> None:
-        """Check all-reduces among random subsets of the members. Back ends are costly, so Hypothesis examples
-        share them until an example fails. Each later one gets new back ends, so its history is complete."""
+        """Check all-reduces among random subsets of the members.
+
+        Back ends are costly to create, so Hypothesis examples share them until an example fails. From then on
+        each example gets new back ends, so that the reported history has every call that led to the failure.
+        """
         numbers = st.lists(st.integers(0, self.members - 1), min_size=1, unique=True)
         sound = [ring]
 

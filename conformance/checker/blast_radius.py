@@ -7,15 +7,16 @@ most the stall time that the run's settings allow.
 - An injected fault must explain every crash; any other crash is a bug of the runtime. A crash ends its
   replica's life: a replica does not run on with a rank missing.
 - A replica with a rank that hangs is ended within ``hang_bound_s`` (``hangs.py``).
-- An undisturbed step takes at most twice the usual time plus ``calm_bound_s``. So a returning replica costs
-  the others at most one attempt, when a plan wrongly presumes that it holds the state.
+- An undisturbed step takes at most twice the usual time plus ``calm_bound_s``. A plan may wrongly presume
+  that a returning replica holds the state, but that mistake may cost the others only one attempt.
 - A healthy contributor soon starts computing or votes no. The others must not have to wait for a timeout.
 - While enough replicas are healthy and hold the newest state, a disturbance costs a step only a few attempts,
   because unreachable replicas are left out.
-- The time between two commits is at most the usual time (the median of undisturbed steps) plus the stated
-  stall for each disturbance in between. A disturbance is a crash, the start or end of a fault or, if there is
-  none of these, a fault that is still active. This holds only while enough replicas are healthy and there is
-  no rollback: the time that a job loses with too few replicas is not the cost of one fault.
+- The time between two commits is at most the usual time (the median of undisturbed steps) plus
+  ``stall_bound_s`` for each disturbance in between. A disturbance is a crash, or the start or end of a fault.
+  If there was none, a fault that is still active counts as one. The bound holds only while enough replicas
+  are healthy and there is no rollback: the time that a job loses with too few replicas is not the cost of one
+  fault.
 """
 
 from __future__ import annotations

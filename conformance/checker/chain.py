@@ -12,8 +12,12 @@ KNOWN_WINDOW = 65_536  # lineages that are remembered as having been committed o
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """Describes one committed step. ``by`` is the replica that committed it, and ``next`` is its successor in
-    the ring (None if unknown). ``next`` had acknowledged all chunks when ``by`` voted (design 3.3)."""
+    """Describes one committed step.
+
+    ``by`` is the replica that committed the step, and ``next`` is that replica's successor in the ring (None
+    if unknown). Both had the complete sums at the commit, because ``by`` voted only after ``next`` had
+    acknowledged all chunks (design 3.3).
+    """
 
     step: int
     lineage: str

@@ -1,10 +1,10 @@
 """Invariant 7, convergence: after the last fault all live replicas reach one lineage within a bound.
 
-There must be one lineage that all ranks of each replica have held since the last fault. They need not hold it
-at the same instant, since a training job never stands still. A replica counts if the run reports it as
-healthy at the end, or if it has finished the job. A lineage from before the last fault counts only if the job
-has not moved since and all still hold it at the end. A run that has not converged, but ends before the bound
-has passed, gets no verdict.
+A replica counts as live if the run reports it as healthy at the end, or if it has finished the job. All ranks
+of these replicas must hold the same lineage at some time after the last fault. They need not hold it at the
+same instant, since a training job never stands still. A lineage from before the last fault counts only if the
+job has not moved since, and all these replicas still hold it at the end. A run that has not converged, but
+ends before the bound has passed, gets no verdict.
 """
 
 from __future__ import annotations

@@ -3,14 +3,17 @@
 At each rollback, the check looks for a running replica that still holds a discarded step. It judges by the
 ranks' log entries, not by the replicas' records. A replica holds a step if all its ranks have that step's
 state. The committing replica and the next one in the ring hold the step even before they apply it, because
-both have all summed gradients when the former votes (design 3.3). A replica is ignored if a fault has
-affected it or the store since ``stall_bound_s`` before the recovery began. A replica that cannot reach the
-store is rightly presumed lost.
+both have all summed gradients when the committing replica votes (design 3.3).
 
-A rollback must also follow a head with the status "recovering", use a true record of every reachable live
-replica, go to the newest state in those records, and list the steps that it discards. If a crash causes no
-rollback, the next commit must extend the whole chain. A rollback that an operator requested may discard any
-step, but must list those steps too, and must not be written by a replica.
+A replica that cannot reach the store is rightly presumed lost. So the check ignores a replica if a fault has
+affected it or the store during the recovery, or in the ``stall_bound_s`` seconds before.
+
+- A rollback must follow a head with the status "recovering", and list the steps that it discards.
+- A rollback must use the record of every reachable live replica, and go to the newest state in those records.
+  Each record must name the state that the replica's ranks really hold.
+- A rollback that an operator requested may discard any step. It must still list those steps, and must not be
+  written by a replica.
+- If a crash causes no rollback, the next commit must extend the whole chain.
 """
 
 from __future__ import annotations

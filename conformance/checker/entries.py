@@ -204,8 +204,8 @@ class Fenced(_Entry, frozen=True, array_like=True, tag="fenced", forbid_unknown_
 class Computed(_Entry, frozen=True, array_like=True, tag="computed", forbid_unknown_fields=True):
     """Logs that a rank has computed gradients, with the state and the samples that it used.
 
-    When a step with a constant batch is retried, ``ranges`` may be only the last of the planned ranges.
-    ``grads`` then includes the gradients of the earlier ranges, which the rank has kept.
+    When a step with a constant batch is retried, the rank may keep its gradients and compute only the
+    additional samples. ``ranges`` then lists only those samples, but ``grads`` includes the kept gradients.
     """
 
     replica: int

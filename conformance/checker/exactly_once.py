@@ -125,7 +125,10 @@ class ExactlyOnce(Invariant):
         return i
 
     def _tokens(self, ranges: list[list[int]], digest: int) -> int:
-        """Return the first digest logged for these sample ranges in any round; store ``digest`` if none."""
+        """Return the digest of the tokens that were first read for ``ranges``, which later reads must match.
+
+        On the first read, remember and return ``digest``. At most ``READ_WINDOW`` digests are kept.
+        """
         key = str(ranges)
         if len(self._read) >= READ_WINDOW:
             del self._read[next(iter(self._read))]

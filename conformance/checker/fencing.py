@@ -1,7 +1,7 @@
 """Invariant 9, fencing: an incarnation of a replica has no effect once a later one has registered.
 
-Once the head has accepted (replica, k), an earlier life (replica, j < k) changes no head, and no new plan
-lists it as a contributor or a catcher. Incarnations only grow. The member that makes a commit is a
+Once the head has accepted a new life of a replica, the earlier lives of that replica change no head. No new
+plan lists them as contributors or catchers. Incarnations only grow. The member that makes a commit is a
 contributor of the committed plan. The store refuses a write only to a life that has a successor; that life
 then exits, is not restarted, and logs nothing more. A round that was planned before the successor registered
 may still commit with the old life's gradients in its sum, because they belong to that plan.

@@ -1,8 +1,9 @@
 """Checks that a replica with a hanging rank is ended in time, so that it can restart.
 
-The clock starts when the rank stops. That may be long after the fault, since a rank that is to hang in an
-all-reduce runs on until its next one. The clock restarts at each fault and each heal, because the bound is
-for one disturbance. It also restarts while the job cannot act, for lack of healthy replicas or of its store.
+A clock measures the wait, which must not exceed ``hang_bound_s``. The clock starts when the rank stops. That
+may be long after the fault, since a rank that is to hang in an all-reduce runs on until its next one. The
+clock restarts at each fault and each heal, because the bound is for one disturbance. It also restarts while
+the job cannot act, for lack of healthy replicas or of its store.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Invariant 8, progress: with enough replicas healthy and the store reachable, steps are committed.
 
-The clock runs while at least ``min_replicas`` replicas are up and untouched by a fault, and no fault affects
-the store. It restarts when that condition becomes true, at each commit, and at each fault and each heal,
-since the bound is for one disturbance. A replica's own crashes and restarts do not restart the clock: the
-others must make progress even if one replica keeps crashing.
+A clock measures how long the job goes without a commit, which must not exceed ``progress_bound_s``. The clock
+runs while at least ``min_replicas`` replicas are up and untouched by a fault, and no fault affects the store.
+It restarts when that condition becomes true, at each commit, and at each fault and each heal, since the bound
+is for one disturbance. A replica's own crashes and restarts do not restart the clock: the others must make
+progress even if one replica keeps crashing.
 """
 
 from __future__ import annotations

@@ -2,10 +2,13 @@
 
 Counters are compared only at quiet moments: for several commits all replicas have contributed, none has been
 catching up, and no fault was active. The quiet moments between two disturbances (fault, crash, start or exit)
-form an epoch. The check uses a replica's *smallest* value in each epoch, since normal use varies and a leak
-stays. This value must not exceed the *largest* value of any replica in the first epoch. Even below that
-limit, it must not grow in four consecutive epochs of one life. Counters named ``..._bytes`` are measurements,
-and get a tolerance of 10 %.
+form a *period*, which the comments below call an epoch. The check uses a replica's *smallest* value in each
+period, since normal use varies and a leak stays.
+
+- That value must not exceed the *largest* value of any replica in the first period. Counters named
+  ``..._bytes`` are measurements, and get a tolerance of 10 %.
+- Even below that limit, the value must not grow in four consecutive periods of one life. Counters named
+  ``..._bytes`` are exempt from this rule.
 """
 
 from __future__ import annotations

@@ -60,8 +60,8 @@ class Result:
     """What the checker found.
 
     expected: invariants that this run should have exercised
-    failures: one line for each violated invariant, each that was expected and never checked, a log that does
-              not reach its end, and a job that committed nothing
+    failures: one line for each problem: an invariant was violated, an expected invariant was never checked,
+              the log does not reach its end, or the job committed nothing
     corruptions_seen: how many injected silent corruptions of gradients and states showed in the log
     caveats:  what was seen and could not be judged
     """

@@ -1,16 +1,20 @@
 """Invariant 14, shrinking: a replica that runs on fewer GPUs (is *shrunk*) gets as many samples as suit its
 speed, and restarts with more GPUs (*grows*) without failing a round.
 
-It applies only to logs with a shrunk replica, whose layout is read from the log and not from its record.
+The invariant applies only to logs with a shrunk replica. That replica's layout is read from the log, not from
+its record in the store.
 
-- Elastic batch: a shrunk contributor gets as many full microbatches as it can compute in a usual step, and at
-  least one. The others get ``samples_per_step``. The invariant ``gradient`` checks that the divisor and the
-  learning rate match the samples. No stream falls further behind than with equal shares. The lag of streams
-  is checked only in fidelity ``fingerprint``, since real streams may end.
-- Constant batch: in the first attempt at a step, no other contributor could finish the last microbatch of a
-  shrunk one sooner. This is not checked if the split also uses measured slowdowns, which the log lacks.
-- A life exits to grow only after a plan has left it out and has at least ``min_replicas`` contributors. That
-  plan must come within ``calm_bound_s`` if enough others train and no fault affects the life or the store.
+- With an elastic batch, a shrunk contributor gets as many full microbatches as it can compute in a usual
+  step, and at least one. The others get ``samples_per_step``. The invariant ``gradient`` checks that the
+  divisor and the learning rate match the samples.
+- With an elastic batch, no stream falls further behind than it may with equal shares. This is checked only in
+  fidelity ``fingerprint``, since real streams may end.
+- With a constant batch, moving a microbatch from a shrunk contributor to another would not get it done
+  sooner. This is checked in the first attempt at a step. It is not checked if the split also uses measured
+  slowdowns, which the log lacks.
+- A life exits to grow only after a plan with at least ``min_replicas`` contributors has left it out.
+- Once a life is told to grow, that plan comes within ``calm_bound_s``. This is checked if enough other
+  replicas train, and no fault affects the life or the store.
 """
 
 from __future__ import annotations

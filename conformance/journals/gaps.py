@@ -109,8 +109,11 @@ def _holes(journal: Iterable[Entry]) -> Iterator[tuple[str, Rank]]:
 
 
 def _without_shard(logs: Logs, positions: Sequence[int]) -> Iterator[Rank]:
-    """Yield the ranks whose life has listed a checkpoint in the store, although no journal has a ``shard``
-    entry for their position. That entry is logged first, but a failing machine may lose a journal's end."""
+    """Yield the ranks whose ``shard`` entry for a listed checkpoint is missing from all journals.
+
+    Each rank is named by the life that listed the checkpoint in the store, and by the shard's position. A
+    shard is logged before its checkpoint is listed, but a failing machine may lose the end of a journal.
+    """
     written = logs.scratch.facts()
     for entry in (entry for journal in logs.ranks for entry in journal if entry[0] == "shard"):
         written.add(f"{entry[6]}/{entry[4]}", True)

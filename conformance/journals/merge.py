@@ -192,12 +192,11 @@ def _place_exits(logs: Logs, processes: Processes, causes: Causes) -> None:
 
 
 def _place_noted(noted: list[Entry], references: list[tuple[float, Entry]], causes: Causes) -> None:
-    """Move the user-recorded faults ``noted`` to the merged log's time axis, in place. ``references`` are
-    (original time, entry) pairs of entries that were written on the faults' clock and have been moved
-    already.
+    """Convert the times of the user-recorded faults ``noted`` to the merged log's clock, in place.
 
-    A fault keeps its distance in time from the end of the life that it hit. If no such end is logged, it
-    keeps its distance from the next reference.
+    ``references`` are entries that were written on the same clock as the faults, and are already converted.
+    Each is given as (original time, entry). A fault stays as many seconds before the end of the life that it
+    hit as it originally was. If no such end is logged, the next reference is used instead.
     """
     if noted and not references:
         raise ConfigError("no other log has the clock of faults.jsonl: move that file away to judge the rest")

@@ -1,9 +1,11 @@
 """Translates the times in one process's event log to the store's clock.
 
 Each entry must follow certain events in the store's log (its causes), and precede others. The entry gets the
-earliest time that is after its causes and agrees with the durations that its process measured, allowing for a
-clock drift of ``DRIFT``. In a correct run this is never later than the true time. So if the entry then
-follows an event that it must precede, the run is wrong for any clock offset.
+earliest time that is after its causes and agrees with the durations that its process measured. These
+durations may be off by the fraction ``DRIFT``, since clocks drift.
+
+In a correct run, the assigned time is never later than the true time. So if an entry still lands after an
+event that it must precede, no offset between the clocks can explain that, and the run is wrong.
 """
 
 from __future__ import annotations
@@ -24,8 +26,11 @@ NAMING_FIELDS: Final = 6  # of an entry: its kind, time, rank and round
 
 
 class Conflict(NamedTuple):
-    """Names two log entries of a process that no clock offset can both order correctly against the store's
-    log: either ``early`` comes too early or ``late`` too late, by ``seconds`` in total."""
+    """Names two log entries of one process whose times contradict the store's log, whatever the clock offset.
+
+    Either ``early`` comes before an event that it must follow, or ``late`` comes after an event that it must
+    precede. The two errors add up to ``seconds``.
+    """
 
     seconds: float
     early: Entry

@@ -7,9 +7,9 @@
         def make(self):
             return lambda: Sharded(open_shard, batch_size=8)  # as for Trainer(data=...)
 
-The ledger counts the batches of each shard. So a number must mean the same batch in every process, also after
-``load_state_dict``, of which the trainer verifies only the first batch. Give data whose shards have fewer
-than ``batches`` batches, or the end of an epoch is not tested.
+The ledger counts the batches of each shard. So a batch's number must mean the same batch in every process,
+also after ``load_state_dict``. The trainer itself verifies only the first batch after that call. To test the
+end of an epoch too, give data whose shards have fewer batches than the class attribute ``batches``.
 """
 
 from __future__ import annotations
@@ -112,8 +112,11 @@ class LoaderConformance(Conformance):
             hold(fingerprint(content) == digest, f"batch {number} stays as it was", "a later read changed it")
 
     def _resumed(self, sharded: Sharded) -> Iterator[tuple[Reader, bool, range, list[str]]]:
-        """Resume a new reader at each saved position within an epoch. Yield the reader, whether the trainer
-        accepts the resumed state, the numbers of the remaining batches, and all expected batch digests."""
+        """Resume a new reader at each position that was saved within an epoch, and yield a tuple for each.
+
+        The tuple has the reader, whether the trainer accepts the resumed state, the numbers of the batches
+        that remain to be read, and the expected digests of all batches.
+        """
         shard, epoch, saved = self.shards - 1, EPOCHS[-1], EveryPosition()
         expected = Reader(sharded, shard, self.shards, epoch).digests(self.batches)
         saver = Reader(sharded, shard, self.shards, epoch, saved)

@@ -63,9 +63,12 @@ class StoreMachine(RuleBasedStateMachine):
             raise Broken(f"{what} {promised}", came, guarantee=FENCING if fences else None)
 
     def _shows_the_same(self) -> None:
-        """Check that the store shows the same head, records and leases as the model. One difference is
-        allowed: a replaced incarnation may keep its lease until it expires, if the successor has written a
-        record but is not in the head. The protocol does not rely on that lease ending sooner."""
+        """Check that the store shows the same head, records and leases as the model.
+
+        One difference is allowed while a replica's new incarnation has written a record but is not yet in the
+        head. The store may then keep the old incarnation's lease until it expires, because the protocol does
+        not rely on that lease ending sooner.
+        """
         view, expected = self._members[0].ask(s.Read(True)), self.model.view()
         succeeded = self.model.succeeded
         registered = {} if view.head is None else dict(enumerate(view.head.incarnations))

@@ -173,8 +173,12 @@ class Member:
         self.until(lambda: done() or time.monotonic() >= end)
 
     def heard(self, changes: Iterable[s.Change], later: s.Change | None = None) -> None:
-        """Wait until the watch has delivered all ``changes``, in any order. ``later`` is a change made after
-        all of them. Once it arrives, any missing change counts as lost, and the wait soon fails."""
+        """Wait until the watch has delivered all ``changes``, in any order.
+
+        ``later`` is a change that was made after all of them, and lets a test fail without a long timeout.
+        Once ``later`` has arrived, the missing changes get only ``AGAIN_S`` more seconds before they count as
+        lost.
+        """
         wanted, seen = list(changes), 0
 
         def lacking() -> list[s.Change]:

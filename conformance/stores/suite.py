@@ -93,9 +93,12 @@ class ConsensusStoreConformance(Conformance):
             pytest.skip(f"Served.connect cannot be sent to another process: {error}")
 
     def _is_alone(self) -> None:
-        """End a test in which other processes did not see this process's writes. The test fails if the class
-        has "relayed" (access over TCP) in ``capabilities`` or ``does_not_apply``. Otherwise it is skipped,
-        since the store may exist only within one process."""
+        """End a test in which other processes did not see this process's writes.
+
+        The test is skipped, since the store may exist only within one process. But a class that names
+        "relayed" (access over TCP) in ``capabilities`` or ``does_not_apply`` describes a store that processes
+        share, so its test fails.
+        """
         if {"relayed"} & {*self.capabilities, *self.does_not_apply}:
             raise Broken("another process reads what this one has written", "it reads nothing")
         pytest.skip("it lives in the memory of one process, and other processes have a store of their own")

@@ -255,8 +255,11 @@ class EmulatedStore:
         return False
 
     def change_leader(self, down_s: float, stale_s: float) -> None:
-        """Make the store unavailable for ``down_s``, as an election does. For ``stale_s``, a lagging server
-        answers the reads that are not linearizable, with the content that the store has at this call."""
+        """Emulate an election among the store's servers, which makes the store unavailable for ``down_s``.
+
+        For ``stale_s`` seconds, reads that are not linearizable go to a lagging server. That server answers
+        with the content that the store had when the election began.
+        """
         until = self._kernel.now + stale_s
         if self._stale is None or until >= self._stale[1]:
             self._stale = (self._register.view(), until)

@@ -204,8 +204,11 @@ class LinkFaults:
         return time
 
     def open_both(self, source: Address, target: Address, now: float) -> float:
-        """Return when the link is next open in both directions, and forget its broken connection. Return
-        infinity if the connection would be reset before that."""
+        """Return the time at which the link is next open in both directions, so that the ranks can reconnect.
+
+        An earlier break of the connection from ``source`` to ``target`` is then forgotten. If the wait is so
+        long that the new connection would be reset, return infinity and forget nothing.
+        """
         there = self._opens(source, target, now)
         both = self._opens(target, source, there)
         if both > now + self._reset_after:

@@ -194,8 +194,11 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return load(merge(own, self.overrides))
 
     def _timeouts(self) -> dict[str, float]:
-        """Return the protocol's timeouts, scaled to the step time. Two chunk timeouts must exceed a step:
-        replicas wait a whole step for a joining replica, which would otherwise count as stalled."""
+        """Return the protocol's timeouts, scaled to the step time.
+
+        The others may have to wait a whole step for a joining replica. So a step must be shorter than two
+        chunk timeouts, or that replica would count as stalled.
+        """
         default = Timeouts()
         patient = PATIENCE * self.step_seconds * (1 + self.jitter)
         chunk = max(default.chunk, patient, self._delay)

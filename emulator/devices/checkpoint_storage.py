@@ -29,7 +29,8 @@ class Storage(dict[str, dict[Position, Shard]]):
     def damage(self, position: Position, damage: str, device: FingerprintDevice | None) -> None:
         """Damage the shard of ``position`` in the newest checkpoint; if there is none, in the next one.
 
-        ``device``: any device, which flips a bit if ``damage`` is "torn"; if None, the shard is truncated
+        If ``damage`` is "torn", ``device`` is used to flip a bit of the shard. Any device will do. If
+        ``device`` is None, the shard is truncated instead.
         """
         names = [name for name, shards in self.items() if position in shards]
         if names:

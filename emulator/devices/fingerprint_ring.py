@@ -84,8 +84,11 @@ def layout(geometry: Geometry, index: int) -> Layout:
 
 
 def _even_places(geometry: Geometry) -> frozenset[tuple[int, int, int]]:
-    """Return the chunks whose decoding weight must be even. Decoding divides by a sum of weight products
-    modulo 2**64, so that sum must be odd for each bucket."""
+    """Return the chunks whose decoding weight must be even, so that each bucket's sum can be decoded.
+
+    Decoding divides by the sum of ``w * v`` over a bucket's chunks, modulo 2**64, so that sum must be odd.
+    Weights are normally odd, so a bucket with an even number of chunks needs one even weight.
+    """
     counts = [geometry.members * geometry.chunks_per_partition(b) for b in range(len(geometry.buckets))]
     return frozenset((bucket, 0, 0) for bucket, count in enumerate(counts) if count % 2 == 0)
 

@@ -74,8 +74,10 @@ class Lane:
         due.append(event)
 
     def votes(self, now: float) -> None:
-        """Record that a rank may cast its commit vote at ``now``, and limit this lane's run to the earliest
-        time at which the vote's outcome could reach it."""
+        """Record that a rank of this lane may cast its commit vote at ``now``.
+
+        The round's outcome could reach the lane ``horizon`` seconds later, so the lane must not run further.
+        """
         self.voting = True
         self._kernel.lane_limit = min(self._kernel.lane_limit, now + self._kernel.horizon)
 
@@ -92,8 +94,11 @@ class Lane:
         return sorted(self._due.items(), key=operator.itemgetter(0))
 
     def defer(self, time: float) -> None:
-        """Empty the queue, and remember only that its next event is at ``time``. ``Kernel.settle`` later
-        refills it from the recorded run of an identical ring."""
+        """Drop this lane's events, because an identical ring has run in its place.
+
+        Only ``time``, the time of the next event, is kept. ``Kernel.settle`` later refills the queue from the
+        recorded run of that other ring.
+        """
         self._due, self._times = {}, [] if time == math.inf else [time]
 
     def replace(self, due: list[tuple[float, list[Any]]]) -> None:
@@ -300,11 +305,14 @@ class Kernel:
     def _run_lanes(self) -> bool:
         """Run the rings' event queues (lanes) up to the next global event. Return whether any event ran.
 
-        Each lane runs in one batch, which is correct only if no other lane can affect it meanwhile. A vote to
-        commit has no effect until its replica has all votes and has reached the store (``horizon``). But a
-        parent rank votes only after its children, so its lane runs after theirs. Link faults can cause an
-        immediate vote to abort, so lanes with such faults (``careful``) run first, one timestamp at a time,
-        and the events that they create limit how far the others run.
+        Each lane runs in one batch, which is correct only if no other lane can affect it meanwhile. Lanes
+        affect each other through votes:
+
+        - A vote to commit has no effect for ``horizon`` seconds, because the replica must first collect all
+          votes and reach the store.
+        - A parent rank votes only after its children, so the parent's lane runs after theirs.
+        - A link fault can cause an immediate vote to abort. So lanes with such faults (``careful``) run
+          first, one timestamp at a time. The events that they create limit how far the other lanes run.
         """
         (leaves, inner), careful, before = self._awake, self.careful(), self.events
         first = min(self._first)

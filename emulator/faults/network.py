@@ -61,8 +61,11 @@ def bandwidth_loss(i: Injector, fault: v.BandwidthLoss, now: float) -> None:
 def _for_a_time(
     i: Injector, fault: Any, kind: LinkFaultKind, amount: float, now: float, late: float = 0.0
 ) -> None:
-    """Apply a link fault of ``kind`` for the duration of ``fault``. Its end is logged ``late`` seconds later,
-    since delayed messages are in flight until then, unless their connections are reset sooner."""
+    """Apply a link fault of ``kind`` for the duration of ``fault``.
+
+    Delayed messages may be in flight for ``late`` more seconds, so the fault's end is logged that much later.
+    The wait is at most ``reset_after_s``, since their connections are reset by then.
+    """
     hinder(i, fault, kind, amount, now, now + fault.duration)
     i.later(fault.duration + min(late, i.job.reset_after_s), fault)
 

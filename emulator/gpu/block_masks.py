@@ -28,9 +28,10 @@ def visited_share(machine: Machine, indices: Tensor, *counts: Tensor | None) -> 
 
 
 class BlockMasks:
-    """Replaces ``create_block_mask``. It evaluates a very large mask only at the corners of its blocks.
+    """Replaces ``create_block_mask``, to avoid evaluating a very large mask at every element.
 
-    The corners suffice for causal, sliding-window and document masks. Attention this large is not computed.
+    Such a mask is evaluated only at the corners of its blocks, which suffices for causal, sliding-window and
+    document masks. An error in another mask changes no values, since the mock skips attention of this size.
     """
 
     def __init__(self, machine: Machine, create: Callable[..., Any]) -> None:

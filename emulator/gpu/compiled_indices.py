@@ -1,6 +1,7 @@
-"""Finds the embeddings and losses of a graph of ``torch.compile``, whose fused kernels the mock skips.
+"""Checks that the indices of embeddings and losses are in range, in a graph of ``torch.compile``.
 
-Their indices are checked before the graph runs, if they are inputs of the graph or slices of inputs.
+The mock skips the graph's fused kernels, so a bad index would go unnoticed there. Instead, indices are
+checked before the graph runs. That is possible only if they are inputs of the graph or slices of inputs.
 """
 
 from __future__ import annotations

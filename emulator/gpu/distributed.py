@@ -86,7 +86,8 @@ def _skip_store_barrier_if_folded() -> None:
 def _keep_work_of_join() -> None:
     """Keep the ``Work`` that DDP's ``join`` hands to the reducer alive.
 
-    The reducer holds only its C++ half. Without the Python half, ``wait`` would never return.
+    A mock ``Work`` is a Python object that extends a C++ one, and the reducer holds only the C++ object. If
+    the Python object were freed, ``wait`` would never return.
     """
     reducer: Any = dist.Reducer
     hand_over = reducer._set_forward_pass_work_handle

@@ -360,17 +360,18 @@ class Kernel:
     def _expected_value(self, named: dict[str, Any]) -> float:
         """Return the placeholder for a skipped float output: a random operator's mean, and otherwise 1.
 
-        Rejection sampling, as in ``trunc_normal_``, would never accept a 1.
+        Random operators need the mean because code such as ``trunc_normal_`` draws again until the values are
+        in range. With a placeholder of 1, such a loop might never end.
         """
         if self._name == "uniform_":
             return float(named.get("from", 0) + named.get("to", 1)) / 2
         return float(named.get("mean", 0)) if self._name == "normal_" else 1
 
     def _constant(self, call: Call, output: Tensor) -> float:
-        """Return an integer or boolean result's placeholder: the operator applied to one element of each
-        input.
+        """Return the placeholder for a skipped operator's integer or boolean output.
 
-        So ``isfinite(x).all()`` holds for skipped values, and ``isnan(x).any()`` does not.
+        Where possible, the operator is applied to one element of each input; otherwise the placeholder is 0.
+        This way ``isfinite(x).all()`` is true for skipped values, and ``isnan(x).any()`` is false.
         """
         if not (self._keeps_constant or self._name == "sum"):
             return 0

@@ -250,8 +250,9 @@ class Machine:
     def access(self, tensor: Tensor, writes: bool = False, exact: bool = False) -> Access:
         """Describe a read or write of ``tensor``. Raises RuntimeError if its memory has been freed.
 
-        ``exact`` means that real values are written. That raises the size limit up to which the mock stores
-        the data of an index tensor.
+        The first access to an allocation decides, by its size, whether the mock stores its data. ``exact``
+        says that real values are written, in which case a tensor of indices may be larger and still be
+        stored.
         """
         if not tensor.numel():
             return Access(tensor, None, writes)

@@ -25,8 +25,9 @@ _CALL = torch.nn.Module._wrapped_call_impl
 def origin(size: int) -> str:
     """Return a label that says what the running code allocates ``size`` bytes for.
 
-    It names the innermost caller that is a module of the program, or a part of torch that keeps buffers.
-    Parameters, gradients and the optimizer's state are labelled later, when an optimizer steps.
+    The label comes from the call stack. It names the innermost caller that is either a ``torch.nn.Module`` of
+    the program, or a part of torch that keeps buffers. Parameters, gradients and the optimizer's state are
+    labelled later, when an optimizer steps.
     """
     if size < MIB:
         return SMALL

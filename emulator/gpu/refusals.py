@@ -96,10 +96,10 @@ def check_capability(name: str, model: Model) -> None:
 
 
 def check_types_on_cpu(op: Any, kernel: Callable[..., Any], call: Call) -> None:
-    """Detect unsupported dtypes by running the operator on tiny CPU tensors, and raise its error.
+    """Raise the error that CUDA would give for unsupported dtypes, by trying the call on tiny CPU tensors.
 
-    CPU kernels accept the same integer dtypes as CUDA's. Tiny shapes may be invalid for an operator that is
-    not pointwise, so its error is raised only if the same call works in float32.
+    This works because CPU kernels accept the same integer dtypes as CUDA's. An operator that is not pointwise
+    may also fail because of the tiny shapes. So its error is raised only if the same call works in float32.
     """
     tensors = [leaf for leaf in leaves([*call.args, *call.kwargs.values()]) if isinstance(leaf, Tensor)]
     pointwise = torch.Tag.pointwise in op.tags

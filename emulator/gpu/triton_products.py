@@ -1,7 +1,8 @@
 """Counts the matmul FLOPs of one launch of a Triton kernel.
 
-Triton's interpreter runs only the program instance in the middle of the grid, and each ``tl.dot`` is counted.
-Loads return zeros and stores do nothing. That instance does the average work even under a causal mask.
+Triton's interpreter runs one program instance, in which loads return zeros and stores do nothing. The FLOPs
+of each ``tl.dot`` are added up, and multiplied by the size of the grid. The instance is the one in the middle
+of the grid, because that one does the average work even under a causal mask.
 """
 
 from __future__ import annotations

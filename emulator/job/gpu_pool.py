@@ -116,9 +116,11 @@ class GpuPool:
 
 
 def break_even_gain(settings: RunSettings) -> float:
-    """Return the fraction of a full replica's throughput that a shrunk replica must regain to justify a
-    restart with repaired GPUs. The gain lasts only until the replica's next failure, because it would then
-    restart with those GPUs anyway."""
+    """Return the smallest gain in throughput that justifies restarting a shrunk replica with repaired GPUs.
+
+    The gain is a fraction of a whole replica's throughput. It must make up for the restart before the
+    replica's next failure, because the replica would then restart with those GPUs anyway.
+    """
     seconds = settings.reshard_seconds or settings.restart_seconds
     restart = draw_restart(settings.gpus_per_replica, seed=0, replica=0, life=0, seconds=seconds)
     return restart.seconds / (settings.replicas * settings.mtbf_seconds())

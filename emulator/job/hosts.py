@@ -86,8 +86,11 @@ class Hosts:
             self._job.elsewhere.ended(command.life, now)
 
     def _attach_older(self, address: Address) -> None:
-        """Route the messages for ``address`` back to its previous process, if that is still alive. This is
-        needed if a successor started too early, and ended before its registration fenced the old process."""
+        """Route the messages for ``address`` back to its previous process, if that is still alive.
+
+        A successor may start while the old process still runs. If the successor then ends before it has
+        registered, the old process was never fenced, and needs its messages again.
+        """
         replica, position = address
         for life in sorted((life for life in self.teams if life[0] == replica), reverse=True):
             older = self.teams[life].get(position)

@@ -277,9 +277,11 @@ class Process(ProcessState):
             job.lanes[to[1]].voting = True  # what it answers may end the round without any vote
 
     def _note_vote(self, yes: bool, arrival: float) -> bool:
-        """Record an outgoing vote, and return whether it must be delivered in order of sender. A parent
-        forwards only the first "no", so order matters for a "no" and for later votes with the same
-        ``arrival``."""
+        """Record an outgoing vote, and return whether it must be delivered in order of sender.
+
+        A parent forwards only the first "no" that it gets. So order matters for a "no", and for any later
+        vote of this process that has the same ``arrival`` time.
+        """
         if not yes:
             self.no_at = arrival
         return self.no_at == arrival

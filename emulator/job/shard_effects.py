@@ -48,8 +48,11 @@ def recompute(process: ProcessState, effect: f.Recompute, now: float) -> None:
 
 
 def prove(process: ProcessState, effect: f.Try, now: float) -> None:
-    """Compute a test gradient, to verify that a restarted replica gets the same results as the job (design
-    3.13). Only the leader does so: other ranks would start their first round with the test still queued."""
+    """Compute a test gradient, to verify that a restarted replica gets the job's results (design 3.13).
+
+    Only the leader computes the test. If the other ranks did too, the test would still be queued on their
+    devices when their first round starts.
+    """
     if process.address[1] == 0:
         ranges = effect.ranges
         _, done = process.device.recompute(ranges, process.job.read(ranges).corpus, max(now, process.warm_at))

@@ -1,6 +1,7 @@
 """Launchers that know which GPUs are broken, so that a replica waits, shrinks and grows.
 
-``GpuPool`` says which layouts the working GPUs allow, and the ``Supervisor`` whether one may be used now.
+``GpuPool`` says which layouts the working GPUs allow, and the ``Supervisor`` decides whether the replica may
+shrink or grow now.
 """
 
 from __future__ import annotations

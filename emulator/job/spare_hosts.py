@@ -1,8 +1,8 @@
 """Tracks the buildings of an emulated job's spare hosts, and assigns spares to replicas.
 
-The launcher's rule decides (``ftruntime/placement.py``). It replaces every broken host while any building has
-a spare, so a replica can come to span buildings. That does not slow the replica here, because the network
-within a replica is not modelled.
+Spares are chosen by the real launcher's rule (``ftruntime/placement.py``). That rule replaces every broken
+host while any building has a spare, so a replica can come to span buildings. That does not slow the replica
+here, because the network within a replica is not modelled.
 """
 
 from __future__ import annotations
