@@ -56,8 +56,11 @@ def should_close(
 
 
 def _nobody_can_finish(head: Head, members: Members) -> bool:
-    """Whether the open round is bound to fail: a contributor voted no or is gone, and no other vote is
-    awaited. A replica whose leader hangs keeps its lease, so it counts as gone if the others blame it (!)."""
+    """Whether the open round is bound to fail: a contributor voted no or is gone, and all others voted yes.
+
+    A contributor that the others blame need not have voted (!). Its leader may hang and still keep its lease,
+    so that vote might never come.
+    """
     plan = head.plan
     out = [m for m in plan.contributors if not members.live(head, m) or members.said_no(m, head.round)]
     if not out:
@@ -101,9 +104,10 @@ def is_disturbed(head: Head, members: Members) -> bool:
 
 
 def should_wait(config: JobConfig, head: Head, members: Members) -> bool:
-    """Whether to delay the commit of the open round for a catcher.
+    """Whether to delay the commit of the open round, to give a catcher more time.
 
-    Never if a contributor is gone or voted no: other leaders might close the round meanwhile (!).
+    The commit is never delayed if a contributor is gone or has voted no, because other leaders might close
+    the round during the delay (!).
     """
     if not head.plan.catchers or is_disturbed(head, members):
         return False
@@ -136,9 +140,9 @@ def _hurries(config: JobConfig, head: Head, members: Members, catcher: MemberId)
     """Whether to delay a commit because ``catcher`` is about to fall more than ``catch_up.window`` steps
     behind, as it has before.
 
-    After it has fallen behind once, only the last step of the window is delayed. Each further time doubles
-    the number of delayed steps. Delays stop once that number exceeds the window, so in total a catcher delays
-    at most two windows of steps.
+    After the catcher has fallen behind once, only the last step of the window is delayed. Each time that it
+    falls behind again, the number of delayed steps doubles. Delays stop once that number exceeds the window,
+    so in total a catcher delays at most two windows of steps.
     """
     record, window = members.record(catcher), config.catch_up.window
     if record is None or record.fetching is None or not (record.outrun and members.live(head, catcher)):

@@ -1,7 +1,7 @@
 """Accusations: which replicas the next plan excludes, and for how long (design 3.2).
 
-An accusation never decides a round's outcome. It only keeps a pair that cannot talk from
-failing round after round.
+A replica *accuses* a peer that it could not communicate with in a round. An accusation never decides the
+round's outcome. It only keeps the same two replicas from making round after round fail.
 """
 
 from __future__ import annotations
@@ -37,11 +37,12 @@ def quarrels(
 def culprits(
     accused_by: dict[Replica, frozenset[Replica]], before: Collection[Quarrel], live: Collection[Replica]
 ) -> frozenset[Replica]:
-    """Return the replicas to exclude. ``before`` has the pairs that failed in earlier rounds of this step.
+    """Return the replicas to exclude, judging by all failed rounds of this step.
 
-    One round cannot distinguish a partition from a hang. If the step fails again without the first suspect,
-    the replica in the most failed pairs is excluded, repeatedly, until no such pair remains (!). Otherwise
-    a replica that reaches the store but no peer would get its neighbours excluded one by one.
+    ``before`` has the pairs of replicas that could not communicate in the earlier rounds. One round cannot
+    distinguish a partition from a hang, so the first suspect may be the wrong one. If the step fails again,
+    the replica that is in the most failed pairs is excluded, and this is repeated until no pair remains (!).
+    Otherwise a replica that reaches the store but no peer would get its neighbours excluded one by one.
     """
     if not before or not accused_by:
         return blamed(accused_by)
@@ -58,9 +59,10 @@ def culprits(
 def blamed(accused_by: dict[Replica, frozenset[Replica]]) -> frozenset[Replica]:
     """Return the replicas to exclude, judging by the accusations of one round.
 
-    An accused replica that accuses a third is only propagating a stall, and stays. Of two that accuse
-    each other, the one with more distinct accusers is excluded, on a tie the higher id.
-    If that excludes none (a cycle of accusations), the same rule picks one of all the accused.
+    An accused replica is excluded if it accuses nobody. If it accuses a third replica, it is only passing on
+    a stall, and stays. If two replicas accuse each other, the one with more accusers is excluded, or on a tie
+    the one with the higher id. If the accusations form a cycle and these rules exclude nobody, the most
+    accused replica is excluded, with the same tie-break.
     """
     accusers = _accusers(accused_by)
     guilty: set[Replica] = set()
@@ -95,7 +97,8 @@ def has_penalty(head: Head, member: MemberId) -> bool:
 def is_stalled(penalty: Penalty, record: Record | None) -> bool:
     """Whether the member is still computing a round for which it was blamed.
 
-    Only its record shows that, because its leader stays responsive, just like that of a recovered member.
+    Only the member's ``record`` can show this. Its leader keeps responding while a rank is stalled, so the
+    member otherwise looks as if it had recovered.
     """
     return record is not None and 0 < record.stalled < penalty.until
 
@@ -103,8 +106,11 @@ def is_stalled(penalty: Penalty, record: Record | None) -> bool:
 def reconsider(
     penalties: tuple[Penalty, ...], out: Collection[Replica], known: Iterable[Quarrel], round: Round
 ) -> tuple[Penalty, ...]:
-    """Return ``penalties`` with new expiry rounds. The replicas in ``out`` stay excluded in ``round + 1``.
-    ``known`` has the pairs that failed to communicate in this step; their other replicas may rejoin then."""
+    """Return ``penalties`` with their expiry adjusted to the latest choice of culprits, ``out``.
+
+    The replicas in ``out`` stay excluded in ``round + 1``. ``known`` has the pairs that could not communicate
+    in this step. A replica that is in such a pair but not in ``out`` may rejoin in ``round + 1``.
+    """
     quarrelled = {replica for pair in known for replica in pair}
     found = []
     for member, until, strikes in ((p.member, p.until, p.strikes) for p in penalties):

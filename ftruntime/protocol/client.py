@@ -1,8 +1,8 @@
 """A leader's view of the consensus store, and its requests in flight.
 
-The view only moves forward: a read older than one already seen is repeated linearizably, and a store that is
-really empty or older is reported as lost (design 3.2). A request may never be answered, so each has a timer;
-the leader decides how to handle a timeout.
+The view only moves forward. If a read returns an older head than one already seen, the client repeats it as a
+linearizable read. If that read also finds an older head or none, the client reports the store as lost (design
+3.2). A request may never be answered, so each has a timer. The leader decides how to handle a timeout.
 """
 
 from __future__ import annotations
@@ -135,8 +135,11 @@ class StoreClient:
         return call
 
     def _take(self, view: store.View, sent: int) -> None:
-        """Merge a read into the view. Entries that the watch updated after the read was sent may be newer and
-        are kept (!); all others come from the read."""
+        """Merge the records and leases that a read returned, ``view``, into what the client knows.
+
+        An entry that the watch has updated since the read was sent is kept, because it may be newer (!).
+        ``sent`` is the number of changes that the watch had delivered at that time.
+        """
         watched = [thing for thing, at in self._touched.items() if at > sent]
         records, leases = (
             {member for kind, member in watched if kind == what} for what in ("record", "lease")
@@ -152,9 +155,11 @@ class StoreClient:
         return call.news < self._news
 
     def _went_back(self, call: Call | None, head: Head | None) -> bool:
-        """Whether a linearizable read is older than what was known before it: the store lost its head.
+        """Whether the answer ``head`` to a linearizable read shows that the store has lost data.
 
-        Heads delivered by the watch since then prove nothing: the read may have been served before them.
+        ``head`` is compared with the newest head that was known when ``call`` was sent. Heads that the watch
+        has delivered since then are ignored, because the store may have served the read before they were
+        written.
         """
         if call is None or not isinstance(call.request, store.Read) or not call.request.linearizable:
             return False

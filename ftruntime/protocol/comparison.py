@@ -22,9 +22,10 @@ sends the result to its peers in the other replicas. It votes yes only when it h
 With a majority, gradients from a corrupt state are therefore never applied. A bit that flips later in the
 round is found by the next comparison.
 
-A GPU may also compute wrongly from a right state. So in every ``recompute_every``-th step all contributors
-first compute the same microbatch, and the checksums of its gradients are compared in the same way. Replicas
-wait for each other anyway, so this takes no longer than if one of them did it, and it tests every GPU.
+A GPU may also compute wrong results from a correct state. So in every ``recompute_every``-th step all
+contributors first compute the same microbatch, and the checksums of its gradients are compared in the same
+way. This tests every GPU. It takes no longer than testing one replica, which the others would have to wait
+for.
 """
 
 from __future__ import annotations

@@ -123,8 +123,10 @@ class Origin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Holds the protocol's settings for a job. All members must have the same values (``digest``), except for
-    the settings in ``ADVISORY``. Of those, ``compare_every`` must be equal too: a Trainer takes the job's.
+    """Holds the protocol's settings for a job. All members must have the same ``digest`` of them.
+
+    The digest ignores the settings in ``ADVISORY``, which may differ between members. The exception is
+    ``compare_every``, which must still be equal, so a Trainer adopts the job's value.
 
     replicas:            the number of replicas
     ranks_per_replica:   the number of ranks in each replica

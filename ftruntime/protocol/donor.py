@@ -76,11 +76,14 @@ class Donor:
         return twin
 
     def plan(self, wanted: Wanted, held: Target | None, out: list[Effect]) -> None:
-        """Follow a new plan: copy the state ``held`` if it is ``wanted``, and free the copies that are not.
+        """Make and free frozen copies as a new plan requires, then answer the requests that waited for it.
 
-        Call it before any other effect of the plan, because the copy must be made before the state changes
-        (!) (design 3.5). ``held`` is this rank's current state, or None. Requests for a state that is neither
-        held nor already copied are rejected.
+        ``wanted`` has the states that the plan tells this rank to serve, and copies of other states are
+        freed. ``held`` is this rank's current state, or None; it is copied if it is wanted. Requests for a
+        state that is neither held nor already copied are rejected.
+
+        Call this before any other effect of the plan: the copy must precede any change of state (!) (design
+        3.5).
         """
         self._wanted = {lineage: frozenset(members) for lineage, members in wanted.items()}
         # Released first, so that never more than max_frozen copies exist.

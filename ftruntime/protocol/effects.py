@@ -105,8 +105,11 @@ class Hold(Effect, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class Abort(Effect, frozen=True, array_like=True, tag=True, gc=False):
-    """Stop the transfers of ``round``; none may write to a buffer afterwards. Its computation may continue:
-    the next Launch says whether the gradients are needed. An external sum answers with Summed."""
+    """Stop the transfers of ``round``, so that none of them writes to a buffer afterwards.
+
+    The forward and backward passes may continue, and the next Launch says whether their gradients are needed.
+    If the all-reduce runs outside the protocol, the driver answers with Summed.
+    """
 
     round: Round
 

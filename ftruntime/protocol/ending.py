@@ -68,8 +68,11 @@ class Ending:
         return self.state is EndingState.LINGERING and tag == self._number
 
     def timer(self, tag: int, config: JobConfig, out: list[Effect], counts: bool = True) -> None:
-        """Handle the ``linger`` timer: count the elapsed period and start the next. ``counts`` is False while
-        a replica is paused, which extends the wait, since that replica will need the final state."""
+        """Handle the ``linger`` timer: count the period that has elapsed, and start the next one.
+
+        While some replica is paused, ``counts`` is False and the period is not counted. This extends the
+        wait, because the paused replica will need the final state.
+        """
         if self.awaits(tag):
             self._passed += int(counts)
             self._wait(config, out)

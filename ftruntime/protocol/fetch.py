@@ -219,10 +219,10 @@ class Fetch:
         self._settle(now, out)
 
     def timer(self, tag: int, now: float, out: list[Effect]) -> None:
-        """Request overdue parts of the shard from another donor. Without one, keep waiting, because links do
-        not drop messages.
+        """Handle the fetch's timer: ask another donor for the ranges that are overdue.
 
-        Each timeout counts as one failure of a donor, however many of its parts are overdue.
+        If there is no other donor, keep waiting, because links do not drop messages. A late donor gets one
+        strike for each timeout, however many of its ranges are overdue.
         """
         if tag != self.tag:
             return

@@ -1,6 +1,6 @@
 """Combines the replies and votes of a subtree of ranks. A reply is final, but a vote may change.
 
-Only ranks with children keep any of this; a leaf answers for itself alone.
+Only ranks with children need these classes. A leaf sends its own reply or vote straight to its parent.
 """
 
 from __future__ import annotations

@@ -69,8 +69,8 @@ class Geometry:
     bucket_end:       per bucket, how many chunks a member has consumed when the bucket is complete
     finished_total:   chunks that finish at a member in a round: every chunk of every partition
     finished_end:     per bucket, how many of them have finished when the bucket is complete
-    needs_completions: a single slot must be reused before the neighbour can acknowledge it, so the
-                      driver has to report ``Sent``: see ``ring_flow``
+    needs_completions: whether the driver must report ``Sent``. This is so if a link has only one slot, which
+                      must be reused before the neighbour can acknowledge its chunk (``ring_flow``)
     """
 
     __slots__ = (

@@ -69,8 +69,11 @@ def saved_step(head: Head) -> Step:
 
 
 def describe_skipping(head: Head) -> str:
-    """Return the error message for a job whose last updates were skipped for non-finite gradients, or "". One
-    skipped update is no failure: a loss scale that grows overflows from time to time."""
+    """Return the error message for a job whose last updates were skipped for non-finite gradients.
+
+    Return "" if fewer than two were skipped. A single skip is normal, because a dynamic loss scale grows
+    until it overflows.
+    """
     if head.skipped < 2:
         return ""
     good = [checkpoint.name for checkpoint in head.checkpoints if not checkpoint.name.endswith(SKIPPING)]

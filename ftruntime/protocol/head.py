@@ -1,5 +1,7 @@
-"""The head: the one register on which a job agrees (design 3.2). This file says what it is;
-``advance.py``, ``recovery.py`` and ``registry.py`` hold the pure functions that change it."""
+"""Defines the head, the one value in the store on which all replicas agree (design 3.2).
+
+The pure functions that change the head are in ``advance.py``, ``recovery.py`` and ``registry.py``.
+"""
 
 from __future__ import annotations
 
@@ -135,9 +137,10 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
     closes:     how often in a row the step's rounds were closed; each time doubles the next plan's timeout
     fruitless:  consecutive catch-up-only rounds that timed out without progress
     until:      the job's last step: the highest that any incarnation was asked for; 0: no limit
-    trail:      footprints of the last heads before this one, so that a head of another branch (a store that
-                came back older and was written to since) is detected; None where a job keeps none
-    quarrels:   which pairs could not talk in rounds of this step; a commit ends them (``blame.py``)
+    trail:      digests of the last heads before this one; None if the job keeps none. They reveal a store
+                that reverted to older data, even if it has been written to since
+    quarrels:   the pairs of replicas that could not communicate in this step; a commit clears them
+                (``blame.py``)
     skipped:    consecutive commits whose gradients were not finite, so that the update was left out
     steering:   the operator's commands that are in force
     """
@@ -221,8 +224,11 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
         return Fate.CLOSED if self.commit_of(round) is None else Fate.COMMITTED
 
     def fate_of(self, plan: Plan) -> Fate:
-        """Return the outcome of exactly ``plan``. A store that reverted to older data may have reopened the
-        round with another plan. ``plan`` is then closed, whatever the outcome of the other."""
+        """Return whether ``plan`` is open, committed or closed.
+
+        The round's number alone does not tell, because a store that reverted to older data may have reopened
+        the round with another plan. ``plan`` then counts as closed, whatever became of that other plan.
+        """
         if plan.round >= self.round:
             same = plan.round == self.round and plan.lineage_after == self.plan.lineage_after
             return Fate.OPEN if same else Fate.CLOSED

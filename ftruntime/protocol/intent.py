@@ -1,8 +1,8 @@
 """Defines an *intent*, a change that a leader wants to make to the head, and computes the resulting head.
 
-An intent is evaluated against the newest head that the leader has seen, again after every failed
-compare-and-set, and always with the same round. A lost answer or a lost race therefore yields that round's
-outcome, never a second commit (!).
+The leader evaluates an intent against the newest head that it has seen, and does so again after every failed
+compare-and-set. The intent always keeps its round. So if the store's answer is lost, or another leader writes
+first, the leader learns that round's outcome and never commits a second time (!).
 """
 
 from __future__ import annotations

@@ -66,9 +66,11 @@ class LastSave:
 
 
 def holders_of(head: Head, members: Members) -> tuple[MemberId, ...]:
-    """Return the members that have the newest committed state, normally the plan's contributors. If nobody
-    trains, they are the live members whose records show that state and, in a finished job, the last step's
-    contributors that have not reported yet."""
+    """Return the members that have the newest committed state. Normally these are the plan's contributors.
+
+    If nobody trains, they are the live members whose records show that state. In a finished job, a live
+    contributor of the last step also counts if it has not updated its record since that step.
+    """
     if head.plan.contributors:
         return head.plan.contributors
     found = {record.member for record in members.live_records(head) if record.holds(head.end.lineage)}

@@ -416,8 +416,8 @@ class Leader(Orders):
                 out.append(Exit(f"{ENDED}, and {describe_saved(head)}", restart=True))
 
     def _may_grow(self, head: Head) -> bool:
-        """Whether this replica may restart with more GPUs, because the open round's planner saw its request
-        and left it out. A planner that missed the request may be making it a contributor right now (!)."""
+        """Whether this shrunk replica may restart with more GPUs: a plan made after its request must omit it.
+        Otherwise a planner that missed the request may be making it a contributor right now (!)."""
         if self._grow_after is None or head.round <= self._grow_after or head.status is not Status.RUNNING:
             return False
         return bool(head.plan.contributors) and head.plan.catcher(self.session.me) is None

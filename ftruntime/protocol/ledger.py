@@ -32,10 +32,13 @@ def assign(
 ) -> dict[Replica, tuple[SampleRange, ...]]:
     """Give each contributor ``samples_per_step`` samples of one stream.
 
-    A stream belongs to replica ``stream % replicas``. One that lags by more than ``max_lag`` goes to
-    any contributor, the most lagging first; contributors that are left over take their own most
-    lagging stream. So the leading cursor moves only in a step that serves every lagging stream, and
-    no stream ever lags by more than ``max_lag + samples_per_step``, under any membership change.
+    A stream *lags* if it is more than ``max_lag`` samples behind the most advanced stream. Lagging streams
+    are assigned first, starting with the furthest behind. Each goes to its owner, replica ``stream %
+    replicas``, or to another contributor if the owner is absent or already has one. Each remaining
+    contributor takes the least advanced of its own streams.
+
+    So the most advanced stream moves only in a step that trains every lagging stream. No stream ever falls
+    more than ``max_lag + samples_per_step`` behind, however the members change.
     """
     assert len(ledger) >= replicas, "more replicas than streams"
     present = sorted(contributors)

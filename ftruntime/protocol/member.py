@@ -133,8 +133,11 @@ class Member(Voter):
             self._compared(out)
 
     def _kept_ranges(self, base: Lineage, ranges: tuple[SampleRange, ...]) -> int:
-        """Return how many leading ``ranges`` need not be computed again. The last Launch's ranges count if
-        they are a prefix of ``ranges`` and their gradients on ``base`` are kept. Otherwise return 0."""
+        """Return how many of the first ``ranges`` the last Launch covers, so that they need no recomputing.
+
+        The result is 0 unless gradients are retained, that Launch started from ``base``, and its ranges are a
+        prefix of ``ranges``.
+        """
         if self._launched is None or self._config.gradient_retention == "none":
             return 0
         count = len(self._launched[1])
@@ -320,8 +323,11 @@ class Member(Voter):
         out.append(Apply(plan, message.scalars, keep=not share.served))
 
     def _has_computed(self, share: Share) -> bool:
-        """Whether this rank has computed all its gradients for the round of ``share``. The ring's bucket
-        count is checked too, because a driver that emulates identical rings once updates nothing else."""
+        """Whether this rank has computed all its gradients for the round of ``share``.
+
+        The ring's count of ready buckets is checked too. A driver that emulates one ring in place of several
+        identical ones updates only that count, and not ``share.computed``.
+        """
         buckets = len(self._config.ftar.buckets)
         return share.computed or (share.ring is not None and share.ring.ready == buckets)
 

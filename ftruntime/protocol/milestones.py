@@ -44,9 +44,10 @@ def listed(config: JobConfig, checkpoints: Iterable[Checkpoint]) -> tuple[Checkp
 
 
 def _milestone_is_due(config: JobConfig, head: Head, held: Held, is_skipping: bool) -> bool:
-    """Whether the next checkpoint must be permanent, by an operator's request or by ``milestone_every``.
+    """Whether a checkpoint of ``held`` must be a milestone, on request or because of ``milestone_every``.
 
-    If the checkpoint of a multiple of ``milestone_every`` fails, the next one therefore takes its place.
+    A milestone stays due until the head lists it. So if the checkpoint at a multiple of ``milestone_every``
+    fails, the next checkpoint becomes the milestone.
     """
     newest = max((c.step for c in head.checkpoints if c.milestone), default=-1)
     request = head.steering.save

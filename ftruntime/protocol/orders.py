@@ -169,9 +169,12 @@ class Orders:
         return False
 
     def _complete(self, run: Run, out: list[Effect]) -> None:
-        """Mark the round as ready to commit, since all ranks have voted yes. The last contributor's leader
-        commits it, as it learns first that all replicas' optimizer settings match. The other leaders wait and
-        commit only as a fallback, which saves each of them from sending a whole head to the store."""
+        """Mark the round as ready to commit, since all ranks have voted yes.
+
+        The last contributor's leader commits, because it is the first to learn that all replicas' optimizer
+        settings match. The other leaders step in only after ``commit_wait``, so that normally just one leader
+        sends a whole head to the store.
+        """
         run.move(RunState.COMPLETE)
         out.append(Note("voted", run.round, "yes"))
         is_next = self.session.me == run.plan.contributors[-1] and not self.updates.blocks(run.plan)
@@ -376,9 +379,11 @@ class Orders:
             self._stalled = run.round
 
     def _limit_stall(self, out: list[Effect]) -> None:
-        """Restart this replica if it has been computing an aborted round for ``timeouts.round`` while the
-        others went on. This is needed only in the catch-up mode ``zeros``, where such a replica gets no
-        commands. In the mode ``tap``, its next command times out and restarts it."""
+        """Restart this replica if it has fallen behind, and has computed an aborted round for too long.
+
+        The limit is ``timeouts.round``. Only the catch-up mode ``zeros`` needs it, because a stalled replica
+        gets no commands there. In the mode ``tap``, the next command times out and restarts the replica.
+        """
         head = self.session.client.head
         timeouts = self._config.timeouts
         behind = head is not None and self.held.step < head.end.step
@@ -508,8 +513,9 @@ class Orders:
         return max(seconds, found.lateness_s(plan.ranges_by_replica()))
 
     def _strict(self, head: Head, plan: Plan) -> bool:
-        """Whether a rank with a non-finite gradient votes no in this round (design 3.11). The result is False
-        if the same samples have already got this replica excluded, or it would never get past them."""
+        """Whether a rank with a non-finite gradient votes no in this round (design 3.11).
+        It does not if the same samples have already got this replica excluded, because the replica would
+        otherwise never get past those samples."""
         me = self.session.me
         if self._config.not_finite != "exclude" or me not in plan.contributors:
             return False

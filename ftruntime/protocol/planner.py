@@ -173,8 +173,9 @@ def _kept(
 ) -> dict[Replica, Ranges]:
     """Return the samples whose gradients each contributor has, or is computing, from the last attempt.
 
-    The result is empty if a constant batch keeps failing on the same members while others get none of it. The
-    batch is then reassigned. Otherwise those others would stay idle, and could not notice who is stalled.
+    The result is empty if a constant batch keeps failing while some of the ``contributors`` have no part of
+    it. The batch is then dealt anew. Otherwise those replicas would stay idle, and could not notice which
+    member is stalled.
     """
     last = head.plan
     if (
@@ -191,7 +192,8 @@ def _kept(
 def _penalised(head: Head, members: Members) -> set[MemberId]:
     """Return the blamed members whose penalty has not expired, or that are not known to have recovered.
 
-    Expiry is not enough: the retry of a round takes milliseconds, and a rank may hang for ever.
+    A penalty is counted in rounds, and a retried round may take only milliseconds. So a penalty can expire
+    while the member's rank still hangs, perhaps for ever.
     """
     return {p.member for p in head.penalties if p.until > head.round or not _well(p, head, members)}
 

@@ -1,8 +1,9 @@
-"""The second step of a rollback (``recover``), recording checkpoints, and rebuilding a lost store.
+"""Computes the new head that ends a rollback, lists a checkpoint, or rebuilds a lost store.
 
-A rollback is two compare-and-sets (design 3.2): ``advance`` has set the head to ``recovering``
-with a new round; ``recover`` then plans from *promises* alone. A promise is a record written as of that
-round, after which the member's state cannot change until the rollback ends.
+A rollback changes the head twice (design 3.2). First, ``advance`` opens a round with the status
+``recovering``. Each member that sees this round reports in its record which state it holds, and keeps that
+state until the rollback ends. This record is the member's *promise*. Then ``recover`` picks the state to
+resume from, using the promises and the checkpoints. It ignores the states in older records.
 """
 
 from __future__ import annotations
@@ -77,10 +78,12 @@ def _waiting_for(config: JobConfig, head: Head, members: Members, grace_over: bo
 
 
 def _reachable(config: JobConfig, head: Head, members: Members, promises: list[Record]) -> list[Record]:
-    """Filter the members' records, ``promises``, for a rollback: leave out replicas that hold the newest
-    state but that no peer can reach. This applies only after ``catch_up.fruitless`` rounds without progress.
+    """Return the records among ``promises`` whose states a rollback may use.
 
-    The remaining members must reach each other, so the most accused is dropped until none is accused.
+    Normally all are usable. After ``catch_up.fruitless`` rounds without progress, the holders of the newest
+    state that no peer can reach are left out. The remaining members must reach each other, so the most
+    accused one is dropped until none is accused. If fewer than ``min_replicas`` remain, all records are
+    returned.
     """
     if head.fruitless < config.catch_up.fruitless:
         return promises

@@ -1,7 +1,8 @@
 """Creates a job, continues it under another configuration, and registers its members (design 3.2).
 
-Pure functions over the head. A new incarnation fences the old one; the nonce makes a repeat
-after a lost answer return the same incarnation: a member must not fence itself.
+These are pure functions of the head. A new incarnation *fences* the old one: the store refuses the old one's
+writes. A process whose answer was lost registers again, and must not fence itself by that. So each process
+sends a unique *nonce*, and a repeated nonce gets the same incarnation.
 """
 
 from __future__ import annotations
@@ -94,11 +95,12 @@ def take_over(
 
 
 def superseded(head: Head, replica: Replica, nonce: str, attempt: int) -> bool:
-    """Whether a later process of ``replica`` than that of ``attempt`` has registered.
+    """Whether a newer process of ``replica`` has registered than the one identified by ``nonce``.
 
-    The first process registers as incarnation 1 or higher, the next as 2 or higher, so an incarnation above
-    ``attempt`` belongs to a later process. A process that was presumed dead and registers late must not fence
-    its successor (!).
+    ``attempt`` counts the replica's processes before this one. The first process registers as incarnation 1
+    or higher, the second as 2 or higher, and so on. So another process with an incarnation above ``attempt``
+    is taken to be newer. A process that was presumed dead and registers late must not fence its
+    successor (!).
     """
     incarnation, registered = head.incarnations[replica]
     return incarnation > attempt and registered != nonce

@@ -250,9 +250,9 @@ class Flow:
     def _ack(self, out: list[Effect]) -> None:
         """Acknowledge the consumed chunks to the left neighbour, if that is allowed.
 
-        After an abort nothing is acknowledged. A member that does not contribute withholds its last
-        ack until its right neighbour has acknowledged everything (!): so a contributor's yes means that
-        another contributor has every chunk, however many catchers lie between.
+        After an abort nothing is acknowledged. A catcher that sends zeros withholds its last ack until its
+        right neighbour has acknowledged everything (!). A contributor's yes vote therefore means that another
+        contributor has every chunk, however many catchers lie between the two.
         """
         if self.sealed or self.withholding:
             return

@@ -1,7 +1,7 @@
 """Detects that a catcher slows the all-reduce, in which it takes part with zero gradients (design 3.5).
 
-Such a catcher cannot fall behind, because every step waits for it. So a contributor compares the steps with
-those before the catcher joined, which works with any all-reduce.
+Such a catcher cannot fall behind, because every step waits for it. The only sign is that steps take longer.
+So a contributor compares its step times with those before the catcher joined. This works with any all-reduce.
 """
 
 from __future__ import annotations

@@ -260,8 +260,11 @@ class RingTimeouts(Flow):
         return True
 
     def _answer_to(self, left: bool, right: bool) -> Side:
-        """Return the side that keeps this rank from serving the neighbour that probed. The ``left`` neighbour
-        waits for acks, the ``right`` one for chunks, and the prober may be both."""
+        """Return the side on which this rank is blocked, as the answer to a neighbour's probe.
+
+        ``left`` and ``right`` say which neighbour probed; in a ring of two, the same replica is both. The
+        left neighbour is waiting for acks from this rank, and the right one for chunks.
+        """
         take, give = self._take_waits_for(), self._give_waits_for()
         if left and right:
             return take if take is Side.SELF and not self.complete else give
@@ -271,9 +274,10 @@ class RingTimeouts(Flow):
         out.append(Send(to, Waiting(self.round, self.me.incarnation, self._blamed(side))))
 
     def _repeat(self, left: bool, right: bool, out: list[Effect]) -> None:
-        """Resend the last messages if this rank and a neighbour wait for each other, as one was lost.
+        """Resend the last messages to a neighbour when this rank and that neighbour wait for each other.
 
-        If that does not help, this rank can only conclude that the neighbour or the link is at fault.
+        Such a wait suggests that a message was lost. If resending does not help, this rank can only conclude
+        that the neighbour or the link is at fault.
         """
         if left:
             self._remind_left(out)
@@ -284,7 +288,8 @@ class RingTimeouts(Flow):
     def _remind_left(self, out: list[Effect]) -> None:
         """Resend what the left neighbour may have missed: the Join, or the last ack.
 
-        Never a newer ack: the neighbour would count it as progress and discard its pending probes.
+        A newer ack is never sent here, because the neighbour would count it as progress and discard its
+        pending probes.
         """
         if self.acknowledged > 0:
             out.append(Send(self._to_left, Ack(self.round, self.me.incarnation, self.acknowledged)))

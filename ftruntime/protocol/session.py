@@ -365,8 +365,10 @@ class Session:
         self._leave(reason, out, restart)
 
     def _found(self, out: list[Effect]) -> None:
-        """Create the job in an empty store. If the job may have existed before (!), the store has lost its
-        data, so take part in rebuilding the head instead."""
+        """Create the job in an empty store, unless the job may have existed before (!).
+
+        In that case the store has lost its data, and this process takes part in rebuilding the head instead.
+        """
         unheard = self.client.head is None and not self._heads_heard_of()
         if unheard and (self._attempt == 0 or self._confirmed):
             self._cas(genesis(self._config, self._until), out)
@@ -414,8 +416,12 @@ class Session:
         return Record(self.me, held, 0, 0, Stance.RUNNING, ready=False)
 
     def _may_rebuild(self) -> bool:
-        """Whether this process may rebuild the head. An unregistered process has seen no head itself, and the
-        stored records may date from an earlier loss, so it defers to any member that has a lease."""
+        """Whether this process may rebuild the head.
+
+        An unregistered process has seen no head itself, and the stored records may date from an earlier loss.
+        So it leaves the rebuild to members with a lease. It acts only after finding no lease for
+        ``rollback_grace`` seconds, or on the operator's confirmation.
+        """
         t = self._config.timeouts
         return (
             self.phase is Phase.HEADLESS or self._confirmed or self._lone_polls * t.poll >= t.rollback_grace

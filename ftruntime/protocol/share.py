@@ -102,7 +102,10 @@ class Share:
 
     def image(self) -> tuple[object, ...]:
         """Return a snapshot of this rank's progress in the round, without the ring and the scalars' values.
-        Ranks at equivalent places in the tree behave alike if these and their rings' snapshots are equal."""
+
+        Two ranks at equivalent places in the tree behave alike if they have equal snapshots, and their rings
+        have equal snapshots too.
+        """
         source = None if self.source is None else self.source.image()
         return (
             self.state,

@@ -48,9 +48,10 @@ class Gaps:
         }
 
     def undone(self, kept: Mapping[Replica, Ranges]) -> dict[Replica, Ranges]:
-        """Return the sample ranges ``kept`` from an earlier attempt, as they were before skips shifted them.
+        """Undo ``around``: return the ranges ``kept`` from an earlier attempt as they were before the shift.
 
-        Return no ranges if a skip was added since and overlaps them. The step's samples are then reassigned.
+        The result is empty if a skip has been added since that attempt and overlaps the ranges. The step's
+        samples are then dealt anew.
         """
         dealt = {replica: tuple(map(self._moved_down, ranges)) for replica, ranges in kept.items()}
         return dealt if self.around(dealt) == kept else {}

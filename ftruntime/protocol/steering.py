@@ -121,7 +121,8 @@ def forget(head: Head, step: Step) -> Head:
 def skip(head: Head, samples: Iterable[SampleRange]) -> Head:
     """Return ``head`` with ``samples`` added to the ranges that are never trained, even after a rollback.
 
-    When the list is full, it drops the ranges that every listed checkpoint has passed.
+    The head holds a limited number of such ranges. At the limit, those that lie before every listed
+    checkpoint are dropped to make room.
     """
     streams = len(head.plan.base.ledger)
     wanted = merged(samples)

@@ -1,8 +1,9 @@
 """Notices that a catcher's tap delivers sums more slowly than the others make them (design 3.5).
 
-Such a catcher would never return, because each new state that it fetches falls behind in the same way. Its
-leader logs that when the sums are two steps late, and then asks the contributors to commit a round only once
-the catcher has its sums. Waiting helps neither a frozen rank nor a dead link, so it needs signs of life (!):
+Such a catcher would never return, because it falls behind again after each new state that it fetches. Its
+leader logs a warning when the sums are two steps late. It then asks the contributors to commit a round only
+once the catcher has that round's sums. Waiting helps neither a frozen rank nor a dead link, so the leader
+asks only while the ranks and the tap show signs of life (!):
 
     state     leaves to   when
     --------  ----------  -----------------------------------------------------------------------

@@ -70,8 +70,11 @@ class Pace(msgspec.Struct, frozen=True, array_like=True):
     before: Timing | None = None
 
     def at(self, step: Step) -> Timing | None:
-        """Return the median timing that applies to ``step``. A new median takes effect after two steps, so
-        that when the whole job slows down, the first replica to report it is not taken for a straggler."""
+        """Return the median timing that applies to ``step``.
+
+        A new median takes effect only after two steps. Otherwise, when the whole job slows down, the first
+        replica to report its new timing would be taken for a straggler.
+        """
         return self.before if self.step <= step < self.step + 2 else self.median
 
 

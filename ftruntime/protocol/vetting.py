@@ -61,8 +61,11 @@ def objection(own: Claim, theirs: Claim) -> str:
 
 
 def objection_to_description(found: Differences) -> str:
-    """Return why a replica must not join, given the differences ``found`` between its script and the job's,
-    or "" if it may. This decides when their gradients cannot be compared."""
+    """Return why a replica must not join, or "" if it may, judging only by how its script differs.
+
+    ``found`` has the differences from the job's script. This test is used when the replica's gradients cannot
+    be compared with the job's.
+    """
     if found.conflicts or not found.edits:
         return "; ".join(found.conflicts)
     return f"its results cannot be compared with the job's, and {'; '.join(found.edits)}"
@@ -122,9 +125,9 @@ def are_twins(one: Record, other: Record) -> bool:
 def reference_among(claims: Sequence[Claim]) -> Claim:
     """Choose, among the test gradients (``claims``) of new replicas, the one that the others must match.
 
-    If a majority agrees, the choice is from that majority. Otherwise only the replicas that run the most
-    common program count. If they have no majority either, the result says that gradients depend on the
-    replica, as they do with per-replica seeds.
+    If a majority of the claims agrees, the choice is from that majority. Otherwise the vote is repeated among
+    the replicas that run the most common program. If those have no majority either, the result has
+    ``standard.varies`` set: gradients then depend on the replica, as they do with per-replica seeds.
     """
     steady = [claim for claim in claims if claim.standard.is_steady]
     if 2 * len(steady) >= len(claims):  # the script repeats itself, so the others' hosts are at fault
@@ -249,9 +252,9 @@ class Founding:
     def reference(self, training: Collection[MemberId] = ()) -> Claim | None:
         """Return the test gradients that the other replicas must match, or None if there are none yet.
 
-        An admitted replica's gradients are preferred. A new replica's are not used while an admitted replica
-        is in ``training``. If the admitted replicas are only away, as in a pause, the new replica must at
-        least have their code, arguments and data (!).
+        An admitted replica's gradients are preferred. If there are none, but an admitted replica is among the
+        ``training`` members, the result is None. If the admitted replicas are only away, as in a pause, a new
+        replica may be the reference, but only if it has their code, arguments and data (!).
         """
         admitted = [r for r in self._records if not (is_unproven(self._head, r) or r.done or r.leaving)]
         for record in admitted:

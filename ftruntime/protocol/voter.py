@@ -43,8 +43,11 @@ class Voter(Shard):
             self._cast_seal(source[1], message.round, message.complete, message.scalars, out)
 
     def _retire_before(self, share: Share, right: MemberId, out: list[Effect]) -> None:
-        """Free the buffers of earlier rounds that were kept for the neighbour ``right``. This happens only if
-        it contributes to the round of ``share``, which shows that it no longer needs them."""
+        """Free the buffers of earlier rounds that were kept in case the neighbour ``right`` lacked chunks.
+
+        Nothing is freed unless ``right`` contributes to the round of ``share``, which shows that it no longer
+        needs those chunks.
+        """
         if right in share.plan.contributors:
             for round, older in list(self.shares.items()):
                 past = round < share.plan.round and older.state is ShareState.APPLIED

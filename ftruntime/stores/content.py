@@ -18,8 +18,10 @@ _body = msgspec.msgpack.Decoder(tuple[Snapshot, list[float]]).decode  # and when
 
 
 class StoreContent:
-    """Holds a job's data for a plug-in store. Load it from ``stored``, change it, and if it is ``modified``
-    save ``bytes(content)``, all atomically.
+    """Holds a job's data for a plug-in store, and applies changes to it.
+
+    The plug-in does three things as one atomic operation. It loads the content from the bytes ``stored``,
+    makes its change, and saves ``bytes(content)`` if ``modified`` is true.
 
     news:  the changes since it was loaded, to be delivered to watchers
     Times are seconds on a clock that all clients share. Raises StoreUnavailable if ``stored`` is unreadable.

@@ -146,8 +146,11 @@ class Writer:
         return self._unless([self._keys.after("register", kind, *_pair(member)) for kind in kinds], then)
 
     def _unless(self, later: list[tuple[bytes, bytes]], then: list[Any]) -> Any:
-        """Run the operations ``then`` if the key ranges ``later`` are empty. If a key there was written
-        without the job's token, raise Unsealed instead of taking it for a later life."""
+        """Run the operations ``then`` in a transaction, unless the key ranges ``later`` contain a key.
+
+        A key there normally belongs to a later incarnation, which has replaced the writer. If the key was
+        written without the job's token, it proves no such thing, and Unsealed is raised.
+        """
         done = self._line.transact([_none(keys) for keys in later], then, [_range(keys) for keys in later])
         for found in [] if done.succeeded else done.responses:
             for kv in found.response_range.kvs:

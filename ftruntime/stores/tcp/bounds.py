@@ -24,9 +24,11 @@ _c: Final = ctypes.CDLL(None)
 
 @contextmanager
 def bounded(port: int, connecting: float, calls: float) -> Iterator[None]:
-    """Put timeouts on the connections to ``port`` that the block opens. They are shut down if the block
-    exceeds ``connecting`` seconds; later each reply must come within ``calls`` seconds. A call that times out
-    raises RuntimeError."""
+    """Put timeouts on the connections to ``port`` that are opened inside the ``with`` block.
+
+    If the block takes more than ``connecting`` seconds, those connections are shut down. After the block,
+    each reply must come within ``calls`` seconds. A call that times out raises RuntimeError.
+    """
     before, made = _connections(port), threading.Event()
 
     def cut() -> None:
