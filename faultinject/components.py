@@ -85,10 +85,22 @@ def component_interruptions(
         mean = mtbf * component.units(shape) * 100.0 / component.percent
         scales.append((mean / math.gamma(1 + 1 / own), own))
         for unit in range(component.units(shape)):
-            waiting.append((rng.weibullvariate(*scales[number]), number, unit))
+            waiting.append((_first_failure_s(rng, *scales[number]), number, unit))
     heapq.heapify(waiting)
     while True:
         now, number, unit = waiting[0]
         component = COMPONENTS[number]
         heapq.heapreplace(waiting, (now + rng.weibullvariate(*scales[number]), number, unit))
         yield now, component.first(shape, unit), pick(rng, component.rows)
+
+
+def _first_failure_s(rng: Random, scale_s: float, weibull_shape: float) -> float:
+    """Draw the time until a unit next fails, in a cluster that has long been in service.
+
+    If all units began as new, shapes below 1 would give many times the stated rate for weeks.
+    """
+    if weibull_shape == 1:  # the unit's age does not matter
+        return rng.weibullvariate(scale_s, 1)
+    # The job begins at a random point between two failures, and a longer gap is likelier to hold that point.
+    gap_s = scale_s * math.pow(rng.gammavariate(1 + 1 / weibull_shape, 1), 1 / weibull_shape)
+    return rng.random() * gap_s

@@ -235,7 +235,6 @@ def test_gaps_between_failures_follow_the_requested_distribution(weibull_shape):
 
 
 def test_components_fail_independently_at_the_published_shares():
-    """Units that are renewed begin new together, so shapes below 1 give more failures at first."""
     plain = Patterns(per_component=True, weibull_shape=1.0)
     faults = draw(SHAPE, horizon_seconds=6e6, mtbf_seconds=300, seed=7, patterns=plain).faults
     named = [fault for fault in faults if fault.cause]
@@ -245,9 +244,15 @@ def test_components_fail_independently_at_the_published_shares():
     for cause in CAUSES:
         assert 100 * seen[cause.name] / len(named) == pytest.approx(cause.percent, rel=0.12), cause.name
     assert sum(component.percent for component in COMPONENTS) == pytest.approx(100.0)
-    young = Patterns(per_component=True)
-    first = draw(SHAPE, horizon_seconds=1e5, mtbf_seconds=300, seed=7, patterns=young).faults
-    assert len(_gaps(first)) > 1.3 * 1e5 / 300
+
+
+@pytest.mark.parametrize("weibull_shape", [None, 0.5, 3.0])
+def test_components_fail_at_the_stated_rate_from_the_start(weibull_shape):
+    """Few of these units fail at all, so the rate is that of their first failures."""
+    many = JobShape(replicas=12, ranks_per_replica=1024)
+    patterns = Patterns(per_component=True, weibull_shape=weibull_shape)
+    faults = draw(many, horizon_seconds=3e5, mtbf_seconds=300, seed=7, patterns=patterns).faults
+    assert sum(bool(fault.cause) for fault in faults) == pytest.approx(1000, rel=0.15)
 
 
 def test_a_unit_that_wears_out_fails_at_even_intervals():
