@@ -174,6 +174,13 @@ def test_export_is_followed_through_a_rename_and_does_not_end_its_save(job):
     assert list(exported_weights(job.records, job.folder)) == ["/done/final.pt"]
 
 
+def test_export_of_an_earlier_life_stays_comparable_when_it_is_renamed(job):
+    job.files._torch_save(Mock(), {"weight": torch.ones(2, 2)}, job.folder / "best.pt")
+    job.files._saves.paths.clear()
+    job.files._audit("os.rename", (job.folder / "best.pt", job.folder / "final.pt", None))
+    assert exported_weights(job.records, job.folder)["/final.pt"] is not None
+
+
 @pytest.mark.parametrize("event", ["shutil.rmtree", "os.rename"])
 def test_folder_with_the_users_checkpoint_in_a_librarys_cache_may_not_go(job, tmp_path, event):
     (folder := tmp_path / "torch/experiment").mkdir(parents=True)

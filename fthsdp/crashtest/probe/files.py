@@ -160,10 +160,10 @@ class FileProbe:
             self._prepare(path)
             self._prepare(target)
             moves_checkpoint = any(file.is_relative_to(path) for file in self._saves.paths.copy())
-            self._change(target, "rename to", moves_checkpoint or self._is_checkpoint(target), source=path)
-            # The records of a save follow its rename. Any other file is known only by its new name.
+            # This comes first, so that weights which another process recorded for ``path`` replace it.
             if not moves_checkpoint and self._is_named_like_weights(target):
                 self._export(target, None)
+            self._change(target, "rename to", moves_checkpoint or self._is_checkpoint(target), source=path)
         elif path.exists() == (event in REMOVALS):
             self._prepare(path / "entry" if event == "shutil.rmtree" else path)  # it refuses a link
             self._protect(path)
@@ -265,8 +265,8 @@ def _matrices(content: Any) -> list[torch.Tensor] | None:
     """Return the floating-point tensors with two or more dimensions in ``content``. Vectors are skipped
     because they may be logged losses.
 
-    Return None if it holds only quantised matrices. No tolerance fits those, since a tiny difference can
-    change an element by a whole unit.
+    Return None if ``content`` holds only quantised matrices. These cannot be compared within any tolerance,
+    since a tiny difference before quantisation can change an element by a whole unit.
     """
     matrices = [each for each in tensors_in(content, with_models=True) if each.ndim > 1]
     floating = [each for each in matrices if each.is_floating_point()]
