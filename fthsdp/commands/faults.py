@@ -75,7 +75,8 @@ def list_kinds(as_json: bool) -> int:
         click.echo(json.dumps({"kinds": said}))
     else:
         for name, text in said.items():
-            click.echo(f"{name:<24}{text.split('. ')[0].rstrip('.')}")
+            first_sentence = text.split(". ")[0].rstrip(".").replace("``", "")
+            click.echo(f"{name:<24}{first_sentence}")
     return OK
 
 
@@ -146,7 +147,7 @@ def draw_schedule(
     \b
     Examples:
       fthsdp faults draw --hours 24 --mtbf-minutes 5 --out day.json
-      fthsdp faults draw --weibull-shape 0.6 --bursts 0.05 --offenders 3 --out rough.json
+      fthsdp faults draw --mtbf-minutes 30 --weibull-shape 0.6 --bursts 0.05 --offenders 3 --out rough.json
       fthsdp faults draw --ranks-per-replica 8192 --per-component --hours 6 --out large.json
     """
     try:
