@@ -126,7 +126,8 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Holds the protocol's settings for a job. All members must have the same ``digest`` of them.
 
     The digest ignores the settings in ``ADVISORY``, which may differ between members. The exception is
-    ``compare_every``, which must still be equal, so a Trainer adopts the job's value.
+    ``compare_every``, which must still be equal, or steps stall. A Trainer that joins a running job with a
+    folder of checkpoints adopts the job's value.
 
     replicas:            the number of replicas
     ranks_per_replica:   the number of ranks in each replica

@@ -48,7 +48,7 @@ from ftruntime.launch.preflight import leaders_answer
 from ftruntime.log.noted_config import noted_config
 from ftruntime.observe import say
 from ftruntime.protocol.batch import sample_count
-from ftruntime.protocol.config import JobConfig, Origin, check
+from ftruntime.protocol.config import ADVISORY, JobConfig, Origin, check
 from ftruntime.protocol.description import LAYOUT, Program, packed, some
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.going_back import saved_step
@@ -190,7 +190,8 @@ class Resumption:
             return Found()
         # Either the store has lost the head and others may be about to rebuild it, or the job never began.
         run = read_run(self._folder(noted), noted.digest()) or Run(noted)
-        return Found(None, run, running) if running or not self._changes(run, Kind.SHARED) else Found()
+        is_same_job = all(change.name in ADVISORY for change in self._changes(run, Kind.SHARED))
+        return Found(None, run, running) if running or is_same_job else Found()
 
     def _locate_phase(self) -> None:
         """Find the job's phase: which of the script's successive Trainers it has reached. After the first
