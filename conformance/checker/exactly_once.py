@@ -130,7 +130,7 @@ class ExactlyOnce(Invariant):
         On the first read, remember and return ``digest``. At most ``READ_WINDOW`` digests are kept.
         """
         key = str(ranges)
-        if len(self._read) >= READ_WINDOW:
+        if key not in self._read and len(self._read) >= READ_WINDOW:
             del self._read[next(iter(self._read))]
         return self._read.setdefault(key, digest)
 
