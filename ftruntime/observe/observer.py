@@ -177,8 +177,8 @@ class Observer:
 
     def _gone(self, event: str, member: MemberId, cause: str) -> None:
         """Record the end of ``member``. That is a failure, unless the member announced that it would leave or
-        the job is over. Only a leader sees such announcements; other ranks check whether their plan omits the
-        member.
+        the job is over and ``event`` is not "exit". Only a leader sees such announcements; other ranks check
+        whether their plan omits the member.
         """
         training, catching_up = self._logged_plan
         is_spared = self._position > 0 and training and str(member) not in (*training, *catching_up)

@@ -125,7 +125,7 @@ class Phase:
 
     def _await_main(self, through: Path) -> None:
         """Wait for the file ``through``, which the main rank creates when it reaches the next Trainer. That
-        rank exports the model before it gets there, and the next phase may read the export (!)."""
+        rank may export the model before it gets there, and the next phase may read the export (!)."""
         tell = say if self._me.position == 0 else lambda line: None
         who = f"replica {self._me.replica}"
         deadline_s = time.monotonic() + hang_seconds()
