@@ -48,8 +48,9 @@ class Agenda:
     def at_phase(self, replica: int, step: int, phase: Phase) -> tuple[AnyFault, ...]:
         """Remove and return the faults that are due now that ``replica`` is in ``phase`` of ``step``.
 
-        ``step`` is the number of updates before this one. A fault is due in its step or any later one, at its
-        target replica. One without such a target, like a store fault or a partition, is due at any replica.
+        ``step`` is the number of updates before this one. A fault is due when its target replica reaches the
+        fault's phase, in the fault's step or a later one. If a fault targets no replica, like a store fault
+        or a partition, any replica triggers it.
         """
         waiting = self._by_phase.get(phase)
         if not waiting:

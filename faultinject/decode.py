@@ -54,8 +54,10 @@ def decode_job(raw: Any) -> JobShape:
 
 
 def refuse_unknown(names: Iterable[str], known: Iterable[str], before: str, what: str) -> None:
-    """Raise ScheduleError for the first of ``names`` that is not ``known``. The message puts ``before`` in
-    front of the name, and says that it is not ``what``."""
+    """Raise ScheduleError for the first of ``names`` that is not in ``known``.
+
+    The message begins "{before}{name}: {name} is not {what}".
+    """
     known = list(known)
     for name in names:
         if name not in known:

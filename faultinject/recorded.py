@@ -1,10 +1,14 @@
 """Replays a real cluster's failure log on an emulated job, by mapping the job's hosts onto the cluster's.
 
-A host that failed again and again in the log does so in the job, and neighbours stay neighbours. A job that
-is smaller than the cluster is mapped to a *window*, a contiguous range of hosts. Each time the log begins
-again, the window moves on, so that every failure is replayed. One more window covers the hosts that fail
-most, if chance does not explain them. A larger job suffers several copies of the log at once, each on hosts
-of its own and from another starting point. An outage of the whole site strikes all copies together.
+A host that failed again and again in the log does so in the job, and neighbours stay neighbours.
+
+A job that is smaller than the cluster is mapped to a *window*, a contiguous range of the cluster's hosts.
+Each time the log begins again, the window moves on, so that every failure is replayed. If some range of hosts
+has more failures than chance explains, one extra window covers that range.
+
+A job that is larger than the cluster gets several copies of the log at once. Each copy hits different hosts
+of the job, and starts at a different time in the log. An outage of the whole site strikes all copies
+together.
 """
 
 from __future__ import annotations
@@ -123,8 +127,11 @@ def _log_seconds(events: Sequence[Event]) -> float:
 
 
 def _speed(scale: float) -> float:
-    """Return the factor by which the failure log is sped up. A job larger than the logged cluster replays
-    several copies of the log at once, and the factor is 1 unless that would take too many copies."""
+    """Return the factor by which the failure log is sped up, which is usually 1.
+
+    A job that is larger than the logged cluster replays several copies of the log at once. If it would need
+    more than ``MOST_COPIES`` copies, that many are replayed faster instead.
+    """
     return max(1.0, scale / MOST_COPIES)
 
 

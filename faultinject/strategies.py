@@ -31,10 +31,11 @@ def schedules(
     horizon_seconds: int = 3600,
     max_step: int = 20,
 ) -> st.SearchStrategy[Schedule]:
-    """Schedules of at most ``max_faults`` faults of these kinds (default: all), valid for ``shape``.
+    """Return a strategy for schedules that are valid for ``shape``, with at most ``max_faults`` faults.
 
-    ``recoverable`` leaves out each fault that would take down too many replicas at once (``budget.py``)
-    together with those before it. Raises ScheduleError for an unknown kind.
+    The faults are of the given ``kinds``, by default all. With ``recoverable``, a fault is left out if it and
+    the earlier faults would take down too many replicas at once (``budget.py``). Raises ScheduleError for an
+    unknown kind.
     """
     one = faults(shape, kinds=kinds, horizon_seconds=horizon_seconds, max_step=max_step)
     keep = partial(_affordable, shape=shape) if recoverable else tuple

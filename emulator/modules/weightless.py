@@ -1,8 +1,8 @@
 """Puts new modules' parameters and buffers on the meta device, so they have full shapes but no memory.
 
-A parameter is replaced as a module registers it. By then torch has reserved its memory, but nothing has
-touched it, and it is given back at once: so a layer of any size costs nothing. Moving such a model to a
-device does nothing.
+Each parameter is replaced at the moment when a module registers it. torch has reserved the parameter's memory
+by then, but nothing has written to that memory, and it is freed at once. So a layer of any size costs
+nothing. Moving such a model to a device does nothing.
 """
 
 from __future__ import annotations

@@ -91,8 +91,11 @@ class HostCrew:
         return worker
 
     def _bury(self, worker: HostProcess) -> None:
-        """Reap a dead worker and truncate its log to the last complete block, which is safe because no other
-        process saw the later events. Raises WorkersError if the worker exited with an error status."""
+        """Reap a dead worker, and truncate its log to the last complete block.
+
+        Truncating is safe, because no other process saw the events after that block. Raises WorkersError if
+        the worker exited with an error status.
+        """
         worker.process.join(REAPED_S)
         worker.end()
         del self._workers[worker.number]

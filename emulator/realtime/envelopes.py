@@ -1,7 +1,7 @@
 """Messages between the processes of a real-time run.
 
-Each carries its virtual delivery time; one that arrives later is delivered at once. So timestamps in the logs
-of all processes respect causality.
+Each message carries the virtual time at which to deliver it. A message that arrives after that time is
+delivered at once. So the logs of the processes never show a message as received before it was sent.
 """
 
 from __future__ import annotations

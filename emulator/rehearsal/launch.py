@@ -72,9 +72,11 @@ class Launch:
         return status
 
     def _adapt(self, environment: dict[str, str]) -> dict[str, str]:
-        """Return ``environment`` with the rank variables that the process would have in the full-size
-        replica. They differ because only some ranks are started. Also report a restart that no injected fault
-        explains."""
+        """Return ``environment`` with the rank variables that the process would have in a full-size replica.
+
+        The launcher's values differ from those, because it starts only some of the ranks. This method also
+        reports a finding if the replica has restarted and no injected fault explains why.
+        """
         rehearsal = self.rehearsal
         if not rehearsal.replicas:
             return environment

@@ -45,10 +45,10 @@ class Trial(NamedTuple):
 
     @property
     def speed(self) -> float:
-        """The forward-pass FLOPs of one GPU, divided by the time of the whole step.
+        """The speed by which trials are ranked: one GPU's forward-pass FLOPs, divided by the step time.
 
-        For one model this is proportional to tokens per second, whatever the batch and the layout. MFU is
-        not: frozen weights lower it, and recomputing them raises it.
+        For a given model, this speed is proportional to tokens per second, whatever the batch and the layout.
+        Model FLOPs utilisation (MFU) is not: frozen weights lower MFU, and recomputation raises it.
         """
         if self.step is None:
             return 0.0

@@ -54,10 +54,11 @@ class Rehearsal:
         return len(self.real_ranks) < self.ranks
 
     def seating(self, fan_out: int) -> Seating:
-        """Return the ranks of a replica that must run the fault-tolerance protocol.
+        """Return the ranks of a replica that must run the fault-tolerance protocol. They are:
 
-        These are the ranks that run the program or at which a fault begins, one representative of each group
-        of equivalent other ranks, and the parents of all these in the replica's tree.
+        - the ranks that run the program, and those at which a fault begins;
+        - one representative of each group of equivalent ranks among the rest;
+        - the parents of all these ranks in the replica's tree.
         """
         return _seating(self, fan_out)
 

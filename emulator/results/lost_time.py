@@ -199,8 +199,11 @@ class Timeline:
                 self._weigh(self._gap, plan["ranges"])
 
     def _weigh(self, gap: Gap, ranges: list[list[list[int]]]) -> None:
-        """From each contributor's samples, compute how much longer than usual the open round should take, and
-        how many replicas' worth of samples it trains."""
+        """Compare the open round with a usual one, given the sample ``ranges`` of each contributor.
+
+        Store the factor by which the round should take longer, which the slowest contributor determines. Also
+        store how many samples the round trains, as a multiple of one replica's usual number.
+        """
         samples = [sum(count for _, _, count in owned) for owned in ranges]
         speeds = [self._speeds.get(member, 1.0) for member in self._plan]
         longest = max(round(count / speed, 6) for count, speed in zip(samples, speeds, strict=True))

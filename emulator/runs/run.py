@@ -158,8 +158,10 @@ def _crew(
 
 
 def _keep_faults(settings: RunSettings, folder: RunDir, emulation: Any) -> str:
-    """Save the injected faults, and return "" or the traceback of a failure. They are saved before the other
-    results, because they make the run repeatable."""
+    """Save the injected faults as a schedule. Return "", or a traceback if the schedule is invalid.
+
+    The faults are saved before the other results, because they make the run repeatable.
+    """
     try:
         folder.write_schedule(settings.shape(), emulation.faults_injected)
     except ScheduleError:

@@ -58,8 +58,11 @@ class Folds:
         self.seating = Seating(classes(self._links, self._fan_out), self._fan_out)
 
     def repeat(self, seats: list[tuple[Round, list[Position]]]) -> None:
-        """Reuse an earlier run's choices of representative ranks, for a replay. Those choices may depend on
-        faults that were due only after that run's end."""
+        """Reuse an earlier run's choices of representative ranks, for a replay.
+
+        A replay cannot make the same choices by itself. They may depend on faults that were due after the
+        earlier run's end, and a replay has only the faults that happened.
+        """
         self._repeated = dict(seats)
 
     def begin(self) -> None:
@@ -97,8 +100,8 @@ class Folds:
         self.deliver(process, to, message, now + latency)
 
     def deliver(self, process: ProcessState, to: Address, message: m.Message, arrival: float) -> None:
-        """Deliver ``message`` to the representative of ``to``. It is delivered once, but counted as sent to
-        each position that it stands for."""
+        """Deliver ``message`` to the representative of ``to``. The message is delivered only once, but is
+        counted as sent to every position that the representative stands for."""
         replica, at = process.address
         speaker, hearer, times = self.seating.route(at, to[1])
         process.sent += times

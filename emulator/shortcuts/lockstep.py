@@ -98,10 +98,12 @@ class Recording(NamedTuple):
 
 
 class _Recordings:
-    """Caches the recorded results of running a ring's events, keyed by the ring's initial state. It is a
-    list, since entries are few, the last used one usually matches, and the long keys are slow to hash.
+    """Caches the recorded results of running a ring's events, keyed by the ring's initial state.
 
-    recording: the one that the last successful call of ``has`` found
+    The cache is a list and not a dict, because its long keys are slow to hash. Searching is quick: there are
+    few entries, and the one that was used last usually matches.
+
+    recording: the result that the last successful call of ``has`` found
     """
 
     def __init__(self) -> None:

@@ -1,10 +1,12 @@
 """Changes, during a run, which positions are emulated as representatives of identical ones.
 
-This is safe only while all ranks run the optimizer step of the same round, 0.2 s in which only device
-completions are pending (``ftruntime/protocol/twin.py``). Replicas may be down then, but not catching up. An
-added position is cloned from its former representative, and gets a derived state that is equal in all
-replicas but differs from that of a run of all ranks. A position that is no longer needed is dropped, since
-its representative is equivalent.
+A change is safe only while all ranks run the optimizer step of the same round. During those 0.2 s, the ranks
+wait only for their devices (``ftruntime/protocol/twin.py``). Replicas may be down then, but none may be
+catching up.
+
+A position that starts to run is cloned from its former representative, and its state is derived from the
+representative's. That state is equal in all replicas, but differs from what a run of all ranks would give. A
+position that is no longer needed is dropped, since its representative is equivalent.
 """
 
 from __future__ import annotations

@@ -145,9 +145,11 @@ class Recorder:
             self._tokens[vocabulary] += tokens
 
     def optimizer_stepped(self, stream: int, optimizer: int) -> None:
-        """Record the end of a training step, if the model has run since this optimizer last stepped. Other
-        calls are ignored, since the ``Trainer`` also steps optimizers as a test, or on a few parameters at a
-        time."""
+        """Record the end of a training step, if the model has run since this optimizer last stepped.
+
+        Otherwise ignore the call, because not every optimizer step ends a training step. The ``Trainer`` also
+        steps an optimizer to test it, or to update a few parameters at a time.
+        """
         if self.captured is not None:
             self.captured.append(lambda: self.optimizer_stepped(stream, optimizer))
             return

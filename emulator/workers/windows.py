@@ -108,8 +108,12 @@ class Windows:
         self._note_sent(out, now + SEES_DEATH_S, self._horizon)
 
     def _note_sent(self, out: Outbox, arrival: float, distance: float, quiet: float = 0.0) -> None:
-        """End this worker's window before a reply to a sent message could come. That is ``distance`` seconds
-        after ``arrival``, or ``quiet`` seconds for a commit vote that takes effect only through the store."""
+        """Shorten this worker's window, so that it ends before a reply to a sent message could come.
+
+        The message arrives at the time ``arrival``, and a reply needs at least ``distance`` seconds more. If
+        the message is a commit vote that takes effect only through the store, a reply needs ``quiet``
+        seconds.
+        """
         answered, quietly = arrival + distance, arrival + (quiet or distance)
         out.first, out.felt = min(out.first, arrival), min(out.felt, answered)
         out.quiet = min(out.quiet, quietly)

@@ -212,8 +212,11 @@ def _await_sponsor(sponsor: Sponsor, meeting: Meeting) -> None:
 
 
 def _host(meeting: Meeting) -> str:
-    """Return the address for the workers' store. A machine's own name may resolve to loopback, as on Debian;
-    then the address is that of GLOO_SOCKET_IFNAME, which gloo uses too. Raises ConfigError."""
+    """Return the address for the workers' store, by resolving ``meeting.address``. Raises ConfigError.
+
+    A machine's own name may resolve to loopback, as on Debian, where other machines cannot connect. In that
+    case, use the address of the interface in GLOO_SOCKET_IFNAME if that is set, as gloo does.
+    """
     try:
         host = resolve(meeting.address, meeting.port).host
     except UnknownHost:
@@ -224,8 +227,11 @@ def _host(meeting: Meeting) -> str:
 
 
 def _served(meeting: Meeting, host: str, token: bytes, opened: ExitStack) -> dist.Store:
-    """Serve the workers' store, which admits only workers that this one started or that have the token.
-    Workers that were started elsewhere without a token are not authenticated."""
+    """Serve the store through which the workers meet.
+
+    The store admits only workers that this process started, or that have the ``token``. The exception is a
+    run whose workers were started externally and which has no token: its store authenticates nobody.
+    """
     where = f"{meeting.address}:{meeting.port}"
     try:
         if meeting.spawned or token:

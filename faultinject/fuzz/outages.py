@@ -26,8 +26,11 @@ STALLS: Final = ("loader_stuck", "loader_stuck", "partition", "link_flap")
 def with_long_outage(
     r: Random, faults: tuple[AnyFault, ...], shape: JobShape, step_seconds: float
 ) -> tuple[AnyFault, ...]:
-    """Return ``faults``, sometimes with a long outage. Either one fault is lengthened, or all but the first
-    are replaced by a long fault and a short one. The long fault outlasts the bound on progress."""
+    """Return ``faults``, sometimes changed to include an outage that outlasts the bound on progress.
+
+    There are two possible changes. One lengthens an existing fault. The other keeps only the first fault, and
+    adds a long fault and a short one. A change is dropped if the job is not guaranteed to survive it.
+    """
     chance = r.random()
     lasting = [i for i, fault in enumerate(faults) if getattr(fault, "duration", None)]
     changed = faults

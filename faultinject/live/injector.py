@@ -186,8 +186,11 @@ class Injector:
         _freeze_process(seconds)
 
     def freeze_as_zombie(self, fault: Written) -> None:
-        """Freeze this process for the delay of ``fault``. On waking, mark the fault as having acted before
-        any thread runs. It is not marked earlier, because a zombie that never wakes is just a crash."""
+        """Freeze this process for the delay of ``fault``, and mark the fault as having acted when it wakes.
+
+        The mark is written before any other thread runs again. It is not written before the freeze, because a
+        zombie that never wakes is just a crash.
+        """
         marker = acted_file(self.folder, self.index_of(fault))
         _freeze_process(fault.delay, partial(ctypes.PyDLL(None).creat, bytes(marker), 0o644))
 

@@ -42,8 +42,8 @@ def disown(injector: Injector, fault: Written) -> None:
 
 
 def _notice(injector: Injector) -> Path:
-    """Return the path of the file that tells this life's ranks to keep running after the launcher takes them
-    for dead. Its name includes MASTER_PORT, to differ between launches."""
+    """Return the path of the marker file that tells this life's ranks to keep running, although the launcher
+    believes them dead. The file's name includes MASTER_PORT, so that each launch has its own file."""
     life = "-".join(os.environ.get(name, "") for name in ("FTHSDP_REPLICA", "FTHSDP_LIFE", "MASTER_PORT"))
     return injector.folder / "lives" / f"disowned-{life}"
 

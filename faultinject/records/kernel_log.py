@@ -66,8 +66,11 @@ def _in_leap_year(text: str, line: int) -> datetime:
 
 
 def _with_years(moments: dict[int, datetime]) -> dict[int, datetime]:
-    """Choose years for dates that lack them, so that the log spans the shortest period and so has the highest
-    failure rate. The log then begins after the longest gap between its dates."""
+    """Choose years for dates that lack them, so that the log spans the shortest possible period.
+
+    This is the pessimistic choice, since it gives the highest failure rate. With the dates arranged on a
+    circle of one year, the log is taken to begin after the longest gap between them.
+    """
     ordered = sorted(moments.values())
     year = datetime(LEAP_YEAR + 1, 1, 1) - datetime(LEAP_YEAR, 1, 1)
     pauses = [((moment - ordered[n - 1]) % year, moment) for n, moment in enumerate(ordered)]

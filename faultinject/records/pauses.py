@@ -14,10 +14,11 @@ LEAST_SECONDS = 2 * 3600.0  # Failures that all lie closer together are one burs
 
 
 def without_pauses(failures: Sequence[HostFailure]) -> tuple[list[HostFailure], list[float]]:
-    """Return the sorted failures with each pause shortened to a usual gap, and the seconds of the pauses.
+    """Shorten each pause between the sorted ``failures`` to a gap of usual length.
 
-    A pause is a gap that is longer than all shorter gaps together. It comes from a wrong date, or from logs
-    of different months in one file.
+    A *pause* is a gap that is longer than all shorter gaps together. It comes from a wrong date, or from logs
+    of different months in one file. Return the failures with their new times, and the original length of each
+    pause in seconds.
     """
     gaps = [later.seconds - earlier.seconds for earlier, later in pairwise(failures)]
     ordered = sorted(gap for gap in gaps if gap)

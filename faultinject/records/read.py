@@ -49,8 +49,8 @@ class Event(msgspec.Struct, frozen=True, array_like=True):
     def out_seconds(self, usual_repair_seconds: float) -> float:
         """Return the seconds for which the host is unusable.
 
-        This is the recorded repair time, unless that is missing or zero, or the effect is a flap. Otherwise
-        it is ``usual_repair_seconds`` if the effect needs a repair, and 0 if it does not.
+        If the log records a repair time above zero, return that time, except for a link flap. In all other
+        cases, return ``usual_repair_seconds`` if the failure needs a repair, and 0 if it does not.
         """
         if self.repair_seconds and self.effect != "flap":
             return self.repair_seconds
@@ -262,10 +262,10 @@ def _paired(rows: list[HostFailure], hints: Hints) -> Paired:
 
 
 def _without_repeats(failures: Sequence[HostFailure]) -> list[HostFailure]:
-    """Merge the rows that repeat a failure of the same host; the worst effect among them counts.
+    """Merge the rows that report the same failure of a host, and keep the worst effect among them.
 
-    A host that is out for repair may repeat its error for hours. A row with a repair time of its own is
-    another failure, unless it is an exact copy.
+    Merging is needed because a host that is out for repair may repeat its error for hours. A row that has its
+    own repair time counts as a new failure, unless it is an exact copy of the host's previous one.
     """
     severity = list(EFFECTS).index
     newest: dict[

@@ -118,10 +118,10 @@ def likely_header(text: str) -> tuple[list[str], int]:
 
 
 def find_table(text: str, known: Sequence[frozenset[str]]) -> Table | None:
-    """Return the first table whose header has a name from each set of ``known``, or None.
+    """Return the first table in ``text`` whose header has a name from each set of ``known``, or None.
 
-    Titles and remarks may stand above it. Fields are separated by commas, semicolons, tabs or bars, or
-    aligned under names that are underlined.
+    Titles and remarks may stand above the table. Its cells may be separated by commas, semicolons, tabs or
+    bars. Its columns may also have fixed widths, if each name in the header is underlined with dashes.
     """
     begin, number = 0, 0
     while begin < len(text) and number < HEADER_LINES:

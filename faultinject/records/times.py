@@ -122,9 +122,9 @@ def _with_compact_dates_spelt(cells: Sequence[Cell]) -> Sequence[Cell]:
 
 
 def read_duration(cell: Cell, name: str) -> float | None:
-    """Return the seconds of a cell whose unit is in the cell or in the column's ``name``, or None if empty.
+    """Return the duration in ``cell`` in seconds, or None if the cell is empty.
 
-    Raises ScheduleError.
+    The unit is taken from the cell, or else from the column's ``name``. Raises ScheduleError.
     """
     line, text = cell
     if text.lower() in _NONE:
@@ -171,8 +171,11 @@ def _one(text: str, line: int) -> float | datetime | _Moment:
 
 
 def _amount(text: str, line: int) -> float | datetime | None:
-    """Parse a plain number as a float, and a number with a unit as the date that long after 1970. Return None
-    for other text. Raises ScheduleError."""
+    """Parse ``text`` as a number, with or without a unit. Return None for other text. Raises ScheduleError.
+
+    A plain number is returned as a float. A number with a unit, such as "3 h", is returned as the date that
+    lies so long after the start of 1970.
+    """
     try:
         return _number(text)
     except ValueError as error:
@@ -275,7 +278,10 @@ def _order(
     dates: Sequence[_Moment], said: str, cells: Sequence[Cell], found: Sequence[_Value]
 ) -> Callable[[_Moment], float]:
     """Decide whether the day or the month comes first, and return a function that converts a date to seconds.
-    The choice in ``said`` decides, or else a number above 12, or else the order of the rows."""
+
+    The user's choice in ``said`` decides. Without one, a number above 12 must be a day. If both readings are
+    still possible, the one under which the rows are in order of time wins.
+    """
     fits = [way for way in (_day_first, _month_first) if _fits(way, dates)]
     if said in (DAY_FIRST, MONTH_FIRST):
         asked = _day_first if said == DAY_FIRST else _month_first

@@ -151,8 +151,10 @@ def _sampler_of(loader: Any) -> Any:
 class _Padded:
     """Yields an epoch of ``sampler``, padded with the item ``gap`` to a multiple of ``step`` items.
 
-    end:     whether to ``drop``, ``complete`` or ``keep`` a short last round (a microbatch per process)
-    filled:  the number of items in the rounds that are not all padding
+    A round is one microbatch on every process, which is ``per_round`` items.
+
+    end:     whether to ``drop`` a short last round, ``complete`` it with the first items, or ``keep`` it
+    filled:  the total size of the rounds that contain at least one real item
     """
 
     def __init__(self, sampler: Any, per_round: int, step: int, end: str, gap: Any) -> None:

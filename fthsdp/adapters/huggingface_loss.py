@@ -40,8 +40,11 @@ class Kind(IntEnum):
 
 
 def _kind_of(whole: float, rest: float) -> Kind:
-    """Return how a loss depends on the label count, given its value for a count of 1 (``whole``) and for a
-    huge count (``rest``)."""
+    """Return how a loss depends on the step's label count, judging by two values of that loss.
+
+    ``whole`` is the loss for a count of 1. ``rest`` is the loss for a huge count, at which any term that is
+    divided by the count vanishes.
+    """
     if abs(whole - rest) < abs(whole) * NOISE:
         return Kind.IGNORES
     return Kind.MIXED if abs(rest) > abs(whole) * 1e-9 else Kind.DIVIDES

@@ -59,8 +59,11 @@ def check_setup(chunks: list[Any], optimizer: Any) -> None:
 
 
 def check_names(chunks: list[Any], optimizer: Any) -> None:
-    """Raise ConfigError if Megatron lacks an attribute whose absence would be noticed late or never. These
-    are the attributes that the adapter only sets, or uses only in an update or a recovery."""
+    """Raise ConfigError if the installed Megatron lacks an attribute that the adapter needs.
+
+    Only attributes whose absence would be noticed late or never are checked. The adapter either just sets
+    these attributes, or does not use them until an update or a recovery.
+    """
     needed = [(optimizer, "step_with_ready_grads")]
     for chunk in chunks:
         needed += [(chunk, "start_param_sync")]

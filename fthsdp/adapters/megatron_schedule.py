@@ -60,8 +60,11 @@ class Schedule:
         return results
 
     def _group_size(self, microbatches: int) -> int:
-        """Return a size of microbatch groups that Megatron's interleaved schedule accepts for this number of
-        ``microbatches``, which grows when the replica takes over the work of an absent one."""
+        """Return a group size that Megatron's interleaved schedule accepts for this many ``microbatches``.
+
+        The configured size may not fit, because a replica gets more microbatches when it takes over the work
+        of an absent replica.
+        """
         stages = parallel_state.get_pipeline_model_parallel_world_size()
         # Megatron refuses a last group that has fewer microbatches than there are stages.
         sizes = range(self._config.microbatch_group_size_per_vp_stage, microbatches)

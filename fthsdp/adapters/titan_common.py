@@ -86,9 +86,10 @@ def check_export(checkpointer: Any) -> None:
 
 
 def export(job: Trainer, checkpointer: Any, output_folder: str) -> None:
-    """Save the model as torchtitan does after its last step, at the main replica.
+    """In the main replica, save the model as torchtitan does after its last step.
 
-    It goes to a folder of its own, because a restarted torchtitan would try to resume from it.
+    The model goes to the subfolder ``final``. If it were in the folder of checkpoints, a restarted torchtitan
+    would try to resume from it.
     """
     if job.in_main_replica:
         checkpointer.folder = os.path.join(output_folder, "final")

@@ -1,7 +1,8 @@
 """Recognises the moving averages of weights among the tensors that a job keeps beside its model.
 
-An average moves from its last value towards a parameter. A tensor's sketch (its random projections) is
-linear, so the sketches move in the same way.
+In each step, an average moves part of the way from its last value towards its parameter. The log holds only
+each tensor's *sketch*, a few random projections. Projections are linear, so an average's sketch moves towards
+the parameter's sketch in the same way.
 """
 
 from __future__ import annotations

@@ -84,8 +84,11 @@ def _is_within_save(record: Record) -> bool:
 
 
 def step_in_name(file: Path, updates: int) -> int:
-    """Return the step number in the name of checkpoint ``file``, or ``updates`` if it has none. The two may
-    differ: some scripts use the index of the last update, which is one less, or count in other units."""
+    """Return the step number in the name of checkpoint ``file``, or ``updates`` if the name has none.
+
+    ``updates`` is the number of updates in the saved state. The name may show another number: some scripts
+    use the index of the last update, which is one less, and some count in other units.
+    """
     numbers = {int(number) for number in re.findall(r"\d+", f"{file.parent.name}/{file.name}")}
     if not (numbers - {0}) & {updates, updates - 1}:
         named = NUMBERED.findall(file.parent.name) or NUMBERED.findall(file.name)
@@ -154,8 +157,11 @@ class Damage:
 
 
 def _torn(content: bytes, has_checksums: bool) -> bytes:
-    """Return ``content`` with its second half inverted. If the file ``has_checksums``, invert only one byte
-    of one tensor, because more damage would make even a reader that verifies nothing fail."""
+    """Return a damaged copy of ``content``, in which the bits of the second half are inverted.
+
+    If the file ``has_checksums``, invert only one byte of one tensor, to test that the reader verifies them.
+    More damage would make the load fail even if the reader verified nothing.
+    """
     start = len(content) // 2
     end = len(content)
     if has_checksums and (headers := list(ELEMENTS.finditer(content))):

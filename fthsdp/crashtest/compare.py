@@ -65,8 +65,11 @@ class Comparison:
         self.measured: dict[tuple[str, str], dict[int, float]] = defaultdict(dict)
 
     def differences(self, steps: Sequence[Step]) -> list[Finding]:
-        """Return findings for the tensors and values in which ``steps`` differ from the expected ones. Each
-        is reported once, at its first step, and not at all if another difference has caused it."""
+        """Return findings for the tensors and values in which ``steps`` differ from the expected ones.
+
+        Each difference is reported once, at the first step that shows it. A difference that results from
+        another one is not reported.
+        """
         findings = []
         for step in steps:
             if step.number >= len(self._expected):
@@ -203,8 +206,11 @@ class Comparison:
         return self._renamed.get(name) or key + of + self._renamed.get(param, param)
 
     def _note_noise(self, gradients: dict[str, Whole]) -> None:
-        """Note the parameters whose gradient is only rounding error, such as a bias before BatchNorm. They
-        are not compared: Adam moves them at full rate, in directions that depend on the order of sums."""
+        """Note the parameters whose gradient is only rounding error, such as a bias before BatchNorm.
+
+        These parameters are not compared. Adam normalises even so tiny a gradient, and moves them at the full
+        learning rate, in a direction that depends on the order of summation.
+        """
         total = math.hypot(*(whole.norm for whole in gradients.values()))
         if self._tolerance > SAME_ORDER:
             self._noisy |= {name for name, whole in gradients.items() if 0 < whole.norm < NOISE * total}
@@ -232,8 +238,11 @@ class Comparison:
                 yield describe(name, mine.get(name), theirs.get(name), self._name, subject)
 
     def _averages_differ(self, expected: Step, step: Step) -> Iterator[Difference | None]:
-        """Yield, for each moving average of weights at each replica, how it differs from the expected one, or
-        None if it is equal. An equal tensor counts under any variable name."""
+        """Compare each replica's moving averages of weights with the expected ones.
+
+        For each average, yield the difference, or None if there is none. An average counts as equal if the
+        replica holds an equal tensor under any variable name.
+        """
         scales = self._scales(Aspect.WEIGHTS, expected.view.tensors("weights")) if self._averages else {}
         for view in (view for view in step.views.values() if view.is_complete):
             mine = view.tensors("copies")

@@ -199,9 +199,13 @@ class Menu:
     def sweep(self) -> list[Case]:
         """Return the fixed fault cases that run before the random ones, the likeliest to find a bug first.
 
-        They kill the job between two saves, after the restore that follows, after the last update, and at
-        each file operation of the last save and of one earlier save. A job with a Trainer also gets a torn
-        checkpoint, a crash after which a replica must catch up, and the cases of ``_recoveries``.
+        The cases kill the job:
+        - between two saves, and again after the restore that follows;
+        - after the last update;
+        - at each file operation of the last save, and of one earlier save.
+
+        A job with a Trainer also gets a torn checkpoint, a crash after which a replica must catch up, and the
+        cases of ``_recoveries``.
         """
         cases: list[Case] = []
         if "job_killed" in self.kinds and self._saves:

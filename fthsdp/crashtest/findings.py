@@ -131,8 +131,11 @@ def _finding(aspect: Aspect, step: int, prefix: str, differences: Sequence[Diffe
 def describe(
     name: str, mine: Whole | None, theirs: Whole | None, other: str, subject: str = ""
 ) -> Difference:
-    """Describe how the value ``mine`` differs from ``theirs``. The text calls the source of ``theirs``
-    ``other``, and calls the value ``subject``, or ``name`` by default."""
+    """Describe how the value ``mine`` differs from ``theirs``.
+
+    other:    the words for where ``theirs`` comes from, as in "... is missing in {other}"
+    subject:  the words for the value; by default its ``name``
+    """
     subject = subject or name
     if mine is None:
         return Difference(name, f"{subject} is missing")

@@ -155,8 +155,11 @@ class Step:
 
     @cached_property
     def samples(self) -> Counter[int]:
-        """Count how often this step trains each sample. A microbatch counts once, although all ranks of a
-        tensor-parallel group record it, because a shrunk replica has fewer such ranks."""
+        """Count how often this step trains each sample.
+
+        All ranks of a tensor-parallel group record the same microbatch, which is counted only once. Otherwise
+        the counts would change when a replica shrinks and has fewer such ranks.
+        """
         by_position: dict[int, Counter[tuple[int, ...]]] = defaultdict(Counter)
         for batch in self.trained:
             by_position[batch.position][(batch.replica, *batch.rows)] += 1
@@ -226,9 +229,10 @@ def history_of(records: Sequence[Record], undisturbed: History | None = None) ->
 
 
 def has_regular_groups(records: Sequence[Record]) -> bool:
-    """Return whether the same optimizers step in every update, with no save between their steps.
+    """Return whether the steps of a job's optimizers can be grouped into updates reliably.
 
-    Otherwise a restart would group the steps of its optimizers into other updates.
+    They can if the same optimizers step in every update, and no save falls between their steps. Otherwise a
+    restarted process would group the optimizers' steps differently from the undisturbed job.
     """
     groups: dict[tuple[int, int], list[int]] = defaultdict(list)
     saved: set[tuple[int, int]] = set()
@@ -306,8 +310,11 @@ def places(ranges: Iterable[Range]) -> set[tuple[int, int]]:
 
 
 def _microbatches(batches: list[Batch]) -> list[Batch]:
-    """Return the microbatches among the forward calls ``batches``: for each backward pass, the calls of the
-    module that ran first. The inputs of later modules are not samples."""
+    """Return those of the forward calls ``batches`` whose inputs are microbatches.
+
+    Several modules may have been called for one backward pass. Only the calls of the module that ran first
+    are kept, because the inputs of later modules are not samples.
+    """
     ordered = sorted(batches, key=lambda batch: batch.call)
     first = {batch.backward: batch.module for batch in reversed(ordered)}
     return [batch for batch in ordered if batch.module == first[batch.backward]]

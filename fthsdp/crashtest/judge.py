@@ -192,10 +192,11 @@ class Judge:
     # -- what must be equal to the bit -----------------------------------------------------------
 
     def _unequal_bits(self, run: Run, history: History, held: Held) -> Iterator[Finding]:
-        """Compare restored states with their sources, and the replicas with each other.
+        """Compare restored states with their sources, and the replicas with each other, bit for bit.
 
-        After a fault has flipped a bit of a state, replicas rightly differ until the job notices, and one may
-        fetch the wrong state meanwhile. They must only be equal again in the last step.
+        If a fault flips a bit of a state, the replicas are expected to differ until the job notices. A
+        replica may even fetch the wrong state meanwhile. So after such a fault, only the last step is
+        compared.
         """
         flipped = _first_onset(run, FLIPS_STATE)
         steps = [step for step in history.all_steps if step.place < flipped]
@@ -214,8 +215,11 @@ class Judge:
     # -- what must be equal but for rounding -----------------------------------------------------
 
     def _differences(self, run: Run, history: History, held: Held) -> Iterator[Finding]:
-        """Yield how the steps differ from the undisturbed ones and from the lost ones that they repeat, and
-        any wrong samples, sums or rates. Steps that pass are added to ``held``."""
+        """Yield findings about the run's steps, and add the steps that pass to ``held``.
+
+        Steps are compared with those of the undisturbed run. A step that was trained again is also compared
+        with the lost step that it repeats. Wrong samples, sums and learning rates are reported too.
+        """
         comparable = _same_plans(run, history, self.expected.steps)
         pairs = [(UNDISTURBED, self.expected.steps, comparable), *self._redone(run, history)]
         # Until its first fault, a case is a third undisturbed run, and may show more noise than two did.
@@ -291,8 +295,12 @@ class Judge:
     def _scheduled_rates(
         self, history: History, hooks: Sequence[str], steps: Sequence[Step], held: set[Step]
     ) -> Iterator[Finding]:
-        """Yield a finding for each step whose learning rate differs from the fault-free run's. If the
-        script's ``hooks`` may set the rate, the only reference is a discarded earlier run of that step."""
+        """Yield a finding for each step whose learning rate differs from the fault-free run's.
+
+        A script's ``hooks`` may set the rate from the losses, which changes the check. With a hook after the
+        update, a step is compared only with another run of that step from the same state. With a hook before
+        the update, nothing is checked.
+        """
         if "before" in hooks:  # the script may set the rate from this step's own loss
             return
         for step in steps:

@@ -19,7 +19,11 @@ DECODERS: Final = {kind.__name__.encode(): msgspec.json.Decoder(kind) for kind i
 
 
 def read_records(folder: Path) -> list[Record]:
-    """Read the log of the run in ``folder``, without warm-ups and the records that a kill has cut short."""
+    """Read the log of the run in ``folder``.
+
+    Records that a kill has cut short are left out, because they cannot be decoded. So are warm-up steps,
+    because the script undoes them before it begins to train.
+    """
     records: list[Record] = []
     for line in (folder / LOG).read_bytes().splitlines():
         kind, _, content = line.partition(b" ")
@@ -32,7 +36,10 @@ def read_records(folder: Path) -> list[Record]:
 
 
 def _without_steps(records: list[Record], pid: int) -> list[Record]:
-    """Drop the updates of process ``pid`` and their batches, but keep its batches after the last update."""
+    """Drop the updates of process ``pid`` and their batches, because they were only a warm-up.
+
+    Keep the batches after its last update, because they belong to the first real step.
+    """
     updates = [place for place, each in enumerate(records) if isinstance(each, Update) and each.pid == pid]
     end = max(updates, default=-1) + 1
     kept = [each for each in records[:end] if each.pid != pid or not isinstance(each, Update | Batch)]

@@ -68,8 +68,8 @@ def unrepeatable(first: Sequence[Step], second: Sequence[Step]) -> Iterator[str]
 def tolerances(differences: Differences, steps: int) -> dict[tuple[str, str], list[float]]:
     """Return each tensor's tolerance at each step, from the relative ``differences`` of two fault-free runs.
 
-    Rounding errors start small. A large first difference has another cause, such as a new seed, and the
-    result is then empty.
+    Return no tolerances if the runs' first difference is already large. Rounding errors start small, so such
+    a difference has another cause, such as a new seed.
     """
     first = min((min(by_step) for by_step in differences.values()), default=0)
     if any(by_step.get(first, 0.0) > MOST_NOISE for by_step in differences.values()):

@@ -97,8 +97,8 @@ class Saves:
     def note_rested_threads(self) -> None:
         """Wait briefly for the threads that write a checkpoint, and record those that have finished.
 
-        The first update after a save does not wait. This exposes a background save that did not copy the
-        state before training changed it.
+        At the first update after a save, do not wait, so that training changes the state during the save.
+        This exposes a background save that did not copy the state first.
         """
         waits = self._training.index > self._in_background[0] + 1
         end = time.monotonic() + SAVING_S * waits

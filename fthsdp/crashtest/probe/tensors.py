@@ -194,9 +194,10 @@ def _signs_of_elements(shape: tuple[int, ...]) -> Any:
 
 
 def _signs_of_shard(tensor: Any) -> tuple[list[Any], int]:
-    """Return the random signs that project this shard, for each dimension, and the number of distinct shards.
+    """Return the random signs that project this shard of ``tensor``, and the number of distinct shards.
 
-    An element's sign is the product of its indices' signs, so a shard needs only its own indices.
+    Each dimension has one sign for each index. An element's sign is the product of the signs of its indices.
+    So a shard needs, for each dimension, only the signs of the indices that it holds.
     """
     signs = [_signs(dimension, size) for dimension, size in enumerate(tensor.shape or (1,))]
     shards = 1

@@ -227,10 +227,11 @@ class TrainingProbe:
         self.on_update()
 
     def _has_undone_warm_up(self, optimizer: Any, update: Update) -> bool:
-        """Return whether the script has just restored its first weights, or loaded others, after its first
-        steps. If so, those steps were a warm-up, and counting starts again.
+        """Return whether the script has just undone its steps so far, which shows that they were a warm-up.
 
-        A script that has saved is past its warm-up, and may load what it likes.
+        A script undoes steps by restoring its initial weights, or by loading other weights. The steps are
+        then counted from the start again. Once a script has saved, loading weights no longer indicates a
+        warm-up.
         """
         if not self.may_warm_up:
             return False
@@ -275,8 +276,11 @@ class TrainingProbe:
         self._random = now
 
     def _begin_epoch(self, create: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        """Begin a DataLoader's epoch. The seed that the loader draws does not count as a use of random
-        numbers by the training. If that seed matters, the samples will differ."""
+        """Begin a DataLoader's epoch, and ignore that the loader draws a seed from torch's random generator.
+
+        That draw must not count as a use of random numbers by the training. Ignoring it hides nothing: if the
+        seed matters, the comparison of samples shows the difference.
+        """
         is_unchanged = random_state_digest() == self._random
         create(*args, **kwargs)
         if is_unchanged:
