@@ -115,8 +115,8 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         return prepared
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
-        """Evaluate, except while this process starts. ``eval_on_start`` is left to the job's first step,
-        since a process may start long after that step."""
+        """Evaluate the model, unless this process is still starting. A process may start in the middle of the
+        job, so the evaluation that ``eval_on_start`` asks for runs in the job's first step instead."""
         return {} if self._starting else super()._evaluate(*args, **kwargs)
 
     def _run_epoch(self, *unused: Any, **more: Any) -> None:

@@ -88,8 +88,8 @@ class MegatronJob(Job):
         )
 
     def _duplicates(self) -> list[str]:
-        """Return the names of this rank's shards that must not count in the gradient norm: those that
-        Megatron leaves out, and data-parallel copies of the others."""
+        """Return the names of this rank's shards that must not count in the gradient norm. These are the
+        shards that Megatron leaves out of its own norm, and those that another data-parallel rank counts."""
         self._optimizer.prepare_grads()
         counted = set()
         for one in self._parts:

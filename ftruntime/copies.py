@@ -64,9 +64,12 @@ def _watch_steps() -> None:
 
 
 class FirstStep:
-    """An optimizer pre-step hook that raises SystemExit if a script trains without joining the job. It only
-    warns if the source has a name such as ``Trainer`` (``JOINERS``), by which the script may join later. A
-    step from the unadapted trainer of torchtitan or transformers always raises."""
+    """An optimizer pre-step hook that raises SystemExit if a script trains without joining the job.
+
+    If the script's source uses one of ``JOINERS``, such as ``Trainer``, the script may still join later. The
+    hook then only warns. That exception does not apply to a step taken by the unadapted trainer of torchtitan
+    or transformers.
+    """
 
     _may_join = False
 
@@ -104,8 +107,10 @@ def _callers() -> Iterator[str]:
 
 
 def _joiners_in_script() -> set[str]:
-    """Return the API names that join a job (``JOINERS``, such as ``Trainer``) which the main module uses, or
-    which another module imports or uses."""
+    """Return the names in ``JOINERS``, such as ``Trainer``, that suggest that the script will join the job.
+
+    In the main module, a name counts only if it is used. In the script's other modules, an import is enough.
+    """
     found = set()
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] not in NOT_THE_SCRIPTS and isinstance(module, ModuleType):

@@ -43,8 +43,11 @@ def losses(run: Run, history: History, saves_optimizer: bool) -> Iterator[str]:
 
 
 def _needed_by_trainer(run: Run, before: Step, step: Step) -> tuple[int, str]:
-    """Return the earliest step from which a Trainer may resume without losing saved work, and the reason.
-    ``before`` is its last step before the restart, and ``step`` its first after it."""
+    """Return the earliest step from which a Trainer may resume, and the reason for that limit.
+
+    Resuming from an earlier step would lose work that the job had to keep. ``before`` is the job's last step
+    before the restart, and ``step`` is its first step after the restart.
+    """
     so_far = run.submissions[: step.submission + 1]
     if targets := [each.sent_back for each in so_far if each.sent_back is not None]:
         return min(targets), f"it was sent back only to step {min(targets)}"
@@ -65,8 +68,9 @@ def _needed_by_trainer(run: Run, before: Step, step: Step) -> tuple[int, str]:
 
 
 def _needed_by_plain_job(run: Run, history: History, step: Step, with_optimizer: bool) -> tuple[int, str]:
-    """Return the earliest step from which a job without a Trainer may resume without losing saved work, and
-    the reason. ``step`` is its first step after the restart.
+    """Return the earliest step from which a job without a Trainer may resume, and the reason for that limit.
+
+    Resuming from an earlier step would lose saved work. ``step`` is the job's first step after the restart.
 
     A script may keep several series of checkpoints, such as the last and the best. Only the series that it
     has read are considered, each with its newest complete save.

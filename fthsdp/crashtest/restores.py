@@ -90,9 +90,13 @@ class Restores:
         return [step for step in steps if step.view.is_complete and step.view.after.updates]
 
     def _compare(self, view: View, number: int, sources: list[Step], counted: Step | None) -> list[Finding]:
-        """Return how the restored state ``view`` differs from its original, the result of a step in
-        ``sources``. Passed checks are credited to the step ``counted``, which is None for a loop's final
-        state."""
+        """Return findings on how the restored state ``view`` differs from the state that it should equal.
+
+        number:   the step number to report in the findings
+        sources:  the steps whose result may have been restored. The last one with matching weights is used,
+                  or else the last of all
+        counted:  the step for which passed checks are recorded; None if ``view`` is a loop's final state
+        """
         if not (view.is_complete and sources):
             return []
         # A new store may name states anew, so any source with these weights can be the right one.

@@ -44,8 +44,9 @@ def ledger_faults(run: Run, history: History) -> Iterator[Finding]:
 
 
 def _skipped_places(run: Run, history: History) -> tuple[set[tuple[int, int]], set[tuple[int, int]]]:
-    """Return the (stream, index) of all samples that an operator told the job to skip, and the subset that
-    the job must still skip because the store has not been replaced since."""
+    """Return two sets of samples, as (stream, index): all that an operator ever told the job to skip, and
+    those whose order still applies. Orders are kept in the store, so a submission with a new store forgets
+    them."""
     ordered: set[tuple[int, int]] = set()
     in_force: set[tuple[int, int]] = set()
     for number, each in enumerate(run.submissions):

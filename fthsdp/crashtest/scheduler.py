@@ -1,7 +1,7 @@
 """Runs a job to its end in a scratch folder, and submits it again after each failure, as a scheduler would.
 
-It also carries out the faults that hit the whole job. A probe begins such a fault at its step and point by
-creating the fault's marker file, and waits.
+The scheduler also injects the faults that hit the whole job. The *probe*, the test's instrumentation inside
+the job's processes, decides when: at the fault's step and point, it creates a marker file and waits.
 """
 
 from __future__ import annotations

@@ -40,8 +40,11 @@ def mirror(source: Path, target: Path) -> None:
 
 
 def _fill(target: Path, source: Path, room: int, copied_bytes: int) -> None:
-    """Mirror ``source`` in ``target``. Subfolders are recreated until they hold ``room`` entries in all,
-    files of up to ``copied_bytes`` are copied, and everything else is symlinked."""
+    """Mirror the content of ``source`` in ``target``.
+
+    Subfolders are recreated as real folders, as long as their entries total at most ``room``. Files of up to
+    ``copied_bytes`` are copied. Everything else is symlinked.
+    """
     queue = deque([(_entries(source), target)])
     while queue:
         entries, folder = queue.popleft()
@@ -77,9 +80,10 @@ def _user_caches() -> Path:
 
 
 def mirror_home(run: Path) -> dict[str, str]:
-    """Make a home folder in ``run`` that looks like the user's, and return the variables that name it.
+    """Make a home folder in ``run`` that mirrors the user's. Return the environment variables that select it.
 
-    Some trainers keep their checkpoints in ``~/.cache``, so only the caches of libraries are the real ones.
+    Some trainers keep their checkpoints in ``~/.cache``, so the job gets its own mirror of that folder. The
+    caches of libraries are links to the user's real ones.
     """
     home = run / HOME
     caches = home / ".cache"

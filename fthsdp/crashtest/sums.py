@@ -14,8 +14,11 @@ ROUNDED: Final = 3e-2  # where the all-reduce sends 16 bits
 
 
 def wrong_sums(steps: Sequence[Step], is_rounded: bool, held: set[Step]) -> Iterator[Finding]:
-    """Yield a finding for each step whose all-reduce was wrong, and add the right ones to ``held``. Steps
-    with unobserved gradients are skipped. ``is_rounded`` says that the all-reduce sends 16 bits."""
+    """Yield a finding for each step whose all-reduce was wrong, and add the correct steps to ``held``.
+
+    Steps whose gradients were not observed are skipped. ``is_rounded`` says that the all-reduce sends 16-bit
+    values, which need a wider tolerance.
+    """
     tolerance = ROUNDED if is_rounded else FLOAT32
     for step in filter(_is_observed, steps):
         if text := _wrong_bucket(step, tolerance) or _wrong_mean(step):

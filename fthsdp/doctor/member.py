@@ -1,5 +1,8 @@
-"""One of the doctor's two processes. It gets a ``Request`` as its argument, and writes its findings and the
-other member's as lines of JSON to the descriptor that its second argument names."""
+"""Runs one of the two processes (*members*) that carry out the checks of ``fthsdp doctor``.
+
+The first argument is a ``Request`` as JSON, and the second is a file descriptor. The process writes its own
+findings and the other member's to that descriptor, as lines of JSON.
+"""
 
 from __future__ import annotations
 

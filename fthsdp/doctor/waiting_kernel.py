@@ -25,10 +25,11 @@ ORDINARY: Final = "a loaded kernel"
 
 
 def beside_the_kernel(device: str) -> Finding:
-    """Time several GPU actions while FTAR's kernel waits for work that never comes, until its deadline.
+    """Find out which GPU actions are blocked while FTAR's all-reduce kernel is waiting.
 
-    An action that takes about as long as that deadline was blocked by the kernel. FTAR allows for that, but a
-    step would lose its overlap if ordinary kernels were blocked.
+    The kernel gets no work, so it waits until its deadline. An action that takes more than half of that time
+    counts as blocked. FTAR tolerates blocked actions. The check fails only if an ordinary kernel is blocked,
+    because computation could then not overlap with the all-reduce.
     """
     matrix = torch.ones(512, 512, device=device).add_(1)
     actions: dict[str, Callable[[], object]] = {

@@ -160,15 +160,18 @@ def answer(
 
 
 def _struck(job: PlannedJob, run: SeedResult) -> float:
-    """Count the failures of a run. A failure near the end counts as the fraction of its downtime that falls
-    within the run."""
+    """Count the failures of a run. A failure near the run's end counts only in part: if half of its downtime
+    falls within the run, it counts as 0.5."""
     away = away_seconds(job)
     return sum(min(1.0, (run.seconds - strike.at) / away) for strike in run.history.strikes)
 
 
 def _effective(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
-    """Return the effective training time of ``runs``, with its confidence interval. Time lost to shrunk
-    replicas is averaged separately, because it stems mostly from failures before a run began."""
+    """Return the effective training time of ``runs``, with its confidence interval.
+
+    Most losses are estimated per failure. The time lost to shrunk replicas is averaged over the runs instead,
+    because it stems mostly from failures that happened before a run began.
+    """
     left = _left_by_failures(job, runs)
     if not job.shrinks:
         return left
@@ -178,8 +181,11 @@ def _effective(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
 
 
 def _left_by_failures(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
-    """Return the effective training time at the job's failure rate. If the runs had no failure, assume that
-    each failure idles one replica for the time of a restart, or all replicas in the worst case."""
+    """Return the effective training time at the job's failure rate, with its confidence interval.
+
+    If the runs had no failure, the cost of one must be assumed. The mean then assumes that a failure idles
+    one replica for the time of a restart. The lower bound assumes that it idles all replicas.
+    """
     struck = [_struck(job, run) for run in runs]
     lost = [max(0.0, 1 - run.effective - run.lost.get(SHRUNK, 0.0)) * run.seconds for run in runs]
     if not sum(struck) or not sum(lost):
@@ -346,8 +352,11 @@ def _stall_remedy(job: PlannedJob, seconds: float) -> str:
 
 
 def _levers(lost: dict[str, float]) -> list[Lever]:
-    """Return possible improvements with their estimated gains, largest first. Most halve one cause of lost
-    time, such as the restart time. That halves its loss as long as failures do not overlap."""
+    """Return possible improvements with their estimated gains, largest first.
+
+    Most improvements halve one cause of lost time, such as the restart time. The gain is then half of the
+    time lost to that cause, which is accurate as long as failures do not overlap.
+    """
     found = [
         Lever("half as many failures", (sum(lost.values()) - lost.get(MAINTENANCE, 0.0)) / 2),
         Lever("restarts that take half as long", lost[AWAY] / 2),

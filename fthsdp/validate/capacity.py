@@ -177,8 +177,11 @@ def spare_hosts(job: PlannedJob) -> Check:
 
 
 def _absorbed_hosts(job: PlannedJob) -> int:
-    """Return how many broken hosts the job can bear by shrinking replicas instead of using spares. A replica
-    may lose half of its GPUs, but failures are not spread evenly, so only a quarter is counted."""
+    """Return how many broken hosts the job can bear by shrinking replicas instead of using spares.
+
+    A replica can shrink to half of its GPUs. But failures hit some replicas more than others, so the estimate
+    lets the job lose only a quarter of its GPUs.
+    """
     each = max(job.cluster.gpus_per_host, job.shrink.domain_gpus)
     return job.layout.replicas * job.ranks_per_replica // (4 * each) if job.shrinks else 0
 

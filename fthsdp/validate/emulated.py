@@ -1,9 +1,10 @@
 """Converts a job file to emulator settings with only two ranks per replica, so that a run takes minutes.
 
-What a failure costs does not depend on how many ranks of a replica are run, only on whether the rank that
-fails is the replica's leader. So rank 0 stands for itself and rank 1 for all others; faults are drawn for
-the whole job and moved to these two, and restarts take as long as those of the whole replica. A test checks
-such a run against a folded one with every rank (``tests/emulator/validate/test_emulated.py``).
+The cost of a failure does not depend on how many ranks of a replica are emulated. It matters only whether the
+failed rank is the replica's leader. So rank 0 stands for the leader, and rank 1 for all other ranks. Faults
+are drawn for the full-size job and then moved to these two ranks. A restart takes as long as that of a
+full-size replica. ``tests/emulator/validate/test_emulated.py`` compares such a run with a folded run of all
+ranks.
 """
 
 from __future__ import annotations
@@ -130,8 +131,8 @@ def away_seconds(job: PlannedJob) -> float:
     """Return how long a replica, or a whole synchronous job, is down after a failure: the job file's value,
     or the published time for the job's size.
 
-    Published totals cover 16,384 GPUs and more. The default is at least the sum of host allocation,
-    communicator setup and a first step.
+    The published restart times are for jobs of 16,384 GPUs and more. For any size, the default is at least
+    the time to allocate hosts, set up communicators and run a first step.
     """
     gpus = job.cluster.gpus
     parts = WARM_ALLOCATION_S + communicator_init_seconds(job.ranks_per_replica) + FIRST_STEP_S
@@ -155,10 +156,12 @@ def faults_of(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
 
 
 def _hung_in_training(faults: tuple[AnyFault, ...], patience_s: float) -> tuple[AnyFault, ...]:
-    """Make a hang from a failure log behave like a real one, by moving it off the leader and delaying the
-    restart by ``patience_s``. An emulated hang freezes the whole process, whereas a real leader's protocol
-    thread runs on. The delay is needed because ``timeouts.round`` only starts once the others have gone
-    on."""
+    """If ``faults`` from a failure log end with a hang, adjust them so that the hang behaves like a real one.
+
+    The hang is moved from the leader to rank 1. An emulated hang freezes the whole process, whereas a real
+    leader's protocol thread keeps running. The restart is also delayed by ``patience_s``, because
+    ``timeouts.round`` starts only once the other replicas have gone on.
+    """
     *before, last = faults
     if not isinstance(last, Hang):
         return faults
@@ -170,9 +173,10 @@ def _hung_in_training(faults: tuple[AnyFault, ...], patience_s: float) -> tuple[
 def _silent_first(
     interruptions: Iterator[tuple[AnyFault, ...]], patience_s: float
 ) -> Iterator[tuple[AnyFault, ...]]:
-    """Insert a pause before each host crash, since a dead host stops responding but closes no connections.
+    """Make each crashed host fall silent first, as a real dead host does: it closes no connections.
 
-    The pause lasts until both the launcher and, after ``patience_s``, the other replicas have noticed it.
+    The host is paused, and its crash is delayed until both the launcher and the other replicas have noticed
+    the silence. The other replicas need ``patience_s`` for that.
     """
     silent_s = max(SILENT_NODE_S, patience_s)
     delayed: deque[tuple[AnyFault, ...]] = deque()
@@ -189,8 +193,11 @@ def _silent_first(
 
 
 def faults_with_repairs(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
-    """Yield the job's failures, starting from a steady state: GPUs that would still be in repair from earlier
-    failures break at time 0. Otherwise an emulation of a few hours would never run out of spares."""
+    """Yield the job's failures as if the job had already been running for a long time.
+
+    GPUs that would still be in repair from earlier failures break at time 0. Without them, an emulation of a
+    few hours would never run out of spares.
+    """
     usual_s = 3600 * job.failures.repair_hours
     before_s = max((event.out_seconds(usual_s) for event in job.recorded), default=usual_s)
     begin_s = _begin_seconds(job, seed) - before_s if job.recorded or job.burst_at is not None else 0.0

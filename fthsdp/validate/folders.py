@@ -159,8 +159,11 @@ def _rehearsed(folder: Folder, planning: Planning, ranks: int) -> Figures:
 
 
 def _measured(folder: Folder, replicas: int, ranks: int, typed: Mapping[str, Any]) -> Figures:
-    """Return the step time, restart time and time between failures measured in a real run. The first two are
-    left out if its replicas did not have ``ranks`` ranks, since they depend on that size."""
+    """Return the step time, the restart time and the time between failures, as measured in a real run.
+
+    Step time and restart time depend on the size of a replica. So they are left out unless the run's replicas
+    had ``ranks`` ranks, as in the planned job.
+    """
     try:
         run = measure_run(folder.path)
     except (*UNREADABLE, BadEntry) as error:

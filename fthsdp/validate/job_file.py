@@ -88,8 +88,11 @@ def read_job(path: Path, folders: Sequence[Path] = (), settings: Sequence[str] =
 
 
 def parse_job(text: str) -> PlannedJob:
-    """Parse the text of a job file. The message of a ConfigError is meant to follow the file's name, so it
-    begins like ", line 3: " or with ": "."""
+    """Parse the text of a job file. Raises ConfigError.
+
+    The caller should put the file's name before the error's message. The message therefore begins with a text
+    such as ", line 3: " or ": ".
+    """
     return _converted(*_typed(text), {})
 
 

@@ -19,8 +19,9 @@ SHOWN_CAUSES = 5  # for each effect; the report and summary.json list more
 def scale_of(job: PlannedJob) -> float:
     """Return the ratio of the job's size to that of the logged cluster.
 
-    If ``failures.trace_gpus`` does not give the cluster's size, the ratio is 1. But if the log has far too
-    few failures for a cluster of the job's size, the ratio is the one that yields the published rate.
+    ``failures.trace_gpus`` gives the cluster's size. Without it, the cluster is assumed to be as large as the
+    job, unless the log has far too few failures for that size. In that case the ratio is chosen so that the
+    job fails at the published rate.
     """
     used = job.layout.replicas * job.ranks_per_replica
     if job.failures.trace_gpus is not None:
@@ -32,7 +33,8 @@ def scale_of(job: PlannedJob) -> float:
 def failure_share(job: PlannedJob) -> float:
     """Return the ratio of the job's failure rate to that of the log.
 
-    A job that is smaller than the logged cluster is assumed to get the hosts that fail more often, if any do.
+    A job that is smaller than the logged cluster uses only some of its hosts. If part of the cluster fails
+    more often than the rest, the job is assumed to run on that part.
     """
     scale = scale_of(job)
     if scale < 1 and (hot := hot_spot(job.recorded, scale)):

@@ -77,8 +77,8 @@ def traffic_bytes(job: PlannedJob) -> int:
 
 
 def fetch_seconds(job: PlannedJob) -> float:
-    """Return how long the GPUs of a host need to fetch their states: a copy to the donor's host, then the
-    link that they share, then a copy to the device."""
+    """Return how long the GPUs of one host need to fetch their states. The time has three parts: the copy to
+    the donor's host memory, the transfer over the link that these GPUs share, and the copy to the device."""
     state = sizes(job).state
     shared = min(job.cluster.gpus_per_host, job.ranks_per_replica)
     return 2 * state / ComputeConfig().copy_bps + shared * state / (job.cluster.host_gbps * 1e9 / 8)

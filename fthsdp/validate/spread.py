@@ -1,7 +1,8 @@
-"""The mean cost of a failure over seeds, with a confidence interval.
+"""Estimates the mean cost of a failure from runs with several seeds, with a confidence interval.
 
-The number of failures in a run is random, but its mean is known. So the runs estimate the cost per failure
-and the job file gives the rate. This ratio estimator needs far fewer hours than a mean over runs.
+Averaging the runs' lost time would be noisy, because the number of failures in a run is random. But the job
+file gives the failure rate. So the runs only have to estimate the cost per failure, which is then multiplied
+by that rate. This ratio estimator needs far fewer emulated hours.
 """
 
 from __future__ import annotations
@@ -52,8 +53,11 @@ def _gamma(size: float, normal: float) -> float:
 
 
 def mean_share(shares: Sequence[float]) -> Spread:
-    """Return the mean and interval of a share that does not depend on the number of failures in a run. One
-    run gives no interval."""
+    """Return the mean of ``shares``, one from each run, with its confidence interval.
+
+    Use this for a share of time that does not depend on the number of failures in a run. With only one run,
+    the interval is the whole range from 0 to 1.
+    """
     mean, runs = fmean(shares), len(shares)
     half = _STUDENT[: runs - 1][-1] * stdev(shares) / math.sqrt(runs) if runs > 1 else 1.0
     return Spread(mean, max(0.0, mean - half), min(1.0, mean + half))

@@ -63,8 +63,11 @@ class _Down(NamedTuple):
 
 
 def survey(job: PlannedJob) -> Survey:
-    """Summarise the outages and repairs in the job's failure log. Without a log, use failures drawn for the
-    planned days if they include power cuts (``failures.bursts``), or else return an empty survey."""
+    """Summarise the outages and repairs in the job's failure log.
+
+    A job without a log is surveyed only if it has power cuts (``failures.bursts``). Failures are then drawn
+    for all of its planned days. Otherwise the survey is empty.
+    """
     if job.recorded:
         hosts = -(-job.ranks_per_replica // job.cluster.gpus_per_host)
         times = (away_seconds(job), 3600 * job.failures.repair_hours)
@@ -110,9 +113,12 @@ def _drawn(job: PlannedJob) -> Iterator[_Down]:
 def _surveyed(
     downs: Iterable[_Down], replicas: int, seconds: float, most: int, part_s: float = math.inf
 ) -> Survey:
-    """Summarise the outages and repairs in the first ``seconds`` of the failures ``downs``, using at most
-    ``most`` of them. If the log is of a larger cluster, each period of ``part_s`` seconds covers another
-    subset of its hosts, and the outage count is that of the worst period."""
+    """Summarise the outages and repairs that the failures ``downs`` cause within the first ``seconds``.
+
+    At most ``most`` failures are read. For a logged cluster that is larger than the job, ``downs`` has one
+    period of ``part_s`` seconds for each subset of the cluster's hosts. The number of outages is then that of
+    the worst period.
+    """
     found = list(islice(takewhile(lambda down: down.at < seconds, downs), most))
     if len(found) == most:
         seconds = max(found[-1].at, 1.0)
@@ -151,8 +157,8 @@ def _bursts(downs: Iterable[_Down]) -> Iterator[Burst]:
 def _hosts_out(downs: Iterable[_Down]) -> tuple[int, float]:
     """Return the largest number of hosts in repair at once, and the total host-seconds of repair.
 
-    A logged host that fails again during its repair needs no second spare. A failure also needs no spare if
-    it maps to a host slot of the job that is still vacant after an earlier failure.
+    Two kinds of failure need no further spare. One is that of a logged host which is already in repair. The
+    other hits a place in the job that is still vacant after the failure of another logged host.
     """
     back_at: dict[tuple[int, tuple[int, int]], float] = {}
     empty_until: dict[tuple[int, int], tuple[float, int]] = {}  # with the logged host that has left it

@@ -220,7 +220,11 @@ def with_checksum(value: object) -> bytes:
 
 def checked(content: bytes, needed: bool = False) -> bytes:
     """Verify the checksum that ``with_checksum`` added to the JSON ``content``, and return the JSON without
-    it. Raises ValueError. Content of format 1 may have no checksum, unless ``needed`` is true."""
+    it.
+
+    Raises ValueError if the checksum is wrong or missing. Only content of format 1 is accepted without a
+    checksum, and only if ``needed`` is false.
+    """
     body, key, rest = content.rstrip().rpartition(_CHECKSUM_KEY)
     if key and rest == checksum_of(body).encode() + b'"}':
         return body + b"}"
@@ -372,8 +376,11 @@ def newest(path: Path, era: Callable[[Path], tuple[int, ...]] = lambda checkpoin
 
 
 def _step_of(checkpoint: Path) -> Step:
-    """Return the step of ``checkpoint``, from its name if its manifest is damaged. Raises BadCheckpoint if
-    its format is too new, since an older checkpoint must not be chosen in its place."""
+    """Return the step of ``checkpoint``. If its manifest is damaged, the step is taken from its name.
+
+    Raises BadCheckpoint if the checkpoint's format is too new. Skipping such a checkpoint would make the job
+    resume from an older one.
+    """
     check_format(checkpoint)
     try:
         return manifest(checkpoint).step

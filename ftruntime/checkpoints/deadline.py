@@ -15,8 +15,11 @@ T = TypeVar("T")
 
 
 def within(seconds: float, act: Callable[[], T]) -> T:
-    """Return the result of ``act``, or raise TimeoutError after ``seconds``. Such a call cannot be
-    interrupted, so it goes on in a thread of its own, and may still take effect."""
+    """Return the result of ``act()``, or raise TimeoutError after ``seconds``.
+
+    A call to the storage cannot be interrupted. So ``act`` runs in a thread of its own, and may still take
+    effect after the timeout.
+    """
     outcome: Future[T] = Future()
 
     def run() -> None:

@@ -134,8 +134,11 @@ def _home(folder: Path, place: Path, command: Sequence[str] = ()) -> JobHome:
 
 
 def _variables(command: Sequence[str]) -> tuple[tuple[str, str], ...]:
-    """Return checksums of the environment variables that the script of ``command`` reads by name, itself or
-    in the modules that it imports from its folder."""
+    """Return a checksum of the value of each environment variable that the script of ``command`` reads.
+
+    The variables' names are found in the source of the script, and of the modules that it imports from its
+    own folder.
+    """
 
     def source(folder: Path, module: str) -> bytes:
         try:
@@ -170,10 +173,12 @@ def are_separate(place: Path, *jobs: str) -> bool:
 
 
 def other_jobs(folder: Path, place: Path, launch: JobHome | None = None) -> dict[str, JobHome]:
-    """Return the other jobs that keep checkpoints in ``place``, as a map from job id to launch details. A job
-    that last ran in ``folder`` on this host, with the same environment variables, is left out: this job
-    resumes it, even if the original folder was lost. Pass this job's details as ``launch`` if they are not
-    stored yet. Raises OSError and ConfigError."""
+    """Return the other jobs that keep checkpoints in ``place``, as a map from job id to launch details.
+
+    A job that last ran in ``folder`` on this host, with the same environment variables, is not another job.
+    This job resumes it, even if the content of ``folder`` was lost. If this job's own details are not stored
+    yet, pass them as ``launch``. Raises OSError and ConfigError.
+    """
     homes = {file.name[4:-5]: read_note(file, JobHome) for file in place.glob("job-*.json")}
     here = launch or homes.get(read_note(folder / JOB_ID, str) or "") or _home(folder, place)
     if not is_url(place) and _uses(place.parent, place) and (owner := read_note(place.parent / JOB_ID, str)):

@@ -44,10 +44,14 @@ NAME_OR_DRAFT: Final = re.compile(rf"{NAME.pattern}(\.(part|by)-\d+-\d+)?")
 def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
     """Mark the checkpoints that the head has ``listed`` as valid, and delete obsolete ones in ``folder``.
 
-    An ordinary checkpoint is deleted only if at least ``kept`` are listed and it is older than all of them.
-    That protects the newest one and any that is still being written. Two kinds do not count towards ``kept``.
-    Milestones are never deleted. A checkpoint made while updates were being skipped is deleted as soon as a
-    newer one is listed. Raises OSError.
+    An ordinary checkpoint is deleted only if the head lists at least ``kept`` ordinary ones, and all of those
+    are newer. That protects the newest checkpoint and any that is still being written. Two kinds of
+    checkpoint do not count towards ``kept``:
+
+    - Milestones, which are never deleted.
+    - Checkpoints made while updates were being skipped. Each is deleted as soon as a newer one is listed.
+
+    Raises OSError.
     """
     # Without its store a job continues from a sealed checkpoint, so nothing is deleted if this fails (!).
     _do_all([partial(_seal, folder / checkpoint.name, checkpoint) for checkpoint in listed])

@@ -189,10 +189,12 @@ def last_saved(checkpoints: Path, others: Collection[str] = ()) -> Path | None:
     """Return the checkpoint from which the job in ``checkpoints`` continues if its store is gone. Checkpoints
     of the jobs with the ids ``others``, which share the folder, are ignored.
 
-    The result is the newest checkpoint, intact or not, of the latest run that has recorded any. A run's
-    initial state counts as a checkpoint if an operator has told that run to skip samples. Any other run may
-    never have begun (!), so its initial state is only a last resort, and must itself come from a checkpoint.
-    Returns None if nothing qualifies. Raises BadCheckpoint.
+    The result is the newest recorded checkpoint of the latest run that has one, even if it is damaged. A
+    run's initial state counts as such a checkpoint if an operator has told that run to skip samples.
+
+    Other initial states do not count, because their runs may never have begun (!). They are used only if
+    nothing else is found, and only if they came from a checkpoint themselves. Returns None if nothing
+    qualifies. Raises BadCheckpoint.
     """
 
     def own(paths: Iterable[Path]) -> list[Path]:

@@ -41,7 +41,8 @@ def random_bits(*key: int) -> int:
 def shuffled(index: int, size: int, key: int) -> int:
     """Return element ``index`` of the permutation of ``range(size)`` that ``key`` selects.
 
-    A Feistel network permutes the next power of four; it is applied again until the result is in range.
+    A Feistel network permutes the numbers below the smallest power of four that is at least ``size``. If the
+    result is ``size`` or more, the network is applied to that result again, until one is in range.
     """
     assert 0 <= index < size
     half_bits = ((size - 1).bit_length() + 1) // 2

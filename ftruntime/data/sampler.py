@@ -89,7 +89,8 @@ class LedgerSampler:
         return deal(self._config, ledger, contributors)[self.replica]
 
     def upcoming(self, plan: Plan) -> Iterator[tuple[SampleRange, ...]]:
-        """Yield this replica's ranges in each step after ``plan``, if all commit with its contributors.
+        """Yield a forecast of this replica's sample ranges for each step after ``plan``. The forecast assumes
+        that every round commits, and that the contributors stay the same.
 
         The forecast does not know which later samples an operator has told the job to skip.
         """

@@ -82,8 +82,11 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return int(self.start in ("ending", "unsaved"))
 
     def shrunk(self) -> ShrunkLayout:
-        """Return the layout of a replica that has lost its last GPU. The remaining processes share its
-        positions, so exploring each position separately covers all real orders of events."""
+        """Return the layout of a replica that has lost its last GPU.
+
+        In a real job, the remaining processes share the replica's positions. The model checker still runs
+        each position separately, which covers every order of events that those processes could produce.
+        """
         return ShrunkLayout(missing=(self.ranks - 1,), speed=0.5)
 
     def config(self) -> JobConfig:

@@ -46,8 +46,10 @@ CLOSING = frozenset({"close", "grace", "rest"})  # timers that may end a round e
 
 class Carrier(UnderWay):
     """Applies the model checker's transitions (*moves*) to a *row*, the integers that encode a job's state.
-    Each kind of move has a method, which returns any violations. It takes the old row, the row to modify,
-    where the move happens, and whether the move is exempt from the fault budget."""
+
+    Each kind of move has a method, which returns any violations. The method's arguments are the old row, the
+    row to modify, where the move happens, and whether the move is exempt from the fault budget.
+    """
 
     def __init__(self, bounds: Bounds) -> None:
         super().__init__(bounds)
@@ -145,8 +147,11 @@ class Carrier(UnderWay):
         return outcome.wrong
 
     def _at(self, i: int, to: tuple[int, int]) -> int:
-        """Convert the destination ``to``, a (replica, position) pair, to a rank index for the sender ``i``. A
-        replaced process that still runs reaches its own incarnation's ranks, not their replacements."""
+        """Return the index of the rank that gets what rank ``i`` sends to the (replica, position) ``to``.
+
+        Within a replica, a message stays in the sender's incarnation. So a replaced process that still runs
+        reaches the other old ranks, and not their replacements.
+        """
         return i // self.width * self.width + to[1] if to[0] == self.places[i][0] else self.index[to]
 
     def _passes(self, new: list[int], i: int, j: int) -> bool:

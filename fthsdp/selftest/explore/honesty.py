@@ -17,7 +17,8 @@ def stands(device: WorldDevice) -> str:
 def dishonest(put: s.Put, device: WorldDevice, alone: bool) -> list[str]:
     """Return a message for each way in which the record in ``put`` misstates the device's state.
 
-    A record must name the state that is held now, and all rounds before ``as_of`` must be applied or dropped.
+    A record must name the state that the device holds now. Every round before the record's ``as_of`` must
+    already be applied or dropped.
 
     alone: the replica has only this rank; otherwise its other ranks may be behind this one
     """

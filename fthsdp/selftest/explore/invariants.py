@@ -76,9 +76,11 @@ class Invariants:
     # -- a commit ------------------------------------------------------------------------------------
 
     def committed(self, row: Row) -> tuple[str, ...]:
-        """Check at a commit that two contributors, or the only one, have the round's whole sum.
+        """Check that enough contributors have the whole sum of a round when it is committed.
 
-        Then a single crash cannot lose a committed step (design 3.3, rule 3). Dead members are exempt.
+        Two must have the sum, so that a single crash cannot lose the step (design 3.3, rule 3). One is enough
+        if the round has only one contributor, or if a contributor has died. If all have died, nothing is
+        checked.
         """
         job = self._job
         head = job.registers.table[row[job.register]].head
@@ -133,8 +135,8 @@ class Invariants:
         return tuple(wrong)
 
     def grows(self, row: Row, seat: Seat) -> tuple[str, ...]:
-        """Check that the open round does not need a shrunk replica that exits to restart with all its GPUs.
-        The check is skipped if any other fault has occurred."""
+        """Check that the open round can do without the shrunk replica in ``seat``, which is exiting to
+        restart with all its GPUs. The check is skipped if any other fault has occurred."""
         job, head = self._job, self._job.head(row)
         member = job.nodes.table[row[seat * job.width]].member
         if head is None or job.struck(row):

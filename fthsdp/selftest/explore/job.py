@@ -235,8 +235,11 @@ class ExploredJob(Carrier):
         return found
 
     def _may_shrink(self, row: Row) -> bool:
-        """Whether the search may make the last replica lose a GPU now. In ``quickest-first`` mode, the first
-        loss must come before the replica has applied a step, since later steps only repeat the first."""
+        """Whether the search may make the last replica lose a GPU now.
+
+        With the pace ``quickest-first``, the first loss is tried only before the replica has applied a step.
+        Later steps are like the first, so a loss in one of them would show nothing new.
+        """
         leader, first = (
             row[(self.replicas - 1) * self.width],
             row[self.budget + SHRINKS] == self.bounds.shrinks,

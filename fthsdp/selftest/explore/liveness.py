@@ -58,8 +58,11 @@ class Liveness:
         return everybody and not self._must_grow(after, new.end.contributors[-1])
 
     def _must_grow(self, row: Row, last: MemberId) -> bool:
-        """Whether the last replica has yet to restart at full size. That is so if its lost GPU is repaired,
-        the job can train without the replica, and its incarnation ``last`` is still shrunk or has exited."""
+        """Whether the last replica has yet to restart with all its GPUs. ``last`` is its incarnation.
+
+        The restart is due once the lost GPU is repaired, provided that the job can train without the replica.
+        It is still outstanding if ``last`` is shrunk or has exited.
+        """
         job = self._job
         if not job.bounds.shrinks or row[job.gpu_lost] or job.config.min_replicas == job.replicas:
             return False

@@ -242,8 +242,8 @@ def _unannounced(before: Node, rank: Rank, world: World) -> list[str]:
 
 
 def _promise_broken(before: Node, rank: Rank, device: WorldDevice) -> list[str]:
-    """Return a violation if the rank has changed the state that it promised to keep for a rollback, before
-    reading the head of a later round (design 3.2)."""
+    """Return a violation if the rank has broken its promise for a rollback (design 3.2). A rank that has
+    promised must keep its state until it has seen the head of a later round."""
     kept = device.state == before.device.state or not before.promised or _seen(rank) > before.promised
     if kept:
         return []

@@ -183,9 +183,11 @@ def _of_head(entry: Any) -> Iterator[str]:
 
 @contextmanager
 def _deadline(seconds: float) -> Iterator[None]:
-    """Raise TooSlow in the body after ``seconds`` of CPU time, independently of the machine's load. Uses a
-    signal because a bug may loop anywhere, and repeats it because exceptions in garbage collector callbacks
-    are swallowed."""
+    """Raise TooSlow in the ``with`` block once it has used ``seconds`` of CPU time.
+
+    CPU time does not depend on the machine's load. A signal raises the exception, because a bug may loop
+    anywhere. The signal repeats, because Python ignores an exception inside a garbage collector callback.
+    """
 
     def up(number: int, frame: object) -> None:
         raise TooSlow

@@ -161,16 +161,18 @@ def _gone(before: Head, after: Head) -> list[Commit]:
 
 
 def _living(world: World, head: Head) -> list[Replica]:
-    """Return the replicas whose current incarnation has a lease. The check of rollbacks relies on this, so a
-    schedule must not renew a lease between a rollback's read and its compare-and-set: the rollback may ignore
-    a replica that had no lease at the read."""
+    """Return the replicas whose current incarnation has a lease.
+
+    The check of rollbacks uses this list, but a rollback may ignore a replica that had no lease when the
+    store was read. So a schedule must not renew a lease between that read and the rollback's compare-and-set.
+    """
     members = {r: world.member(r) for r in range(world.config.replicas)}
     return [r for r, m in members.items() if m and head.current(m) and m in world.register.leases]
 
 
 def _took_part(world: World, replica: Replica, commit: Commit) -> bool:
-    """Whether ``replica`` contributed to ``commit``, and one of its ranks has applied no later step. It then
-    holds either that commit's summed gradients or the state that results from them."""
+    """Whether ``replica`` contributed to ``commit`` and still has a rank that has not gone past that step.
+    Such a rank holds either the commit's summed gradients or the state that results from them."""
     steps = [device.state[0] for at, device in world.devices.items() if at[0] == replica]
     return world.member(replica) in commit.contributors and min(steps) <= commit.step
 

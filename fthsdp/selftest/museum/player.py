@@ -259,8 +259,11 @@ class Player:
         return True
 
     def _rank(self, action: Action) -> int:
-        """Return the priority of ``action``; the lowest runs first. Backward passes run late, before only
-        timeouts. Otherwise a lone replica would train faster than it forwards its sums to catchers."""
+        """Return the priority of ``action``; the lowest runs first.
+
+        Backward passes run after everything except timeouts. Otherwise a lone replica would train faster than
+        it forwards its sums to catchers.
+        """
         if action.kind == "timer":
             return 1 if action.name in LOOKS or not self._computing() else 2
         return 1 if self._is_compute(action) else 0

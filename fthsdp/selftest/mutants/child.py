@@ -50,12 +50,15 @@ def hunt(
     counting: float = 0.0,
     worth: Sequence[int] | None = None,
 ) -> Hunted:
-    """Apply mutant ``name``, and run these tests in order until one fails: fuzzing cases, the case that
-    caught it before, model checking (up to ``states`` states per job; 0 skips it), and regression schedules.
+    """Apply the mutant ``name``, and run tests until one catches it. Raises StaleMutant.
 
-    counting: seconds to spend counting how many of all ``schedules`` fuzzing cases fail
-    worth:    numbers of the schedules that the mutant affects; None: unknown
-    Raises StaleMutant. Call it once per process: imported modules stay mutated.
+    The tests run in this order: fuzzing cases, the case that caught the mutant before, model checking, and
+    regression schedules. Call this only once per process, because imported modules stay mutated.
+
+    schedules:  the number of fuzzing cases
+    states:     the most states to explore in each model-checked job; 0 skips model checking
+    counting:   the seconds to spend on counting how many of the fuzzing cases catch the mutant
+    worth:      the numbers of the fuzzing cases that the mutant affects, or None if unknown. Only those run
     """
     _apply(name)
     numbers = range(schedules) if worth is None else worth

@@ -1,9 +1,10 @@
 """Instruments the protocol to find which schedules each mutant affects, so that only those are run.
 
-A run with a mutant equals the run without it until the mutated code first gives a different result. So one
-run of each schedule, with a *probe* at every mutated place, is enough. A probe evaluates the original and the
-mutated expression and compares them. If more than an expression is mutated, or it has side effects, reaching
-the place counts as a difference.
+A run with a mutant equals the run without it until the mutated code first gives a different result. So it is
+enough to run each schedule once, with a *probe* at every place that a mutant changes. A probe evaluates both
+the original and the mutated expression, and compares the results. That is impossible if the mutant changes
+more than an expression, or if the expression has side effects. Merely reaching the place then counts as a
+difference.
 """
 
 from __future__ import annotations
@@ -53,8 +54,11 @@ def probed_sources(chosen: Iterable[Mutant]) -> tuple[dict[str, ast.Module], fro
 
 
 def place_of(tree: ast.Module, edit: Edit) -> Place | None:
-    """Return where ``edit`` changes the module ``tree``, or None if it only removes an assertion. That alone
-    has no effect, since the assertion holds until another edit has made a difference."""
+    """Return the place at which ``edit`` changes the module ``tree``.
+
+    Return None if the edit only removes an assertion. Such an edit cannot be the first to change a run,
+    because the assertion holds until another edit has made a difference.
+    """
     source = source_of(edit)
     first = source[: source.index(edit.take)].count("\n") + 1
     lines = range(first, first + edit.take.count("\n") + 1)
@@ -62,8 +66,9 @@ def place_of(tree: ast.Module, edit: Edit) -> Place | None:
 
 
 def _among(body: list[ast.stmt], bent: list[ast.stmt], lines: range, runs: bool) -> Place | None:
-    """Locate the first difference within ``lines`` between the statements ``body`` and their mutated form
-    ``bent``. ``runs`` says that they are inside a function, and so can be instrumented."""
+    """Compare the statements ``body`` with their mutated form ``bent``, and return the place of the first
+    difference within ``lines``. ``runs`` says whether the statements are inside a function. Only such
+    statements can be instrumented."""
     first = sum((s.end_lineno or s.lineno) < lines.start for s in body)
     after = sum(s.lineno >= lines.stop for s in body)
     old, new = body[first : len(body) - after], bent[first : len(bent) - after]

@@ -27,8 +27,11 @@ class Edit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A mutant that breaks ``rule`` of ``section`` in docs/design.md. If the rule has several guards, it may
-    be harmless alone; ``together`` then names the mutant that removes them all."""
+    """Describes a change to the code that breaks ``rule``, from ``section`` of docs/design.md.
+
+    If several safeguards enforce the rule, removing just one may be harmless. ``together`` then names the
+    mutant that removes them all.
+    """
 
     name: str
     section: str

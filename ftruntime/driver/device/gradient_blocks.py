@@ -31,17 +31,23 @@ class BucketViews(Sequence[Any]):
 
 
 def takes_scales(memory: ComputeMemory, config: JobConfig) -> bool:
-    """Return whether the training loop may leave buckets unscaled (``Work.scales``), to be scaled and summed
-    in place. That needs a GPU and a built-in all-reduce: a plug-in may rely on gradients and sums being in
-    separate memory."""
+    """Return whether the training loop may leave the scaling of its gradient buckets to the driver.
+
+    The loop then puts the factors in ``Work.scales``, and each bucket is scaled into the buffer in which it
+    is summed. That needs a GPU and a built-in all-reduce, because a plug-in may rely on gradients and sums
+    being in separate memory.
+    """
     return not memory.on_cpu and config.ftar.sums in ("ftar", "nccl")
 
 
 def weighted(
     grads: Sequence[Any], scales: Mapping[int, Any] | None, into: Sequence[Any] | None = None
 ) -> Sequence[Any]:
-    """Return a lazy sequence of the buckets ``grads``, each multiplied by its factor in ``scales``. Every
-    lookup multiplies on the caller's stream, and writes to that bucket of ``into`` or else to new memory."""
+    """Return a lazy sequence of the buckets ``grads``, each multiplied by its factor in ``scales``.
+
+    The multiplication runs on the caller's stream each time a bucket is looked up. The product is written to
+    the same bucket of ``into``, or to new memory if ``into`` is None.
+    """
     if scales is None:
         return grads
     import torch  # a driver on the host runs without torch

@@ -79,10 +79,13 @@ class Gradients:
         state.before_each_change(self._forget_work)
 
     def launch(self, plan: Plan, task: Task, reuse: bool, kept: int, callbacks: GradientCallbacks) -> bool:
-        """Start computing the gradients of ``task``. Its first ``kept`` sample ranges were computed by the
-        last launch, and the new gradients are added to theirs.
+        """Start computing the gradients of ``task``, and return False.
 
-        Returns True if the gradients of the last launch, finished or not, are reused instead.
+        If ``reuse`` is set and the last launch had the same state and samples, start nothing and return True.
+        The gradients of that launch then serve this round, even if they are not finished yet.
+
+        kept:  how many of the task's first sample ranges the last launch has covered. Only the other ranges
+               are computed, and their gradients are added to the earlier ones
         """
         work = self.work
         lineage = self._state.lineage

@@ -90,9 +90,11 @@ class RankState:
         return (*self._checksums, *self.unfinished_copies())
 
     def checksum(self, done: Callable[[bytes, tuple[str, ...]], object]) -> None:
-        """Checksum each part of the state in the background, and pass the checksums and the parts' names to
-        ``done`` on the event loop. State changes wait for the checksums. No optimizer step is delayed,
-        because the round cannot commit without the checksums either.
+        """Checksum each part of the state in the background. ``done`` gets the checksums and the parts'
+        names, on the event loop.
+
+        Changes of the state wait for the checksums. This does not delay the optimizer step, because that step
+        follows the commit, and the commit needs the checksums anyway.
         """
         last_change = self.last_change  # wait for the last update, but not for later computation (!)
 
@@ -108,8 +110,11 @@ class RankState:
     def apply(
         self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float], done: Callable[[], object]
     ) -> None:
-        """Queue the optimizer step with the all-reduced gradients ``sums``. The step waits for unfinished
-        copies of the state; a trainee that updates part by part waits only until the next part is copied."""
+        """Queue the optimizer step with the all-reduced gradients ``sums``.
+
+        The step must not change a state that is still being copied, so it waits for unfinished copies. If the
+        trainee updates its state part by part, each part waits only until that part is copied.
+        """
         in_parts = self._in_parts
         copies = self.unfinished_copies()
         unapplied = [sums]  # emptied by the update, so that the sums are freed before the next round begins

@@ -10,8 +10,11 @@ from ftruntime.driver.worker import Work
 
 
 class Recomputation:
-    """Checksums a recomputed microbatch. Call it once for each finished bucket. After the last, ``done``
-    receives an 8-byte checksum for each bucket, on the background thread ``run``."""
+    """Checksums the gradients of a recomputed microbatch. Call the object for each finished bucket.
+
+    After the last bucket, ``run`` computes the checksums on a background thread. ``done`` is called on that
+    thread, with 8 bytes for each bucket.
+    """
 
     def __init__(
         self,

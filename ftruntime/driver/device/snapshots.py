@@ -89,8 +89,11 @@ class Snapshots:
     def range_data(
         self, lineage: Lineage, index: int, done: Callable[[RangePart, memoryview | None], object]
     ) -> None:
-        """Once a snapshot is complete, call ``done`` with (state size, checksum) and the bytes of its piece
-        ``index``. The bytes are None if there was no memory for the snapshot."""
+        """Pass piece ``index`` of the snapshot of ``lineage`` to ``done``, once that snapshot is complete.
+
+        ``done`` gets two arguments: the pair (size of the whole state, checksum of the piece), and the
+        piece's bytes. The bytes are None if there was no memory for the snapshot.
+        """
         snapshot = self._frozen.get(lineage)
         if snapshot is None:
             return

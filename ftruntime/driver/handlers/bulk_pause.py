@@ -1,9 +1,11 @@
 """Pauses a donor's state transfer around the end of each step, so that it does not slow the job.
 
-Between the last gradient and the start of the next step, the job waits for a series of small messages. These
-would queue behind the state transfer in the network, on the control thread and for a CPU core. Earlier in the
-step, computation hides such delays. A pause begins shortly before the last gradient is expected, so that data
-in flight can drain, or at the latest when that gradient is ready. It ends just after the next step starts.
+Between the last gradient and the start of the next step, the job waits for a series of small messages. A
+state transfer would delay those messages, because it competes for the network, the control thread and a CPU
+core. Earlier in the step, computation hides such delays.
+
+A pause begins shortly before the last gradient is expected, so that data in flight can drain. If that
+gradient is ready sooner, the pause begins then. It ends just after the next step starts.
 """
 
 from __future__ import annotations
@@ -66,8 +68,11 @@ class BulkPause:
         self._pause(False)
 
     def _account(self, per_second: float) -> None:
-        """Update the budget of pause time, which has changed at the rate ``per_second`` since a pause last
-        began or ended. The budget is capped at two full pauses, because the first may have begun too early.
+        """Update the budget of time for which transfers may be paused.
+
+        Pausing spends the budget, and the time between pauses refills it. ``per_second`` is the rate of
+        change since a pause last began or ended. The budget holds at most two full pauses: a step may need a
+        second one if the first began too early.
         """
         now = self._loop.now()
         credit_s = self._credit_s + per_second * (now - self._changed_at)

@@ -76,9 +76,12 @@ class Chunks:
         self._open[round] = _Outgoing(slots)
 
     def close(self, round: Round) -> None:
-        """Free the send slots of ``round``. Chunks may be sent without a copy, so a neighbour that has not
-        acknowledged all of them may still read the last ones from this memory, and even complete the round
-        with them. In that case the memory is never used again (!)."""
+        """Free the send slots of ``round``.
+
+        Chunks may be sent without a copy. Until the neighbour has acknowledged them all, it may still read
+        the last ones from the slots' memory, and even complete the round with them. So if such a send is
+        unacknowledged, that memory is never used again (!).
+        """
         outgoing = self._open.pop(round, None)
         if outgoing is not None and outgoing.lent_by is not None and not outgoing.lent_by.acked_all:
             for block, _ in outgoing.slots.values():

@@ -72,8 +72,8 @@ class EventJournal:
         return me.replica, me.incarnation, self._position
 
     def note(self, note: f.Note) -> None:
-        """Add a journal entry if ``note`` says that the replica has registered (with its layout, if it runs
-        on fewer GPUs), or that it was told to restart with more GPUs."""
+        """Add journal entries for two kinds of ``note``: that the replica has registered, and that it was
+        told to restart with more GPUs. When a shrunk replica registers, its layout is recorded too."""
         if note.what == "registered" and self._log is not None:
             replica, life, _ = self._who()
             first = "first" if life == 1 else "restarted"

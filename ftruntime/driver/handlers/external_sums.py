@@ -88,9 +88,12 @@ class ExternalSums:
         self._loop.after(self._patience, lambda: self._check_ended(round, again=True))
 
     def _check_ended(self, round: Round, again: bool) -> None:
-        """Fail the rank if the back end is still inside a round that was given up, because a call that hangs
-        in a device driver cannot be interrupted. With ``again``, wait once more first: if the whole process
-        was suspended, the first timer fires as soon as it resumes."""
+        """Fail the rank if the back end still hangs in ``round`` or an earlier round, which was given up.
+
+        A call that hangs in a device driver cannot be interrupted, so the rank has to end. With ``again``,
+        wait once more before failing. The whole process may have been suspended, and then the first timer
+        fires on resuming, before the back end has had time to return.
+        """
         stuck_in = self._busy_with
         if not 0 < stuck_in <= round:
             return
@@ -185,8 +188,10 @@ class ExternalSums:
                 self._met[peer] = card
 
     def _named(self, report: ErrorReport, wanted: Summing) -> ErrorReport:
-        """Return the error ``report``, changed to blame the round's dead members if it is not fatal and
-        blames no replica. Some back ends cannot detect a dead peer themselves.
+        """Return the error ``report``, changed to blame the members of the round that are known to be lost.
+
+        This is needed because some back ends cannot detect a dead peer themselves. A report that is fatal, or
+        that already blames a replica, is returned unchanged.
         """
         lost = tuple(member.replica for member in wanted.members if member in self._lost)
         if report.accused or not lost or report.error_class in FATAL:
