@@ -117,7 +117,7 @@ def _give_back_of(view: Bytes) -> weakref.finalize[Any, Any] | None:
 
 def _fresh(size: int) -> Block:
     """Allocate a block of ``size`` bytes. A large one is mapped, so that the thread that writes it faults its
-    pages in. A bytearray is zeroed under the GIL, which takes most of a second for a gigabyte (!)."""
+    pages in. A bytearray would instead be zeroed under the GIL, for most of a second per gigabyte (!)."""
     return bytearray(size) if size < MAPPED else mapped(size)
 
 

@@ -60,8 +60,8 @@ class WorkloadMeter:
 
 
 def busiest(workloads: Iterable[Workload]) -> tuple[Workload, ...]:
-    """Return the workloads of the busiest ranks, highest first. The result has room for all ranks of a slow
-    host, and for one more rank as a baseline."""
+    """Return the workloads of the busiest ranks, highest first. At most ``SUSPECTS`` + 1 are returned:
+    enough for all ranks of a slow host, and one more rank to compare them with."""
     return tuple(sorted(workloads, key=lambda one: -one.share)[: SUSPECTS + 1])
 
 

@@ -215,8 +215,8 @@ def _fails_its_hosts(guest: MemberId, missed: frozenset[Replica], head: Head, me
 
 
 def accused(head: Head, members: Members) -> tuple[dict[Replica, frozenset[Replica]], frozenset[Replica]]:
-    """Return whom each contributor accuses in the open round, and the live replicas. Catchers do not count:
-    their connection problems must not exclude a contributor (design 3.5)."""
+    """Return whom each contributor accuses in the open round, and the live replicas. Accusations by
+    catchers are ignored: their connection problems must not exclude a contributor (design 3.5)."""
     records = members.live_records(head)
     contributors = [r for r in records if r.member in head.plan.contributors]
     return accusations(contributors, head.round), frozenset(r.member.replica for r in records)

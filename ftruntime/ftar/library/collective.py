@@ -271,7 +271,8 @@ class Collective:
             raise
 
     def _wait_for(self, works: list[Any], given_up: Callable[[], bool]) -> None:
-        """Wait for ``works``. Raises Failure if one fails, or takes longer than the timeout."""
+        """Wait for ``works``. Raises Failure if one fails or times out, or as soon as ``given_up()``
+        says that the round was abandoned."""
         try:
             for work in works:
                 idle = 0

@@ -267,7 +267,7 @@ class NodePool:
         self._loop.after(FINISH_S if self._nodes else 0.0, done)
 
     def close(self) -> None:
-        """Disconnect. Without ``finish`` the nodes keep their ranks for the next launcher."""
+        """Disconnect. Unless ``finish`` was called first, nodes keep their ranks for the next launcher."""
         self._listener.close()
         for node in self._nodes.values():
             node.connection.close()

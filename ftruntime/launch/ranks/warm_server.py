@@ -134,8 +134,8 @@ def _obstacle(read: set[str]) -> str:
 
 
 def _failure_of(library: str) -> str:
-    """Return "fails" if the import of ``library`` has failed half-way, or else "". A fork that imported it
-    again would get another error than a new process does."""
+    """Return "fails" if the import of ``library`` has failed half-way, or else "". Such an import leaves
+    submodules loaded, so a fork that repeated it would get a different error than a new process."""
     has_parts = library not in sys.modules and any(
         name.startswith(f"{library}.") for name in list(sys.modules)
     )

@@ -289,7 +289,7 @@ class Supervisor:
         return f"{SHRUNK_TRIES} shrunk lives in a row have failed" if failed else ""
 
     def _count_shrunk_life(self, replica: ReplicaStatus, by_error: bool) -> None:
-        """Count the replica's consecutive failures on fewer GPUs. If ``by_error`` is false, reset the count.
+        """Count the shrunk lives in a row that ended ``by_error``. Any other end resets the count.
 
         An error is not counted while all full-size replicas are still starting. Until one of them has joined,
         shrunk replicas read the layout of an earlier launch, whose settings may differ.
