@@ -305,9 +305,9 @@ class LaunchedJob:
         return [replica for replica in replicas if self._launcher.state(replica) is ProcessState.AWAY]
 
     def _absent(self) -> list[Replica]:
-        """Return the replicas that will not be restarted. With ``min_replicas``, also return those that lack
-        hosts. The other replicas must not wait for them at the job's start, at a rollback or at the end.
-        """
+        """Return the replicas that others must not wait for at the job's start, at a rollback or at the end.
+        These are the replicas that will not be restarted and, if ``min_replicas`` is set, those that lack
+        hosts."""
         absent = self._given_up()
         if self._pool is not None and self._options.min_replicas:  # only then is it usual to lack hosts
             absent += sorted(self._pool.without_hosts)

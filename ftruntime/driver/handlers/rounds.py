@@ -80,9 +80,9 @@ class Rounds:
         self._tell_ready(work.round, buckets)
 
     def _tell_ready(self, round: Round, buckets: range) -> None:
-        """Queue a ``BucketReady`` event for each of ``buckets``. Events that were delivered at once could
-        overtake those still queued for earlier buckets, when a retry reuses the failed round's gradients (!).
-        """
+        """Queue a ``BucketReady`` event for each of ``buckets``. Queueing keeps the buckets in order (!).
+        When a retry reuses a failed round's gradients, events of earlier buckets may still be queued, and an
+        event delivered at once would overtake them."""
         for bucket in buckets:
             self._parts.soon(e.BucketReady(round, bucket, self._gradients.is_finite(bucket)))
 

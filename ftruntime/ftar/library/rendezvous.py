@@ -90,8 +90,9 @@ class Rendezvous:
         patience: float,
         given_up: Callable[[], bool],
     ) -> bool:
-        """Wait up to ``patience`` seconds for all ``members`` of ``round``. Returns whether all still have
-        the process group created in round ``group``. Raises a Failure that accuses absent members."""
+        """Wait up to ``patience`` seconds for all ``members`` of ``round``, or raise a Failure that accuses
+        the absent ones. Return whether the process group created in round ``group`` can be reused, which
+        requires that every member still has it."""
         if members[0] == self._me:
             self._delete_old_keys(round, group)
         keys = [f"{round}/{member}" for member in members]

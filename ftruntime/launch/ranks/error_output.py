@@ -47,8 +47,8 @@ class _Output:
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
     def read(self, limit_bytes: float) -> str:
-        """Return the text that was written since the last call. The writer cannot reopen its file, so a file
-        beyond ``limit_bytes`` is copied and truncated."""
+        """Return the text written since the last call. A file larger than ``limit_bytes`` is copied to
+        ``path``.1 and truncated. Renaming the file would not work, because its writer cannot reopen it."""
         data = self.file.read()
         if self.file.tell() > limit_bytes:
             with contextlib.suppress(OSError):
