@@ -66,7 +66,10 @@ class Book:
         return cursor
 
     def reseat(self, positions: Sequence[int]) -> None:
-        """Recount the ranks that have yet to compute, now that the emulator runs these ``positions``."""
+        """Recount the ranks that have yet to compute, among ``positions`` only.
+
+        With ``--fold`` the emulator runs one of several identical ranks, and its choice can change.
+        """
         if self.done is not None:
             self.missing = [sum(not done[position] for position in positions) for done in self.done]
 

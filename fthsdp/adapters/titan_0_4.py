@@ -23,7 +23,10 @@ from .versions import check_method, needs
 
 
 class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
-    """Runs torchtitan's trainer as a replica. ``options`` go to fthsdp's ``Trainer``. Raises ConfigError."""
+    """Runs torchtitan's trainer as a replica. ``options`` go to fthsdp's ``Trainer``.
+
+    The constructor raises ConfigError for a setting that cannot work, such as CUDA graphs or CPU offload.
+    """
 
     @needs("torchtitan")
     def __init__(self, config: Any, /, **options: Any) -> None:

@@ -240,9 +240,11 @@ class Voter(Shard):
         self._progress(share, out)
 
     def _leave_if_outvoted(self, out: list[Effect]) -> None:
-        """Exit if this rank's checksums differ from the majority's, or a strict comparison found no majority.
-        The exit waits until the round is dropped, when all peers know the result too. An outvoted replica
-        restarts and fetches the majority's state."""
+        """Exit after a mismatch of checksums, once the round is dropped and all peers know the result too.
+
+        If this rank differs from the majority, its replica restarts and fetches the majority's state. If
+        there is no majority and ``compare_every`` is set, it exits for good, which stops the job.
+        """
         found = self._comparison
         if (
             found is not None

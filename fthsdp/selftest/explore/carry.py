@@ -236,7 +236,8 @@ class Carrier(UnderWay):
         return ()
 
     def _confirm(self, row: Row, new: list[int], seat: Seat, free: bool) -> Wrong:
-        """Let the operator tell the leader in ``seat`` to rebuild the head without the missing replicas."""
+        """Deliver the operator's order to rebuild the head that the store has lost, although some replicas
+        have not reported. It goes to the leader of the process ``seat``."""
         new[self.confirmed] = 1
         return self._step(new, seat * self.width, ("confirm",))
 
