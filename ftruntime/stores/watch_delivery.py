@@ -16,7 +16,8 @@ class WatchDelivery:
     for each lease that has ended.
 
     It also remembers the endpoints that this client has published, and calls ``send`` only for those that the
-    store lacks. A leader publishes the endpoints of all its ranks, and each resend costs a request.
+    store lacks. That saves many requests: a leader publishes the endpoints of all its ranks, and each one
+    that is sent again costs a request.
     """
 
     def __init__(

@@ -41,8 +41,11 @@ def audit_facts(feed: Feed, trainee: TorchTrainee, whole: bool) -> AuditFacts:
 
 
 def describe_data(work: Work, feed: Feed) -> None:
-    """Set ``work.corpus_digest`` to a hash of its samples. For iterable data, also store a hash of each
-    sample: the script splits such data itself, so only the content can show that a sample is trained once."""
+    """Add hashes of the samples of ``work`` to it, for an audit. ``work.corpus_digest`` covers all of them.
+
+    For iterable data, each sample also gets its own hash. The script splits such data itself, so only the
+    content can show that a sample is trained once.
+    """
     work.corpus_digest = feed.digest(work.ranges)
     if isinstance(feed, IteratedFeed) and work.plan is not None:
         work.sample_digests = [

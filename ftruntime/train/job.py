@@ -309,7 +309,8 @@ class Job:
     def is_main(self) -> bool:
         """Whether this is the one rank of the job that should export the model after the loop.
 
-        After a ``break`` it is false if other replicas train on, and finding that out takes up to a step.
+        If the script has left the loop with ``break``, the result is false when other replicas train on.
+        Reading this property may then wait for up to one step, to find out whether they do.
         """
         if self._steps is not None and (steps := self._steps()) is not None and steps.is_left:
             steps.close()

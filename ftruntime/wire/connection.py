@@ -138,7 +138,8 @@ class Connection:
 
     def lose_after(self, seconds: float) -> None:
         """Treat the connection as lost once the peer has acknowledged nothing for ``seconds``. The kernel's
-        default of 15 minutes suits only peers that another timeout covers."""
+        default is 15 minutes, which is too long unless another timeout already detects the loss of this
+        peer."""
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1000 * seconds))
 
     def _flush(self) -> None:

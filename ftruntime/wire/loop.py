@@ -149,9 +149,9 @@ class Loop:
     def _notice_pause(self, slept: float) -> None:
         """Detect that the process was suspended, and postpone all timers by the time that it did not run.
 
-        A suspension is elapsed time that was neither CPU time nor the intended sleep ``slept``. Timers are
-        also postponed by the sleep, because the suspension may have begun during it. They are never postponed
-        twice in a row, or they would never fire on an overloaded machine.
+        A suspension shows as elapsed time that was neither CPU time nor the intended sleep ``slept``. The
+        postponement includes that sleep, because the suspension may have begun during it. Timers are not
+        postponed in two consecutive calls, or they would never fire on an overloaded machine.
         """
         mark = (self.now(), time.thread_time())
         passed, worked = mark[0] - self._mark[0], mark[1] - self._mark[1]

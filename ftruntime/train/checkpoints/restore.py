@@ -38,9 +38,11 @@ def load_state(
 ) -> None:
     """Load the checkpoint at ``path`` into ``trainee``, which has not trained yet (design 3.9).
 
-    Non-persistent buffers are loaded only with ``all_buffers`` and an unchanged sharding. Set ``other_mesh``
-    if the checkpoint was written with a different device mesh, because an index shared by all ranks does not
-    reveal that. All ranks must call it. Raises BadCheckpoint.
+    Non-persistent buffers are loaded only if ``all_buffers`` is set and the sharding is unchanged. Set
+    ``other_mesh`` if the checkpoint was written with a different device mesh. The caller must say so, because
+    a checkpoint with one index for all ranks does not show the change.
+
+    All ranks must call it. Raises BadCheckpoint.
     """
     names = Names(trainee)
     state = copy_of(trainee)
@@ -177,8 +179,12 @@ def _buffer(reader: CheckpointReader, rank: int, key: str) -> Tensor:
 
 
 def _refuse_differences(reader: CheckpointReader, position: int, ranks: int, kinds: tuple[str, ...]) -> None:
-    """Raise BadCheckpoint if a per-rank tensor with a name prefix in ``kinds`` differs between the ranks that
-    wrote the checkpoint. Callers check overlapping ranges of those ranks, which together cover all."""
+    """Raise BadCheckpoint if the ranks that wrote the checkpoint have different values of a per-rank tensor,
+    because such values cannot be loaded into another layout.
+
+    Only tensors whose names begin with one of ``kinds`` are compared. Each caller checks one range of the
+    writing ranks. The ranges overlap, so together the callers compare all of those ranks.
+    """
     first, last = _share(reader, position, ranks)
     compared = range(first, min(last + 1, reader.ranks))
     if len(compared) < 2:

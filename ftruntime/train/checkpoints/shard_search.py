@@ -90,8 +90,11 @@ class ShardSearch:
                 self.missing.pop(key, None)
 
     def _entry(self, key: str, shape: Size) -> TensorStorageMetadata:
-        """Return the metadata of tensor ``key`` in ``found``, adding it if it is new. Stop searching for the
-        tensor if none of it is missing, or if its stored ``shape`` is wrong, which the reader reports."""
+        """Return the metadata of tensor ``key`` in ``found``, adding it if it is new.
+
+        The search for this tensor ends if no region of it is missing. It also ends if the stored ``shape`` is
+        wrong; the checkpoint's reader reports that error.
+        """
         entries = self.found.state_dict_metadata
         entry = entries.setdefault(key, TensorStorageMetadata(TensorProperties(), shape, []))
         assert isinstance(entry, TensorStorageMetadata)
@@ -107,8 +110,11 @@ class ShardSearch:
         return entry.size
 
     def overlaps(self) -> Iterator[tuple[Any, Box, Box, Tensor]]:
-        """For each stored shard that overlaps a local shard, yield its index entry, its box (region of the
-        tensor), the box of the overlap, and the view of the local tensor into which the overlap is loaded."""
+        """Yield what to copy from each stored shard that overlaps a local shard.
+
+        Each item has the stored shard's index entry, the stored shard's box (its region of the tensor), the
+        box of the overlap, and the view of the local tensor into which the overlap is loaded.
+        """
         for key, tensor in self._tensors.items():
             chunks = getattr(self.found.state_dict_metadata[key], "chunks", ())
             for box in _boxes(tensor):

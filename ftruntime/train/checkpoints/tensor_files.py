@@ -297,8 +297,12 @@ def _read_range(buffer: memoryview, folder: Path, pieces: Sequence[Piece]) -> No
 
 
 def _middle(piece: Piece) -> tuple[int, memoryview] | None:
-    """Find the whole checksum blocks of ``piece`` that can be read directly into its target tensor. Return
-    their file offset and the target's memory for them, or None if there are none or the layouts differ."""
+    """Find the part of ``piece`` that can be read directly into its target tensor, which saves a copy.
+
+    That part consists of whole checksum blocks. Returns its offset in the file and the target's memory for
+    it. Returns None if there is no whole block, or if the file and the target lay the elements out
+    differently.
+    """
     blocks = _blocks(piece.entry)
     if blocks is None or not piece.elements or piece.wanted != piece.stored:
         return None

@@ -27,11 +27,13 @@ class _Read(NamedTuple):
 
 
 class Agreement:
-    """Compares the batches of all ranks that train the same ``part`` of the replica's batch. ``sharers`` is
-    the number of ranks for each part, or 0 if that number is not the same for all parts.
+    """Checks that ranks which train on the same samples have read the same batches.
 
-    It compares their content in the first step. If ranks ``may_skip`` unreadable samples, it also compares
-    the skipped samples in every step in which a rank skips any.
+    ``part`` is the part of the replica's batch that this rank trains on. ``sharers`` is the number of ranks
+    for each part, or 0 if that number is not the same for all parts.
+
+    The batches' content is compared in the first step. If ranks may skip unreadable samples (``may_skip``),
+    the skipped samples are also compared, in every step in which a rank skips any.
     """
 
     def __init__(self, part: int, sharers: int, may_skip: bool) -> None:

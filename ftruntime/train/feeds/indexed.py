@@ -71,8 +71,8 @@ class IndexedFeed(Feed):
         return self._ramp is None or self._ramp.is_filled(self._striping.number(stream, index))
 
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:
-        """Set the striping of samples over streams and the end of the data. A job that starts from a
-        checkpoint keeps the checkpoint's striping, whatever its own batch size."""
+        """Decide how samples are divided among the data streams (the striping), and where the data ends. A
+        job that starts from a checkpoint keeps the checkpoint's striping, whatever its own batch size."""
         config = super().configure(config, ranks)
         order = self._order
         saved = self.state.values
@@ -247,8 +247,11 @@ class _Reader(Dataset[Any]):
         self._recovered = False  # a read of the present batch failed and then succeeded
 
     def __getitem__(self, numbers: Numbers) -> tuple[Batch | None, list[Damage]]:
-        """Return a batch and its unreadable samples. If a read succeeded only when retried, a shared batch is
-        read again: the failed attempt may have drawn random numbers that the other ranks have not."""
+        """Return a batch and its unreadable samples.
+
+        If other ranks read the same batch, and a sample could be read only on a retry, the whole batch is
+        read again. The failed attempt may have drawn random numbers that the other ranks did not draw.
+        """
         for _ in range(_BATCH_ATTEMPTS):
             self._recovered = False
             result = self._collated(numbers)

@@ -80,11 +80,11 @@ class IteratedFeed(Feed):
         return with_identity(config, f"first batch {self._identity}")
 
     def _order(self, earlier: dict[str, int] | None) -> dict[str, int]:
-        """Return a dict whose key says how batches are divided among data shards.
+        """Choose how batches are divided among the data shards, and return that choice as the key of a dict.
 
         With "stride", the shards take turns reading one loader. With "wait", short shards wait for the
-        longest. If the dict is empty, each shard restarts on its own. A resumed job keeps its ``earlier``
-        choice, because its ledger depends on it.
+        longest. If the dict is empty, each shard restarts as soon as it ends. A resumed job keeps its
+        ``earlier`` choice, because its ledger depends on that choice.
         """
         if self._is_whole and (earlier is None or "stride" in earlier):
             return {"stride": self._shards}

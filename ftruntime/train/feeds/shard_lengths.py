@@ -48,11 +48,11 @@ class ShardLengths:
             yield known.get(other, 0)
 
     def _read_along(self, shard: int, epoch: int, begins: int) -> Iterator[int]:
-        """Yield a running count of the batches of ``shard``, until it ends or another rank records its
-        length.
+        """Read ``shard`` to learn its length, and yield the running count of its batches. Stop early if
+        another rank records that length in a file, and yield the recorded length last.
 
-        Shards of equal length end in the same step, so that rank's file often appears a moment later. Listing
-        the files costs more with more shards, so the polling interval doubles.
+        Such a file often appears a moment later, because shards of equal length end in the same step. The
+        interval between looks for the file doubles, because listing the files is costly with many shards.
         """
         began_s = time.monotonic()
         wait_s = _FIRST_LOOK_SECONDS

@@ -107,8 +107,8 @@ class ShardReader:
         self._skip_to(number)
 
     def _restore(self, mark: Bookmark) -> bool:
-        """Load the bookmark's loader state, and return whether the expected batch follows. It may not,
-        because a ``state_dict`` often leaves out shuffle buffers."""
+        """Resume the loader from the bookmark ``mark``, and return whether its next batch is the one that the
+        bookmark recorded. The batch may differ, because a ``state_dict`` often leaves out shuffle buffers."""
         if not mark.state:
             return False
         self._rewind(mark.number, mark.epoch, mark.offset)

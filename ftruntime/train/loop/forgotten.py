@@ -105,7 +105,8 @@ class ForgottenState:
 
     def _look_after_body(self) -> None:
         """Record the script's tensor variables that this step recomputed from their own old values, such as a
-        running average. A restart loses nothing with other reassigned variables, such as the batch."""
+        running average. A restart would lose those values. Other reassigned variables, such as the batch, are
+        not recorded, because they do not depend on their old values."""
         for name, tensor in self._outside_the_state().items():
             if name in self._changing and tensor.numel() > 1:
                 self._after_body[name] = weakref.ref(tensor)
@@ -151,7 +152,9 @@ class ForgottenState:
 
     def _check_parameters(self, in_body: bool) -> None:
         """Raise ConfigError if a parameter that is not in the saved state has changed since the last check.
-        Copies of the model's parameters are exempt, as are trainable ones changed in the loop (``in_body``).
+
+        Copies of the model's parameters are exempt. Parameters that require gradients are also exempt if
+        ``in_body`` is set, which says that the change happened in the loop's body.
         """
         alive = self._alive(self._seen).items()
         changed = {

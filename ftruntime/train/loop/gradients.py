@@ -251,8 +251,12 @@ class Gradients(SubmittedGradients):
         return norm.nan_to_num()
 
     def _compare_norm(self, work: Work, bucket: int) -> None:
-        """Record, without waiting for the device, whether the script has changed a bucket through
-        ``param.grad`` since the last pass. Version counters do not show that for DTensors."""
+        """Record whether the script has changed ``bucket`` through ``param.grad`` since the last backward
+        pass.
+
+        It compares norms, because version counters do not show such a change for DTensors. It does not wait
+        for the device.
+        """
         if bucket in self._norms:
             self._changes.append(self._norms.pop(bucket) != self._norm(work, bucket))
 
@@ -265,10 +269,13 @@ class Gradients(SubmittedGradients):
     def _scales_of(self, work: Work) -> dict[int, Number] | None:
         """Return ``work.scales`` if ``param.grad`` is allowed to be a view of its bucket, and otherwise None.
 
-        Such views save a copy of all gradients on the GPU, but the bucket must then keep FSDP's usual scale.
-        ``work.scales`` holds the factor still to be applied to each bucket: the weight of its first backward
-        pass. Views are allowed only if loss totals are sent after the gradients (``totals.py``). The round
-        then cannot commit before the check that the script has not modified a bucket (!).
+        Such views avoid a second copy of all gradients on the GPU. The bucket must then keep FSDP's usual
+        scale, so the weight is applied later. ``work.scales`` holds that pending factor for each bucket: the
+        weight of the bucket's first backward pass.
+
+        A script could modify a bucket through such a view, and no round may commit before that is checked
+        (!). So views are allowed only if a bucket of loss totals follows the gradients (``totals.py``). The
+        round cannot commit without that bucket, which is sent after the check.
         """
         return work.scales if len(work.grads) > len(self._groups) else None
 
@@ -298,9 +305,12 @@ class Gradients(SubmittedGradients):
         self._being_read = {}
 
     def so_far(self) -> list[tuple[Tensor, Tensor, Number]] | None:
-        """Return this rank's accumulated gradients as (parameter, flat gradient, scale). Scaled and summed
-        over all ranks, they equal the buckets' sum if the step ended now. Returns None while FSDP holds
-        unreduced gradients."""
+        """Return the gradients that this rank has accumulated in the step, as (parameter, flat gradient,
+        scale). Returns None while FSDP holds unreduced gradients.
+
+        Multiplying each gradient by its scale and summing over all ranks gives the sum that the buckets would
+        hold if the step ended now.
+        """
         work = self._work
         assert work is not None
         if any(sharded.unreduced() for sharded in self._sharded):

@@ -97,8 +97,8 @@ class StateGuards:
 class Guards(StateGuards):
     """Raises ConfigError if the script modifies the gradients or state of ``trainee``, until ``close``.
 
-    ``alone`` says that the job has one rank. Its gradients are then those that the update uses, so the body
-    may change them through ``.data``, as a plain loop does.
+    ``alone`` says that the job has only one rank. The update then uses that rank's own gradients, so the
+    loop's body may change them through ``.data``, as a plain loop may.
     """
 
     def __init__(
@@ -161,8 +161,8 @@ class Guards(StateGuards):
             self._grads[param] = param.grad, param.grad._version
 
     def _check_second_loss(self, first: bool) -> None:
-        """Raise ConfigError if a later loss of a microbatch trains different optimizers than its first loss.
-        The two then cannot be chunks of one loss, and must not be averaged."""
+        """Raise ConfigError if a later loss of a microbatch trains other optimizers than the first loss did.
+        Unnamed losses are averaged as chunks of one loss, which would be wrong for two such losses."""
         if first:
             self._reached_first = self._reached
         elif self._reached and self._reached_first and self._reached != self._reached_first:
@@ -298,8 +298,8 @@ class Guards(StateGuards):
 
 
 def _is_part(grad: Tensor) -> bool:
-    """Return whether ``grad`` is a view of a larger tensor, as behind ``torch.cat``. All such views share one
-    version counter, so that accumulating one would look like a change of the others."""
+    """Return whether ``grad`` is a view of a larger tensor, as the backward pass of ``torch.cat`` produces.
+    Such views share one version counter, so accumulating into one would look like a change of the others."""
     return type(grad) is Tensor and not grad.is_sparse and grad.untyped_storage().nbytes() > grad.nbytes
 
 

@@ -62,7 +62,8 @@ def is_mean(node: Any) -> bool:
 def is_divided_by(node: Any, divisor: int) -> bool:
     """Return whether each term of the loss at ``node`` ends in a division by ``divisor``.
 
-    The division of a sum does not count, because ``divisor`` may be the number of its items.
+    A term such as ``x.sum() / divisor`` does not count. It may be an ordinary mean, over a number of items
+    that happens to equal ``divisor``.
     """
     return all(_divides(term, divisor) for term in _terms(node, COMBINING))
 

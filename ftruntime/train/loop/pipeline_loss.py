@@ -82,8 +82,8 @@ class Losses:
     def check(self, weight: Tensor | float) -> None:
         """Raise ConfigError if the losses are means that the step's ``weight`` would divide again.
 
-        Means are accepted if ``weight`` counts each of them as one item. Sums that are divided by a count are
-        accepted if those counts do not add up to ``weight``.
+        Means are accepted if ``weight`` is at most their number, so that each counts as one item. A sum
+        divided by a count is taken for a mean only if all such counts add up to ``weight``.
         """
         terms = self._means + len(self._divisors)
         if self._has_other_terms or not terms or (items := float(weight)) <= terms:
@@ -96,8 +96,8 @@ class Losses:
 
 
 def _averages_samples(node: Any) -> bool:
-    """Return whether ``node`` is a mean over samples. The mean of one element or of ``x.sum(0)`` is not,
-    because the samples may have been summed before."""
+    """Return whether the autograd ``node`` is a mean over samples. A mean of one element, or a mean of
+    ``x.sum(0)``, does not count, because its input may already be a sum over the samples."""
     if not is_mean(node) and type(node).__name__ != "MeanBackward1":
         return False
     source = node.next_functions[0][0]
@@ -129,8 +129,8 @@ def _factor(node: Any) -> float:
 
 
 def _operand(node: Any) -> Any:
-    """Return the second operand of ``node``. Autograd saves a Python number as a tensor, which can be told
-    from a real one only by its type promotion."""
+    """Return the second operand of ``node``, as a Python number if the script gave one. Autograd saves such a
+    number as a tensor, which differs from a real tensor only in how its dtype is promoted."""
     other = getattr(node, "_saved_other", None)
     if isinstance(other, Tensor) and other.dtype in (torch.int64, torch.float64):
         narrow = torch.empty((), dtype=torch.float32 if other.is_floating_point() else torch.int32)

@@ -112,9 +112,13 @@ class Sketch:
         return self._part_of[param], sums * factor
 
     def report_microbatch(self, gradients: SubmittedGradients, ranges: Ranges, is_separate: bool) -> bool:
-        """Send the drivers a summary of the gradient of the first microbatch, whose samples are ``ranges``.
-        Nothing is sent unless that gradient ``is_separate`` from later ones at all ranks; ``report`` then
-        covers the whole step. Returns whether the step can end now, because it ran only for this summary."""
+        """Send the drivers a sketch of the gradient of the first microbatch, whose samples are ``ranges``.
+
+        ``is_separate`` says that this rank has not mixed that gradient with those of later microbatches.
+        Unless that holds at all ranks, nothing is sent, and ``report`` later sketches the whole step.
+
+        Returns True if the step can end now, because it ran only to produce this sketch.
+        """
         pieces = gradients.so_far()
         addends = (self._addend(*piece) for piece in pieces or ())
         self._report(addends, ranges, is_separate and pieces is not None)

@@ -12,8 +12,9 @@ from .step import Step
 class Steps(Iterator[Step]):
     """The iterator that ``job.steps()`` returns. It yields the steps of the generator ``attempts``.
 
-    A ``break`` closes a generator only if nothing else, such as a progress bar, refers to it. So each loop
-    gets its own iterator, which sets ``is_left`` when closed. A script may still go on, as with ``islice``.
+    It exists to notice a ``break``. Python closes a generator at a ``break`` only if nothing else, such as a
+    progress bar, refers to it. So each ``for`` loop gets a private generator, which sets ``is_left`` when it
+    is closed. ``attempts`` stays open, because the script may ask for more steps, as with ``islice``.
     """
 
     def __init__(self, attempts: Generator[Step, None, None]) -> None:

@@ -52,11 +52,12 @@ def _torchrun_store() -> tuple[PrefixStore, int, int]:
 
 
 def agree_on_prefix(store: Store, rank: int, ranks: int) -> str:
-    """Return a new key prefix, the same at all ranks, whatever earlier lives have left in ``store``. Raises
-    ConfigError.
+    """Return a new prefix for keys in ``store``, the same at all ranks. Keys that earlier lives have left
+    there do not affect the result. Raises ConfigError.
 
-    Rank 0 chooses it. Each other rank asks for it under a new random key, so it cannot read an old answer.
-    Rank 0 keeps answering until all have confirmed the prefix, since a request may be from an earlier life.
+    Rank 0 chooses the prefix. Each other rank asks for it under a new random key, and so cannot read an old
+    answer. A request that rank 0 sees may be from an earlier life, so rank 0 keeps answering until every rank
+    has confirmed the prefix.
     """
     own = f"fthsdp/{secrets.token_hex(8)}"
     if rank:

@@ -41,8 +41,11 @@ def is_last_to_leave(driver: Driver, patience_s: float) -> bool:
 
 
 def _look(driver: Driver) -> tuple[bool, list[Record | None]]:
-    """Return whether this rank leads the last committed step's first contributor, and the record of each
-    other replica that may still train (None for an absent replica)."""
+    """Return two things that decide whether this rank exports the model.
+
+    The first is whether this rank is the leader of the first contributor to the last committed step. The
+    second is a list with the record of each other replica that may still train, or None for an absent one.
+    """
     found: Future[tuple[bool, list[Record | None]]] = Future()
 
     def look() -> None:

@@ -104,8 +104,12 @@ class Sharding(NamedTuple):
         return box
 
     def holders(self, wanted: Box, near: int) -> Iterator[tuple[int, Box]]:
-        """Yield the ranks that hold parts of ``wanted``, with those parts, so that each element occurs once.
-        Among ranks with copies, choose the one that shares its other coordinates with the rank ``near``."""
+        """Yield (rank, box) for the ranks that hold parts of the region ``wanted``, covering each element
+        once.
+
+        If several ranks hold copies of a part, the one closest to rank ``near`` is chosen: it has the same
+        coordinates as ``near`` along the mesh dimensions that do not split the tensor.
+        """
         found = [(near, Sharding(self.shape).box(0))] if wanted.numel else []
         for split in self.splits:
             found = [

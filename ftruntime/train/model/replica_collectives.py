@@ -115,9 +115,11 @@ def replica_digest(own: bytes) -> str:
 
 
 def held_in_groups(own: bytes, size: int) -> bool:
-    """Return whether each value of ``own`` is held by a multiple of ``size`` ranks. All ranks must call it.
+    """Return whether, for each value passed as ``own``, the number of ranks that pass it is a multiple of
+    ``size``. All ranks must call it.
 
-    No values are gathered: one all-reduce counts, for each bit of their digests, the ranks that have it set.
+    The values are hashed instead of gathered. One all-reduce counts how many ranks have each bit of the hash
+    set, and every count must be a multiple of ``size``.
     """
     digest = int.from_bytes(hashlib.blake2b(own, digest_size=16).digest())
     counts = torch.tensor([digest >> bit & 1 for bit in range(128)], dtype=torch.int64, device=_device(None))

@@ -47,9 +47,11 @@ class UnusedParameters:
         return torch.cat([flat.view(torch.int32).index_select(0, at.to(flat.device)) for flat, at in starts])
 
     def find(self, sums: Sequence[Tensor], firsts: Tensor | None = None) -> set[Tensor]:
-        """Return the unused parameters, given the summed buckets. ``firsts`` may be a host copy of
-        ``self.firsts(sums)``. If it is given and holds no negative zero, the call does not wait for the
-        device."""
+        """Return the parameters that got no gradient in any replica, given the summed buckets ``sums``.
+
+        ``firsts`` may be a host copy of ``self.firsts(sums)``, the first element of each gradient. If that
+        copy holds no negative zero, all parameters were used, and the call does not wait for the device.
+        """
         firsts = self.firsts(sums) if firsts is None else firsts
         marked = [
             pair for pair, first in zip(self._pieces, firsts.tolist(), strict=True) if first == UNUSED_BITS

@@ -145,10 +145,11 @@ class Phase:
                 write_note(folder_of(self._me.checkpoints, head.chain[0].lineage) / STOPPED, head.until)
 
     def following(self, head: Head | None) -> Phase:
-        """Return the next phase if the job had finished this phase before this process reached it. Otherwise
-        raise SystemExit, because a process trains only one phase and must restart for the next.
+        """Move on from this phase, when the script reaches its next Trainer.
 
-        If this process has trained the phase, ``head`` is the last head that rank 0 has seen.
+        If the job had finished this phase before this process reached it, return the next phase. Otherwise
+        raise SystemExit, because a process trains only one phase and must restart for the next. In that case
+        ``head`` is the last head that rank 0 has seen.
         """
         me = self._me
         if me.checkpoints is None:
@@ -203,8 +204,11 @@ class Phase:
 
 
 def _ends(folder: Path | None, last: str | None) -> tuple[PhaseEnd, ...]:
-    """Return the final checkpoint of each finished phase, as recorded in ``folder``. The folder's own phase
-    is left out if the job's newest checkpoint (``last``) is a different one, as after a rollback."""
+    """Return the final checkpoint of each finished phase, as recorded in ``folder``.
+
+    The phase that wrote ``folder`` counts as finished only if its final checkpoint is still the job's newest
+    (``last``), or if ``last`` is None. After a rollback, for example, the newest is a different one.
+    """
     if folder is None:
         return ()
     own = own_end(folder)

@@ -93,7 +93,8 @@ class ScriptProgram:
     def edited_constants(self, of_job: Program | None) -> list[str]:
         """Return the names of the non-persistent buffers whose values differ between this script and the job.
 
-        Returns [] if the script is unchanged but has another seed, because the buffers may be random draws.
+        Returns [] if the script is unedited but has a different seed. The buffers may then differ only
+        because they are drawn at random.
         """
         if of_job is None or not (self.own.edits(of_job) or self.own.seed == of_job.seed):
             return []
@@ -111,8 +112,11 @@ class ScriptProgram:
 
     def announced(self, of_job: Program | None, joins: bool) -> Program:
         """Print how this script differs from the one that the job last ran, and return the fingerprint to
-        store. A process that ``joins`` the job gets the job's buffers, so its fingerprint takes the job's
-        buffer hashes."""
+        store.
+
+        If the process ``joins`` a run, its buffers are replaced by the job's. The returned fingerprint then
+        has the job's buffer hashes instead of the script's.
+        """
         own = self.own
         if of_job is None:
             return own
@@ -133,9 +137,12 @@ class ScriptProgram:
     def refuse_other_data(
         self, of_job: Program, of_replicas: Mapping[int, Program], is_running: bool
     ) -> None:
-        """Raise ConfigError if this script's sample hashes differ from the job's. If the job ``is_running``,
-        the error allows a restart, because only this host's copy of the data may be wrong. ``of_replicas``
-        has the hashes that each replica last published."""
+        """Raise ConfigError if this script's sample hashes differ from the job's.
+
+        If the job ``is_running``, the error lets the launcher restart the replica, because the fault may lie
+        in this host's copy of the data alone. ``of_replicas`` has the hashes that each replica last
+        published; they are used if the script may augment samples differently in each replica.
+        """
         data = of_job.data
         if self.own.own_data and of_replicas:
             # The script may augment differently in each replica, unless two have shown that it does not.
@@ -166,8 +173,10 @@ class ScriptProgram:
     def _is_other_job(self, of_job: Program, replicas_agreed: bool | None) -> bool:
         """Return whether the script starts from other weights on purpose, as with another base model.
 
-        An unseeded script makes different weights in every process. A script counts as seeded if all replicas
-        made the same weights (``replicas_agreed``; None if unknown), or if its seed looks chosen by hand.
+        Other weights show a purpose only if the script is seeded, because an unseeded script makes different
+        weights in every process. The script counts as seeded if all replicas made the same weights
+        (``replicas_agreed``). If that is unknown (None), it counts as seeded if its seed is the job's, or if
+        both seeds look chosen by hand. It must then also have been edited.
         """
         own = self.own
         if own.weights == of_job.weights or own.upgrades(of_job):

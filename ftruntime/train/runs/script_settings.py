@@ -59,9 +59,11 @@ class ScriptSettings:
         self.values = of_replica(given | _sampled_rates(trainee, schedule) | _in_state(trainee))
 
     def before_edit(self, trained: bool) -> dict[str, str]:
-        """Infer an earlier run's hyperparameters from its loaded checkpoint, if it did not record them.
+        """Return the hyperparameters of an earlier run that did not record them, inferred from its loaded
+        checkpoint.
 
-        If the checkpoint is ``trained`` (past step 0), only values that no scheduler changes are used.
+        If the checkpoint is past step 0 (``trained``), a scheduler may have changed some of its values. Only
+        the others are then taken from the checkpoint, and the rest are assumed to equal the script's.
         """
         loaded = of_replica(_in_state(self._trainee))
         if trained:
@@ -71,8 +73,11 @@ class ScriptSettings:
 
     @contextlib.contextmanager
     def loading(self, before: Mapping[str, str]) -> Iterator[None]:
-        """Wrap a block that loads the state of a run whose settings were ``before``. If that run used other
-        scheduler classes, the script's schedulers cannot read their state, so only the step count is kept."""
+        """Wrap a block that loads the state of an earlier run, whose settings were ``before``.
+
+        If that run used other scheduler classes, the script's schedulers cannot load the saved scheduler
+        state. Only the number of steps that the old schedulers had taken is then kept.
+        """
         classes = before.get(CLASSES, "")
         is_replaced = classes not in ("", self.values.get(CLASSES))
         replaced = {

@@ -91,9 +91,12 @@ def _mesh_of(model: nn.Module) -> DeviceMesh | None:
 
 
 def rules_of(script: Script, config: JobConfig, dim: Dim, shardings: Mapping[str, Sharding]) -> ShrinkRules:
-    """Return the sizes to which mesh dimension ``dim`` may shrink, and the groups of ranks that are dropped
-    together if one loses its GPU. At least half of the ranks stay, so no process holds more than two ranks'
-    state. Raises ConfigError if no size fits."""
+    """Return the rules by which a replica may shrink along the mesh dimension ``dim``.
+
+    They list the sizes that ``dim`` may have, and the groups of ranks that are dropped together if one of
+    them loses its GPU. At least half of the ranks stay, so that no process holds the state of more than two.
+    Raises ConfigError if no smaller size fits the model.
+    """
     axis = axis_of(dim)
     along_tp = dim.name == "tp"
     if along_tp and not script.warm_up:

@@ -31,9 +31,9 @@ class FrozenState:
         """Copy the saved bytes back into the tensors ``parts``. Return the name of the first tensor that had
         changed by more than a rounding error, or "".
 
-        In 16-bit types a real change could pass for rounding, so no difference is tolerated there unless
-        ``round_trips`` is set. Set it if weights are changed and then restored, as schedule-free optimizers
-        do.
+        In 16-bit types a real change can be as small as a rounding error, so by default any difference counts
+        there. Set ``round_trips`` to tolerate rounding in those types too. That is needed if weights are
+        changed and then changed back, as schedule-free optimizers do.
         """
         changed = ""
         for part, view in zip((p for p in parts if local(p.tensor).numel()), self.views, strict=False):

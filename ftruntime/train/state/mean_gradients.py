@@ -55,8 +55,9 @@ def _block_of_gradients(group: Group) -> Tensor | None:
 
 
 def _gradient_of(param: Tensor) -> Tensor:
-    """Return a ``param.grad`` that can be overwritten. A partial gradient, which tensor parallelism may
-    leave, is replaced, because it would be summed again."""
+    """Return a ``param.grad`` that can be overwritten, allocating one if needed. Tensor parallelism may leave
+    a gradient with a ``Partial`` placement. That one is replaced too, or its new value would be summed
+    again."""
     grad = param.grad
     if (
         grad is None

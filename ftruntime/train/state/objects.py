@@ -129,8 +129,11 @@ class StateObject:
             self.target.load_state_dict(content)
 
     def _filled(self, key: str, new: Any) -> Any:
-        """Copy ``new`` into the original object at ``key``, to which the script may still refer, and return
-        that object. Returns ``new`` itself if there is no such object, or if an update has replaced it."""
+        """Copy the loaded value ``new`` into the object that was originally at ``key``, and return that
+        object. Loading in place keeps the script's references to the object valid.
+
+        Returns ``new`` itself if there is no such object, or if an update has replaced the object.
+        """
         if isinstance(new, dict):
             for name, item in new.items():
                 new[name] = self._filled(f"{key}.{name}", item)
@@ -175,8 +178,12 @@ def _shapes(tensors: Mapping[str, Tensor]) -> dict[str, str]:
 
 
 def _part(key: str, tensor: Tensor, seen: set[int]) -> Part:
-    """Return ``tensor`` with its name and checkpoint path. It is copied if it is not contiguous, or if it
-    aliases another state tensor (``seen``), because the two may differ in a state that is loaded later."""
+    """Return a ``Part`` that holds ``tensor``, its name and its path in a checkpoint.
+
+    The tensor is copied if it is not contiguous. It is also copied if it shares memory with another tensor of
+    the state, whose addresses are in ``seen``: a state that is loaded later may give the two different
+    values.
+    """
     shard = local(tensor)
     if shard.data_ptr() in seen or not shard.is_contiguous():
         tensor = tensor.detach().clone(memory_format=torch.contiguous_format)

@@ -109,8 +109,8 @@ class Offload:
         self._leaving.append((new, self._queue.copy(_pairs(home, new))))
 
     def _free_but_one(self) -> None:
-        """Among the buckets whose optimizer state is being copied to the host, free the device memory of all
-        but the newest. Later work on the device waits for the copies of the freed buckets."""
+        """Free the device memory of the buckets whose optimizer state is being copied to the host, except for
+        the newest such bucket. Later work on the device first waits until those copies are complete."""
         while len(self._leaving) > 1:
             self._leaving[0][1].before_next()
             self._leaving.popleft()

@@ -119,8 +119,11 @@ class Cells:
         present: Mapping[Cell, Outline],
         tensor_of: Callable[[int], Tensor],
     ) -> None:
-        """Set the optimizers' entries to the values that ``wanted`` describes. ``present`` describes their
-        current values: entries that are equal in both are not touched, and those not wanted are removed."""
+        """Set the optimizers' entries to the values that ``wanted`` describes.
+
+        ``present`` describes their current values. An entry that is equal in both is not touched, and an
+        entry that is only in ``present`` is removed.
+        """
         tables = self.tables()
         for cell in present.keys() - wanted.keys():
             tables[cell.table].pop(self.key(cell), None)

@@ -204,8 +204,11 @@ class Trial:
         return found
 
     def _choose_fill(self, number: int, tensor: Tensor) -> None:
-        """Choose the placeholder value for an optimizer tensor that does not exist yet. No optimizer reads
-        it, but it enters the digest that identifies a job, so it must match earlier releases."""
+        """Choose the placeholder value for an optimizer tensor that does not exist yet.
+
+        No optimizer reads the value. But it is hashed into the digest that identifies a job, so it must be
+        the value that earlier releases used.
+        """
         slot = self.slots[number]
         if slot.cell.parameter < 0 or not self._cells.is_state(slot.cell):
             return

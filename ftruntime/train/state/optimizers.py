@@ -202,9 +202,12 @@ def fused_on_shards() -> Iterator[None]:
 
 
 def _step_leanly(optimizer: optim.Optimizer) -> None:
-    """Take one step. If the optimizer uses foreach kernels, as by default on a GPU, give it about
-    ``LEAN_PARTS`` subsets of the parameters in turn, or more if there are many tensors. This saves memory, as
-    those kernels make temporaries for all parameters at once, and it shortens DTensor's first step."""
+    """Take one step of ``optimizer`` with little temporary memory.
+
+    Foreach kernels, the default on a GPU, make temporaries for all parameters at once. An optimizer that uses
+    them therefore steps one subset of the parameters at a time. There are about ``LEAN_PARTS`` subsets, or
+    more if there are many tensors. This also makes the first step faster with DTensors.
+    """
     groups = optimizer.param_groups
     on_gpu = any(not param.is_cpu for group in groups for param in group["params"][:1])
     if not any(_takes_lists(group, on_gpu) for group in groups):

@@ -16,8 +16,11 @@ def give(params: Sequence[nn.Parameter], grads: Sequence[Tensor | None]) -> None
 
 
 class OverlappedStep:
-    """Steps ``optimizer`` bucket by bucket while a snapshot of the state is being copied. ``views`` has the
-    indices of the state tensors that each bucket changes, and ``free(index)`` waits until one is copied."""
+    """Steps ``optimizer`` bucket by bucket while a snapshot of the state is being copied.
+
+    ``views`` lists, for each bucket, the indices of the state tensors that its step changes. ``free(index)``
+    waits until the snapshot has copied that tensor, so that the step may change it.
+    """
 
     def __init__(
         self,

@@ -186,8 +186,11 @@ class TorchTrainee:
         return self.norm_of_buckets(self._combined(sums))
 
     def _begin_to_read(self, sums: Sequence[Tensor]) -> None:
-        """Start copying to the host the numbers in ``sums`` that the update needs. Reading the gradient norm
-        next waits for the same stream, so the update need not wait for the device again (!)."""
+        """Start copying to the host the numbers in ``sums`` that the update needs.
+
+        The gradient norm is read next, and that read waits for the same stream. The copies are then complete,
+        so the update need not wait for the device a second time (!).
+        """
         head = None
         if self._totals is not None:
             head = self._totals.head_of(sums[-len(self._totals.bucket_bytes)]).to("cpu", non_blocking=True)
@@ -241,8 +244,10 @@ class TorchTrainee:
 
     def turns(self) -> list[int]:
         """Return the indices of the state's byte buffers in the order in which a snapshot should copy them.
-        It is the order in which an update changes them, except that the non-tensor values go first: they
-        change last, but are small."""
+
+        An update must wait until a buffer is copied, so this is the order in which an update changes them.
+        Only the non-tensor values are out of order: they change last, but are small and go first.
+        """
         return [self._values_view, *self._other_views, *(view for views in self._views for view in views)]
 
     @record_function("fthsdp.apply")
