@@ -6,6 +6,7 @@ the protocol issued them, so optimizer steps and gradient computations are never
 
 from __future__ import annotations
 
+import enum
 import queue
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -105,6 +106,16 @@ class Fed(NamedTuple):
     is_stream: bool = False  # its samples have no numbers, so ``runs`` are only what it was asked for
 
 
+class Purpose(enum.Enum):
+    """Why gradients are computed. Only those of a ``STEP`` are trained on."""
+
+    STEP = enum.auto()
+    WARM_UP = enum.auto()  # before the replica joins
+    ADMISSION = enum.auto()  # outside any round, to test that a new replica computes as the others do
+    FIRST_PASS = enum.auto()  # of a step that is computed twice, and must give the same gradients
+    RECOMPUTATION = enum.auto()  # of samples that other replicas compute too, to compare the checksums
+
+
 class Work:
     """Asks the training thread for a forward and backward pass of the samples ``ranges`` on state ``base``.
 
@@ -114,7 +125,7 @@ class Work:
     plan:          the plan that asked for it, or None in a warm-up and in the test of a new replica
     not_finite:    the buckets in which a check found an infinity or a NaN
     discarded:     whether the gradients are only compared with others, so the pass must have no side effects
-    repeated:      whether this is the discarded first of two passes that must give the same gradients
+    repeated:      whether this is the discarded first of two passes
     lent:          whether ``grads`` is cleared when the next work is requested, so that a script that still
                    refers to this object keeps no memory
     scales:        if not None, the training loop may store here a factor by which a float32 bucket on a GPU
@@ -160,9 +171,18 @@ class Work:
         self._report = ready
 
     @property
+    def purpose(self) -> Purpose:
+        """Derived, and not stored, because released programs set ``plan`` and the two flags themselves."""
+        if self.plan is None:
+            return Purpose.ADMISSION if self.discarded else Purpose.WARM_UP
+        if self.discarded:
+            return Purpose.FIRST_PASS if self.repeated else Purpose.RECOMPUTATION
+        return Purpose.STEP
+
+    @property
     def is_ordered(self) -> bool:
         """Whether the protocol has asked for this work, which is false for the warm-up before joining."""
-        return self.plan is not None or self.discarded
+        return self.purpose is not Purpose.WARM_UP
 
     def ready(self, bucket: int, event: Any = None) -> None:
         """Report, from the training thread, that the gradient of ``bucket`` is in ``grads``, or will be after

@@ -28,6 +28,7 @@ from torch.profiler import record_function
 
 from ftruntime.copies import stop_watching
 from ftruntime.driver import Work
+from ftruntime.driver.worker import Purpose
 from ftruntime.protocol.errors import ConfigError
 
 from .arguments import Arguments, Config
@@ -452,7 +453,7 @@ class Job:
 
     @property
     def _in_warm_up(self) -> bool:
-        return self._work is not None and (self._work.plan is None or self._work.discarded)
+        return self._work is not None and self._work.purpose is not Purpose.STEP
 
     def share(self, **values: Tensor | float) -> None:
         """Give values that only this replica knows, such as a validation loss, to all replicas.

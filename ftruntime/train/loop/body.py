@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from ftruntime.driver import Work
 from ftruntime.driver.joint_worker import JointWork
-from ftruntime.driver.worker import Fed
+from ftruntime.driver.worker import Fed, Purpose
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.seams import Ranges
@@ -65,7 +65,7 @@ class Body:
             config=config,
             batches=batches,
             gradients=self.gradients,
-            warm_up=work.plan is None or work.discarded,
+            warm_up=work.purpose is not Purpose.STEP,
             first=self._attempted < 0,
             seed_keys=self._seed_keys(work.ranges),
             accumulation=max(1, self._accumulation(work, config)),
@@ -97,15 +97,15 @@ class Body:
         script may change its batches."""
         kept = self._for_second_pass
         self._for_second_pass = None
-        if work.repeated:
+        if work.purpose is Purpose.FIRST_PASS:
             self._for_second_pass = self._batches(work)
             return copy.deepcopy(self._for_second_pass)
         return kept or self._batches(work)
 
     def _batches(self, work: Work) -> list[Batch]:
-        if work.plan is None and work.discarded:
+        if work.purpose is Purpose.ADMISSION:
             return self._feed.reread(work.ranges)
-        return self._feed.batches(work.ranges, None if work.discarded and not work.repeated else work.plan)
+        return self._feed.batches(work.ranges, None if work.purpose is Purpose.RECOMPUTATION else work.plan)
 
     @contextmanager
     def attesting(self, work: Work, step: Step) -> Iterator[None]:

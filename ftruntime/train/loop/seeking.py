@@ -18,6 +18,7 @@ from typing import Final
 import psutil
 
 from ftruntime.driver import Driver, Work
+from ftruntime.driver.worker import Purpose
 from ftruntime.limits import hang_seconds
 from ftruntime.observe import inform
 from ftruntime.protocol.events import Reading
@@ -55,8 +56,8 @@ class Seeker:
         self._approach()
         for work in works:
             ledger = None if work.plan is None else work.plan.base.ledger
-            if work.plan is not None and work.discarded and not work.repeated:
-                pass  # a recomputation gets the warm-up's batches
+            if work.purpose is Purpose.RECOMPUTATION:
+                pass  # it gets the warm-up's batches
             elif self._feed.is_near(work.ranges, ledger):
                 self._pauses = 0
             else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Mapping
 
-from ftruntime.driver import Work
+from ftruntime.driver.worker import Purpose, Work
 from ftruntime.protocol.config import JobConfig
 
 
@@ -29,9 +29,9 @@ class SharedValues:
     def for_attempt(self, work: Work, config: JobConfig) -> dict[str, float]:
         """Return the values to send with ``work``. If a step is computed twice as a check, both passes get
         the same values."""
-        if work.plan is None or (work.discarded and not work.repeated):
+        if work.purpose not in (Purpose.STEP, Purpose.FIRST_PASS):
             return {}
-        if work.repeated or not config.duplicates(work.step):
+        if work.purpose is Purpose.FIRST_PASS or not config.duplicates(work.step):
             self._sent = {name: queue[0] for name, queue in self._queues.items() if queue}
             self._sent_at = work.step
         return self._sent
