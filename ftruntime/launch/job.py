@@ -37,7 +37,7 @@ from ftruntime.wire.ends import family
 
 from .first_checkpoint import first_checkpoint, forget_lost_store, loses_nothing
 from .job_state import Absences, read_head
-from .launcher import DIFFERENT_DATA, FINAL, STATE_WORDS, Launcher, ProcessState
+from .launcher import FINAL, STATE_WORDS, Launcher, ProcessState
 from .nodes.node_pool import NodePool
 from .preflight import refuse_second
 from .ranks.error_output import ErrorOutput
@@ -217,7 +217,7 @@ class LaunchedJob:
             ):
                 if part is not None:
                     part.close()
-            if self._launcher.progress.fatal == DIFFERENT_DATA and self._launcher.head is None:
+            if self._launcher.progress.has_different_data and self._launcher.head is None:
                 # The job never began, and the mended script must not be held to one replica's old data.
                 (options.folder / "journals" / CONFIG).unlink(missing_ok=True)
             self._claim.close()

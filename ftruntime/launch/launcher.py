@@ -19,7 +19,7 @@ from pathlib import Path
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver.journal import Journal
 from ftruntime.driver.process import AGAIN, FOR_GOOD
-from ftruntime.failure_record import BROKEN_GPU, DATA_DIFFERS, FailureRecord
+from ftruntime.failure_record import BROKEN_GPU, FailureRecord
 from ftruntime.limits import hang_seconds, notice_seconds
 from ftruntime.observe import Failure, Report, inform, reworded, say
 from ftruntime.observe.holdup import Activity
@@ -52,7 +52,6 @@ RETRY_S = 0.5  # interval between attempts to get hosts
 REPEAT_S = 10.0  # interval between messages about a replica that waits for hosts
 REPORT_S = 1.0  # interval between checks whether the store has all reports
 ACCOUNT_S = 30.0  # interval between writes of the lost time
-DIFFERENT_DATA = "the replicas have different data"
 COMMIT_S = 10.0  # a replica is alive if it has committed within this time, or within two steps
 GROW_S = 1.0  # interval between checks for repaired GPUs
 VERDICT_S = 0.5  # time for the rank whose GPU is lost to exit, if a peer has exited first
@@ -76,7 +75,6 @@ class _Replica:
         self.failed: dict[Position, int] = {}  # statuses of the ranks that failed before the rest were killed
         self.leader: RankEndpoint | None = None
         self.waiting = ""  # why it cannot start
-        self.failed_starts = 0  # lives in a row that have failed before they joined
         self.is_optional = False  # it waits for hosts that the job can do without
         self.leaves = False  # the present life has announced that it will leave
         self.failed_at = 0.0  # Unix time of the newest failure
@@ -85,7 +83,6 @@ class _Replica:
         self.open_failure: OpenFailure | None = None  # of the life that is ending
         self.has_left_loop = False
         self.steps = StepCount()  # of its newest life, if that has no Trainer
-        self.own_failures = 0  # in this launch
         self.idle_looks = 0  # in a row, since the script has left its loop
         self.failures: deque[Failure] = deque(maxlen=8)
 
@@ -152,7 +149,6 @@ class Launcher:
         self._tell = partial(tell_leader, loop, token, job)
         self._prepare = prepare
         self._steps = steps
-        self._max_restarts = max_restarts
         self.is_plain = False  # the script trains without a Trainer
         self._has_trainer = self._has_given_notice = False
         delay_s = REST_S if rest_s is None else rest_s
@@ -161,8 +157,7 @@ class Launcher:
         self._replicas = {r: _Replica(r, self._lives_before(r), self._supervisor) for r in replicas}
         self._calls = 0
         self.head: Head | None = None
-        self.progress = JobProgress(tries, self._hang_s)
-        self._tries = tries
+        self.progress = JobProgress(tries, self._hang_s, max_restarts)
         self.lost_time = LostTime(folder, loop.now())
         self._blames: list[tuple[OpenFailure, str, Callable[[], None]]] = []  # with node and withdrawal
         self.on_first_join: Callable[[], object] | None = None  # called when the first replica has a lease
@@ -325,7 +320,6 @@ class Launcher:
         if not self._supervisor.revive(number):
             return f"replica {number} is {STATE_WORDS[replica.state]}, and needs no reviving"
         self.progress.forget(number)
-        replica.failed_starts = 0
         replica.life += 1
         self._state_changed(replica)
         self._start(replica)
@@ -436,13 +430,10 @@ class Launcher:
         replica.failed_at = time.time()
         self._deadlines.ended(replica.number)
         self.lost_time.stalls.fault(self._loop.now())
-        if end.record is not None and end.record.kind == DATA_DIFFERS:
-            self.progress.fatal = DIFFERENT_DATA
-        if self.incarnation(replica.number):
-            replica.failed_starts = 0
+        member = MemberId(replica.number, self.incarnation(replica.number))
+        self.progress.ended(member, end.record)
         if self._may_be_the_jobs_fault(replica, end):
-            replica.failed_starts += not self.incarnation(replica.number)
-            end = end._replace(out_of_tries=self._count_failure(replica, end))
+            end = end._replace(out_of_tries=self._count_failure(member, replica.steps, end))
             replica.open_failure = self.progress.open[-1]
         verdict = self._supervisor.failed(replica.number, end, self._loop.now())
         if verdict.bad_node:
@@ -454,26 +445,15 @@ class Launcher:
         life = replica.life
         self._loop.after(KILL_S, lambda: self._check_killed(replica, life))
 
-    def _count_failure(self, replica: _Replica, end: LifeEnd) -> str:
+    def _count_failure(self, member: MemberId, steps: StepCount, end: LifeEnd) -> str:
         """Count a failure that may be the job's fault. Return why the replica is given up, or ""."""
         now = self._loop.now()
-        if replica.steps.step:
-            why = self.progress.failed_alone(replica.steps, end.how is Ended.HUNG, end.reason, now)
+        if steps.step:
+            why = self.progress.failed_alone(steps, end.how is Ended.HUNG, end.reason, now)
         else:
-            member = MemberId(replica.number, self.incarnation(replica.number))
             among = sum(not other.waiting for other in self._replicas.values())
             why = self.progress.failed(member, end.reason, end.record, now, among)
-        replica.own_failures += 1
-        if self._misses_the_end(replica):
-            return f"out of retries after {replica.failed_starts} starts in a row: {end.reason}"
-        if self._max_restarts is not None and replica.own_failures > self._max_restarts:
-            return f"given up after --max-restarts {self._max_restarts}: {end.reason}"
-        return why
-
-    def _misses_the_end(self, replica: _Replica) -> bool:
-        """Whether a finished job should stop waiting for a replica that fails at every start. While the job
-        trains, such a replica is always restarted, because the cause may be an outage."""
-        return self.head is not None and self.head.finished and 0 < self._tries <= replica.failed_starts
+        return self.progress.count_restart(member, end.reason) or why
 
     def _count_steps(self, replica: _Replica) -> None:
         """Take in the optimizer steps of the replica's present life, unless the script has made a Trainer."""
@@ -700,7 +680,7 @@ class Launcher:
                     self._supervisor.trained(member.replica)
             self._review_blames(has_passed=before.end.step)
         for replica in self._replicas.values():
-            if replica.state is ProcessState.RESTING and self._misses_the_end(replica):
+            if replica.state is ProcessState.RESTING and self.progress.misses_the_end(replica.number):
                 self._supervisor.retire(replica.number)
                 self._state_changed(replica)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from ftruntime.failure_record import VARIABLE, FailureRecord, take_failure, write_failure
+from ftruntime.failure_record import DATA_DIFFERS, VARIABLE, FailureRecord, take_failure, write_failure
 from ftruntime.launch.lost_time import LostTime
 from ftruntime.launch.rules.job_progress import JobProgress
 from ftruntime.protocol.head import Commit, Rollback
@@ -108,6 +108,36 @@ def test_failed_starts_count_only_after_a_long_time_without_a_commit():
     assert progress.cannot_start(0)
     progress.see(at(4), 701.0)
     assert not progress.cannot_start(0)
+
+
+def test_a_finished_job_gives_up_a_replica_only_for_failed_starts_in_a_row():
+    progress = JobProgress(2, 600)
+    progress.see(at(3), 0.0)
+    starting = MemberId(0, 0)
+    assert not any(progress.count_restart(starting, "EIO") for _ in range(3)), "it may be an outage"
+    progress.see(replace(at(4), until=4), 1.0)
+    assert progress.misses_the_end(0) and not progress.misses_the_end(1)
+    progress.ended(MemberId(0, 1), None)
+    assert [bool(progress.count_restart(starting, "EIO")) for _ in range(2)] == [False, True]
+    progress.forget(0)
+    assert not progress.misses_the_end(0)
+
+
+@pytest.mark.parametrize("limit", [0, 2])
+def test_max_restarts_counts_also_the_failures_that_the_job_gets_past(limit):
+    progress = JobProgress(0, 600, limit)
+    for step in range(limit + 1):
+        progress.see(at(step + 1), step)
+        assert bool(progress.count_restart(MemberId(0, step + 1), "OOM")) == (step == limit)
+    assert bool(progress.count_restart(MemberId(1, 1), "OOM")) == (limit == 0)
+
+
+def test_different_data_ends_the_job():
+    progress = JobProgress(0, 600)
+    progress.ended(MemberId(0, 0), record(0, 0))
+    assert not progress.has_different_data and not progress.fatal
+    progress.ended(MemberId(1, 0), FailureRecord(0, DATA_DIFFERS, "its first sample differs"))
+    assert progress.has_different_data and progress.fatal
 
 
 def test_lost_time_covers_the_start_rollbacks_stalls_and_earlier_launches(tmp_path):

@@ -10,6 +10,7 @@ working on. After a rollback, that step must be higher than any before.
     samples, or most replicas at that step
     most replicas at one step                                  no host is blamed
     ``tries`` at a replica's start, for ``patience_s``         the job ends if it cannot train without it
+    ``tries`` starts in a row, once the job has finished       that replica is given up
 
 A script without a Trainer is only known by its optimizer steps (``failed_alone``).
 """
@@ -20,7 +21,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Final
 
-from ftruntime.failure_record import FailureRecord
+from ftruntime.failure_record import DATA_DIFFERS, FailureRecord
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId, Replica, Step
 from ftruntime.protocol.ledger import SampleRange
@@ -65,10 +66,14 @@ class JobProgress:
     highest, highest_s:  the highest committed step, and when it was first seen
     fatal:               why the job cannot go on, once that is known
     samples:             those on which a replica was last given up
+    has_different_data:  whether the replicas have found at their start that their data differs
     """
 
-    def __init__(self, tries: int, patience_s: float) -> None:
+    def __init__(self, tries: int, patience_s: float, max_restarts: int | None = None) -> None:
         self._tries = tries
+        self._max_restarts = max_restarts
+        self._failures = Counter[Replica]()  # in this launch
+        self._failed_starts = Counter[Replica]()  # in a row
         self._patience_s = patience_s
         self._head: Head | None = None
         self._plans: dict[Replica, Plan] = {}  # the last one in which each replica trained
@@ -77,6 +82,7 @@ class JobProgress:
         self.highest = 0
         self.highest_s = 0.0
         self.fatal = ""
+        self.has_different_data = False
         self.samples: tuple[SampleRange, ...] = ()
 
     @property
@@ -106,6 +112,14 @@ class JobProgress:
                 failure.samples = _untrained(head, failure.samples)
             self.open = [f for f in self.open if f.step >= head.end.step or f.samples or f.untrained]
         self._plans |= {member.replica: head.plan for member in head.plan.contributors}
+
+    def ended(self, member: MemberId, record: FailureRecord | None) -> None:
+        """Take in the end of ``member``, whether or not it is then counted as a failure."""
+        if member.incarnation:
+            del self._failed_starts[member.replica]
+        if record is not None and record.kind == DATA_DIFFERS:
+            self.has_different_data = True
+            self.fatal = "the replicas have different data"
 
     def failed(
         self, member: MemberId, reason: str, record: FailureRecord | None, now: float, among: int
@@ -156,6 +170,24 @@ class JobProgress:
         highest = max(failure.step for failure in self.open)
         return f"out of retries after {len(self.open)} starts that did not get past step {highest}: {reason}"
 
+    def count_restart(self, member: MemberId, reason: str) -> str:
+        """Count a failure against the limits that hold whether or not the job gets past it, and return as
+        ``failed`` does."""
+        replica = member.replica
+        self._failures[replica] += 1
+        self._failed_starts[replica] += not member.incarnation
+        if self.misses_the_end(replica):
+            return f"out of retries after {self._failed_starts[replica]} starts in a row: {reason}"
+        if self._max_restarts is not None and self._failures[replica] > self._max_restarts:
+            return f"given up after --max-restarts {self._max_restarts}: {reason}"
+        return ""
+
+    def misses_the_end(self, replica: Replica) -> bool:
+        """Whether a finished job should stop waiting for a replica that fails at every start. While the job
+        trains, such a replica is always restarted, because the cause may be an outage."""
+        is_over = self._head is not None and self._head.finished
+        return is_over and 0 < self._tries <= self._failed_starts[replica]
+
     def _repeating(self, failures: list[OpenFailure]) -> int:
         """Count the replicas that have more of ``failures`` than chance explains."""
         counts = Counter(failure.replica for failure in failures if not failure.at_start)
@@ -178,6 +210,7 @@ class JobProgress:
 
     def forget(self, replica: Replica) -> None:
         self.open = [failure for failure in self.open if failure.replica != replica]
+        del self._failed_starts[replica]
 
 
 def _untrained(head: Head, ranges: tuple[SampleRange, ...]) -> tuple[SampleRange, ...]:
