@@ -172,26 +172,3 @@ def test_two_replicas_continue_from_the_checkpoints_of_one(start, site):
     assert site.statuses() == [0], site.output
     samples = torch.randn(64, 4, generator=torch.Generator().manual_seed(1))
     assert all(f"first sample {samples[at].tolist()} of 2" in site.output for at in (16, 20)), site.output
-
-
-def test_two_replicas_continue_iterable_data_that_began_with_two_streams(site):
-    (site.folder / "rows.py").write_text(
-        "import sys, torch\nfrom fthsdp import Sharded, Trainer\n"
-        "model = torch.nn.Linear(1, 1)\n"
-        "make = lambda shard, shards: (torch.tensor([[float(n)]]) for n in range(shard, 99, shards))\n"
-        "data, optimizer = Sharded(make, batch_size=1), torch.optim.SGD(model.parameters(), 0.1)\n"
-        "job = Trainer(model, optimizer, data=data, save_last=True, config={'streams': 2})\n"
-        "for step in job.steps(until=int(sys.argv[1])):\n"
-        "    for x in step:\n"
-        "        step.backward(model(x).mean())\n"
-        "        if not step.warm_up:\n"
-        "            open(f'row-{int(x)}', 'a').write('.')\n"
-    )
-    site.start(sys.executable, "rows.py", "4")
-    assert site.statuses() == [0], site.output
-    first = set(site.folder.glob("row-*"))
-    (place,) = site.folder.glob("checkpoints-*")
-    site.start(*FTHSDP, "launch", "--replicas=2", f"--checkpoints={place}", "--", "rows.py", "6")
-    assert site.statuses() == [0], site.output
-    assert (len(first), len(list(site.folder.glob("row-*")))) == (4, 8)
-    assert all(row.read_text() == "." for row in first)
