@@ -12,14 +12,14 @@ from .stderr import off_loop, plain, write
 FORMAT: Final = "%(asctime)s.%(msecs)03d %(levelname)s [%(origin)s] %(message)s"
 PREFIX: Final = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3} ([A-Z]+) \[fthsdp[^\]\n]*\] ")
 # The traces of stored emulations hash these phrases of the protocol and the supervisor, so they cannot change
-# at their source.
+# at their source. Each is the beginning of a reason.
 TRACED_WORDS: Final = {
-    "was given notice": "got SIGTERM",
-    "were given notice": "got SIGTERM",
-    "given up after": "out of retries after",
-    "lives in a row": "starts in a row",
-    "a later life": "a later restart",
-    "this life": "this restart",
+    r"(it|all replicas) (?:was|were) given notice(?=, and | without a store)": r"\1 got SIGTERM",
+    r"it has left a host that was given notice": "it has left a host that got SIGTERM",
+    r"given up after (\d+) lives in a row": r"out of retries after \1 starts in a row",
+    r"given up after --max-restarts": "out of retries after --max-restarts",
+    r"a later life of this replica": "a later restart of this replica",
+    r"(the store that was rebuilt does not know this) life": r"\1 restart",
 }
 
 
@@ -81,7 +81,9 @@ def echo(text: str) -> None:
 
 
 def reworded(reason: str) -> str:
-    """Return a ``reason`` that the protocol or the supervisor has given, in the words of the manual."""
-    for traced, word in TRACED_WORDS.items():
-        reason = reason.replace(traced, word)
+    """Return a ``reason`` that the protocol or the supervisor has given, in the words of the manual. Only its
+    beginning changes, because the rest may quote an error of the user's script."""
+    for traced, words in TRACED_WORDS.items():
+        if found := re.match(traced, reason):
+            return found.expand(words) + reason[found.end() :]
     return reason
