@@ -14,6 +14,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Final
 
 from faultinject import AnyFault, kind_of
@@ -21,6 +22,7 @@ from faultinject.live.injector import DEVICE_ERRORS, store_of
 from ftruntime.launch.nodes.host_records import HostRecords
 from ftruntime.launch.ranks.forks import Forked, detach
 from ftruntime.launch.ranks.parent_death import WARNINGS
+from ftruntime.launch.ranks.processes import REAL_RANKS
 from ftruntime.launch.ranks.signals import INTERRUPTS
 from ftruntime.observe import inform, say
 
@@ -106,13 +108,20 @@ def keep_node(main: Main) -> int:
     return status if status >= 0 else 1
 
 
+def _naming_ranks(rehearsal: Rehearsal, main: Main) -> int:
+    """Run a launcher or a node, and tell it which ranks its processes are."""
+    if rehearsal.folded:
+        os.environ[REAL_RANKS] = ",".join(map(str, rehearsal.real_ranks))
+    return main()
+
+
 def keep_job(rehearsal: Rehearsal, launch: Main, nodes: Sequence[Main] = ()) -> int:
     """Run a launcher, and those of its ``nodes`` that are on this machine. Return the job's exit status."""
     folder = rehearsal.folder
     watch = ProgressWatch(rehearsal, has_hosts=bool(nodes))
     ahead = {index: f for index, f in enumerate(rehearsal.faults) if not has_struck(folder, index)}
     breaks_hosts = any(kind_of(fault) in DEVICE_ERRORS for fault in ahead.values())
-    launcher, *others = tasks = [Task(main) for main in (launch, *nodes)]
+    launcher, *others = tasks = [Task(partial(_naming_ranks, rehearsal, main)) for main in (launch, *nodes)]
     try:
         with _forwarding_signals(launcher):
             while (status := launcher.process.poll()) is None:

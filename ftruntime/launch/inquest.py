@@ -16,7 +16,7 @@ from ftruntime.observe.holdup import Activity
 from ftruntime.observe.report import host_name
 from ftruntime.protocol.ids import Position, Replica
 
-from .ranks.processes import Hosts
+from .ranks.processes import Hosts, rank_of
 from .rules.blame import Charge, RankEnd, charge, describe_exit
 from .rules.gpu_loss import GpuLoss, is_gpu_error, is_gpu_loss
 from .rules.supervisor import Ended, LifeEnd
@@ -60,7 +60,7 @@ class Inquest:
         has ``lost`` its GPU, then one that crashed, then one that asked to be restarted."""
         position, status = min((lost or failed).items(), key=lambda found: found[1] == AGAIN)
         error = self._error(replica, position)
-        reason = f"rank {position} {describe_exit(status)}"
+        reason = f"rank {rank_of(position)} {describe_exit(status)}"
         if error and (
             status not in SILENT_SIGNALS or is_gpu_error(error) or self._hosts.is_reclaimed(replica)
         ):
@@ -100,7 +100,13 @@ class Inquest:
             )
             for position in ranks
         }
-        found = charge(ends, failed, stepped)
+        positions = {rank_of(position): position for position in ends}  # failure records name ranks
+        found = charge(
+            {rank: ends[position] for rank, position in positions.items()},
+            {rank_of(position): status for position, status in failed.items()},
+            stepped,
+        )
+        found = found._replace(positions=tuple(positions[r] for r in found.positions if r in positions))
         if found.cause == "hardware" and self._gpu_loss is not None:  # the host's other GPUs stay in use
             for position in found.positions:
                 if position not in failed or not self.has_lost_gpu(replica, position, failed[position]):

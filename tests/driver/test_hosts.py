@@ -29,7 +29,7 @@ from ftruntime.launch.nodes.host_records import HostRecords
 from ftruntime.launch.nodes.node_messages import NodeReport
 from ftruntime.launch.ranks import locality
 from ftruntime.launch.ranks.local_ranks import JobSpec
-from ftruntime.launch.ranks.processes import kill_all
+from ftruntime.launch.ranks.processes import REAL_RANKS, kill_all
 from ftruntime.launch.rules.blame import RankEnd, charge
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe.holdup import Activity
@@ -153,6 +153,16 @@ def test_a_mismatch_replaces_only_the_host_that_it_names(site, monkeypatch, culp
     site.fail("a", FailureRecord(0, COMPUTES_DIFFERENTLY, "it is not admitted", culprits=culprits))
     site.expect(hosts, "ccdd")
     assert [host for host, record in HostRecords(site.folder).all.items() if record.suspect] == suspects
+
+
+def test_a_dry_run_names_and_blames_ranks_and_not_their_processes(site, monkeypatch, capsys):
+    monkeypatch.setenv(REAL_RANKS, "0,3,130,226")
+    site.join("e")
+    site.fail("a", FailureRecord(0, COMPUTES_DIFFERENTLY, "it is not admitted", culprits=(226,)))
+    site.expect("aaee", "ccdd")
+    said = capsys.readouterr().err
+    assert "host b, which ran rank 0/226 " in said and "from rank 130" in said
+    assert site.launcher.reason(0).startswith("rank 3 was ended by SIGKILL")
 
 
 def test_an_error_that_two_hosts_report_excludes_neither(site):

@@ -24,7 +24,7 @@ from ftruntime.launch.ranks.host_check import HostCheck
 from ftruntime.launch.ranks.local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables
 from ftruntime.launch.ranks.locality import gpu_cores, own_place
 from ftruntime.launch.ranks.meeting import MeetingPoint
-from ftruntime.launch.ranks.processes import Process, ThisMachine, kill_all, raise_file_limit
+from ftruntime.launch.ranks.processes import Process, ThisMachine, kill_all, raise_file_limit, rank_of
 from ftruntime.launch.ranks.warm_ranks import WarmRanks
 from ftruntime.launch.rules.join_deadline import LOOKS
 from ftruntime.limits import compile_cache_bytes, hang_seconds, notice_seconds
@@ -296,7 +296,8 @@ class Node:
                 self._sponsor.wait(HEARTBEAT_S)
         self._errors = ErrorOutput(self._loop, Path(job.folder, "errors"), job.history)
         ranks = LocalRanks(self._command, self._token, self._address, self._errors, self._warm.start)
-        inform(f"node {self.name} runs replica {work.replica}, restart {work.life}, from rank {work.first}")
+        first = rank_of(work.first)
+        inform(f"node {self.name} runs replica {work.replica}, restart {work.life}, from rank {first}")
         self._steps = partial(ranks.steps, work.replica)
         for position in work.positions:
             if self._loop.now() >= self._reported_at + HEARTBEAT_S:

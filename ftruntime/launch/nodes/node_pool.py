@@ -34,7 +34,7 @@ import msgspec
 
 from ftruntime.failure_record import FailureRecord
 from ftruntime.launch.ranks.local_ranks import JobSpec
-from ftruntime.launch.ranks.processes import Process
+from ftruntime.launch.ranks.processes import Process, rank_of
 from ftruntime.launch.rules.blame import Charge
 from ftruntime.observe import inform, say, short
 from ftruntime.observe.holdup import Activity
@@ -281,7 +281,7 @@ class NodePool:
                 continue
             host = self._hosts[part.node]
             say(
-                f"the failure is attributed to host {host}, which ran rank {replica}/{position} "
+                f"the failure is attributed to host {host}, which ran rank {replica}/{rank_of(position)} "
                 f"({charge.cause})"
             )
             if charge.cause in ("crash", "hang"):

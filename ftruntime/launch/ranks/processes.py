@@ -20,6 +20,15 @@ from .families import KILL_S as KILL_S
 from .families import Families
 from .pidfd import pidfd
 
+REAL_RANKS = "FTHSDP_REAL_RANKS"
+
+
+def rank_of(position: Position) -> Position:
+    """Return the rank that runs in the launcher's process at ``position``. The two differ only in a dry run
+    that starts some of a replica's ranks."""
+    ranks = os.environ.get(REAL_RANKS, "").split(",")
+    return int(ranks[position]) if position < len(ranks) and ranks[position].isdecimal() else position
+
 
 class Process(Protocol):
     """The part of ``subprocess.Popen`` that a launcher uses."""
