@@ -46,7 +46,7 @@ for _name in _KEYS:
 class Unsupported(RuntimeError):
     """Raised when the program uses a feature that mock GPUs do not support."""
 
-    def __init__(self, what: str, remedy: str = "turn it off for the rehearsal") -> None:
+    def __init__(self, what: str, remedy: str = "turn it off for the dry run") -> None:
         super().__init__(f"{what} cannot run on mock GPUs: {remedy}")
 
 

@@ -42,7 +42,7 @@ def check_faults(faults: Sequence[AnyFault], has_nodes: bool = False) -> None:
     for index, fault in enumerate(faults):
         if kind_of(fault) not in KINDS:
             raise ConfigError(
-                f"faults[{index}]: {kind_of(fault)} needs fthsdp emulate; a rehearsal has {', '.join(KINDS)}"
+                f"faults[{index}]: {kind_of(fault)} needs fthsdp emulate; a dry run has {', '.join(KINDS)}"
             )
         if kind_of(fault) == "node_lost" and not has_nodes:
             raise ConfigError(f"faults[{index}]: node_lost needs a job on nodes: give --nodes")

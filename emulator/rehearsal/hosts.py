@@ -119,9 +119,7 @@ def set_up(
         and earlier.rehearsal((), folder).faults == faults
     )
     if not is_same and folder.exists() and any(folder.iterdir()):
-        raise ConfigError(
-            f"{folder} holds something other than this rehearsal: delete it, or change --folder"
-        )
+        raise ConfigError(f"{folder} holds something other than this dry run: delete it, or change --folder")
     hosts = replace(hosts, started=(time.monotonic(), time.time()))
     write_note(folder / FILE, hosts)
     if faults:

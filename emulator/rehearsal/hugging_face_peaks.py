@@ -77,7 +77,7 @@ class TrainerPeaks:
         try:
             self.covered.append(what + run())
         except torch.OutOfMemoryError:
-            echo(f"rehearsal: {what} runs out of memory")
+            echo(f"dry run: {what} runs out of memory")
             raise
         except Exception as error:  # The program has not made this call, so it is not to blame.
             self._machine.substitute(what, f"not tested: {type(error).__name__}: {error}")
@@ -96,7 +96,7 @@ class TrainerPeaks:
         return among
 
     def _evaluate(self, trainer: Any, callback: Any) -> str:
-        echo("rehearsal: running one evaluation")
+        echo("dry run: running one evaluation")
         gathers = trainer.compute_metrics is not None
         loaders = []
 
@@ -123,7 +123,7 @@ def _longest(dataset: Any, count: int) -> tuple[list[Any], bool, str]:
     """Return the ``count`` longest samples, whether lengths differ, and a remark if not all were read."""
     if isinstance(dataset, torch.utils.data.IterableDataset):
         raise TypeError("an IterableDataset cannot be searched for its longest samples")
-    echo(f"rehearsal: looking for the longest of {len(dataset):,} samples")
+    echo(f"dry run: looking for the longest of {len(dataset):,} samples")
     end_s = time.monotonic() + SEARCH_S
     lengths: list[int] = []
     while len(lengths) < len(dataset) and (time.monotonic() < end_s or len(lengths) < count):

@@ -84,7 +84,7 @@ class Launch:
         failed = self.rehearsal
         if (again := without_limit(failed, read_reports(failed.folder))) is None:
             return
-        echo("rehearsal: out of memory; running again without the limit, to measure what the program needs")
+        echo("dry run: out of memory; running again without the limit, to measure what the program needs")
         take_recordings(failed.folder)
         again = dataclasses.replace(again, nodes=0, has_nodes=False)
         children.describe(again)
@@ -96,7 +96,7 @@ class Launch:
         except NoCompiler as error:
             if not self.rehearsal.replicas:  # memory and time are all that such a run tells
                 raise
-            echo(f"rehearsal: there are no mock GPUs, so the script runs on CPU tensors: {error}")
+            echo(f"dry run: there are no mock GPUs, so the script runs on CPU tensors: {error}")
             self.rehearsal = dataclasses.replace(self.rehearsal, on_cpu=True)
             return Children(has_gpus=False)
 
@@ -110,10 +110,10 @@ class Launch:
             raise ConfigError(
                 f"the program needs the folded rank {max(ranks - {*old.real_ranks})}: name the peers of "
                 "send and recv and the roots of broadcast and scatter with --unfold, for at most "
-                f"{MAX_PROCESSES} processes in all, or rehearse fewer ranks"
+                f"{MAX_PROCESSES} processes in all, or run fewer ranks"
             )
         options = " ".join(f"--unfold {rank}" for rank in real[1:])
-        echo(f"rehearsal: starting again with the ranks that the program needs, as with {options}")
+        echo(f"dry run: starting again with the ranks that the program needs, as with {options}")
         for name in JOB_STATE:
             shutil.rmtree(old.folder / name, ignore_errors=True)
         (old.folder / FAULTS).unlink(missing_ok=True)

@@ -79,7 +79,7 @@ def parse_axes(texts: Sequence[str], words: Sequence[str]) -> Axes:
     if sum(isinstance(values, range) for values in axes.values()) > 1:
         raise ConfigError("--vary: only one placeholder can have a range; list the values of the others")
     if (count := math.prod(len(each) for each in axes.values() if not isinstance(each, range))) > MAX_TRIALS:
-        raise ConfigError(f"--vary asks for {count:,} rehearsals, and at most {MAX_TRIALS} run: list fewer")
+        raise ConfigError(f"--vary asks for {count:,} dry runs, and the limit is {MAX_TRIALS}: list fewer")
     return axes
 
 

@@ -15,7 +15,7 @@ from ..timing.recording import Recording, read_recordings, write_recordings
 FILE = "operations.json.xz"
 _PART = "operations-of-"
 FAMILY_NAMES = {
-    "products": "matrix products",
+    "products": "matmuls",
     "memory": "kernels that memory limits",
     "collectives": "communication",
     "guessed": "work whose cost is guessed",

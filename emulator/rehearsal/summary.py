@@ -82,7 +82,7 @@ def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
         state = format_bytes(sizes.state_bytes)
         how = "in miniature" if sizes.miniature else "whole"
         yield f"a rank has {gradients} of gradients and {state} of state; they travelled {how}"
-        yield f"a step's matrix products need {sizes.step_s:.2g} s at the GPU's peak rate"
+        yield f"a step's matmuls need {sizes.step_s:.2g} s at the GPU's peak rate"
 
 
 def _purposes(usage: Usage) -> Iterator[str]:

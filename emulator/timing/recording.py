@@ -197,4 +197,4 @@ def read_recordings(path: Path) -> list[Recording]:
             raise ConfigError(f"{path}: {why}")
         return msgspec.json.decode(content, type=_File).recordings
     except (lzma.LZMAError, msgspec.DecodeError) as error:
-        raise ConfigError(f"{path} is no list of operations ({error}): rehearse the program again") from None
+        raise ConfigError(f"{path} is no list of operations ({error}): repeat the dry run") from None

@@ -23,7 +23,7 @@ REFUSED = {
     "fp16": "needs a loss scale, which would differ between replicas: use bf16",
     "deepspeed": "keeps gradients and updates to itself: use FSDP2",
     "auto_find_batch_size": "would give replicas different batches: set per_device_train_batch_size",
-    "enable_jit_checkpoint": f"is not needed, since a job saves when it gets a notice: {LEAVE_OUT}",
+    "enable_jit_checkpoint": f"is not needed, since a job saves when it gets SIGTERM: {LEAVE_OUT}",
     "num_generations": KEEPS_SAMPLES,
     "sync_ref_model": f"changes a model that a returning replica would not get: {LEAVE_OUT}",
 }

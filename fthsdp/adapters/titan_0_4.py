@@ -161,7 +161,7 @@ def _check(config: Any) -> None:
             "train without multi-token prediction",
         ),
         "create_seed_checkpoint": (config.create_seed_checkpoint, "run torchtitan itself for that"),
-        "comm.backend": ("fake" in str(config.comm.backend), "rehearse with fthsdp run"),
+        "comm.backend": ("fake" in str(config.comm.backend), "do a dry run with fthsdp run"),
         "optim.gradient_clipper": (
             config.optim.gradient_clipper._owner.__name__ != "GradientClipper",
             "the job clips by optim.max_norm",

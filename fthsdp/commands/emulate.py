@@ -48,7 +48,7 @@ JOB = (
     Option("fidelity", _choice("fidelity"), "fingerprint: exact digests. tensor: small real tensors."),
     Option("catch_up", _choice("catch_up"), "How a recovering replica gets gradients."),
     Option("gradient_retention", _choice("gradient_retention"), "Where gradients wait for a retry."),
-    Option("min_replicas", int, "With fewer contributors nobody trains.", "half of --replicas"),
+    Option("min_replicas", int, "The quorum: with fewer replicas nobody trains.", "half of --replicas"),
 )  # fmt: skip
 DETAILS = (
     Option("buckets", int, "Gradient buckets of a rank."),
@@ -56,7 +56,7 @@ DETAILS = (
     Option("chunk_mib", int, "MiB of a chunk of FTAR."),
     Option("slots", int, "Chunks in flight to a neighbour at most."),
     Option("streams", int, "Streams of the data.", "8 x --replicas"),
-    Option("samples_per_step", int, "Samples that a contributor trains in a step."),
+    Option("samples_per_step", int, "Samples that a replica trains in a step."),
     Option("batch", _choice("batch"), "constant: the others train the samples of a missing replica."),
     Option("microbatch", int, "Samples of one forward pass of a replica."),
     Option("stragglers", _choice("stragglers"), "What is done about slow replicas."),

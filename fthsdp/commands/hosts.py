@@ -59,7 +59,7 @@ def _extended(command: click.Command, rehearse: Callable[..., int], *options: cl
                 raise UserError(str(error)) from None
         for option in options:
             if given.pop(option.name or "", None):
-                raise UserError(f"{option.opts[0]} is for a rehearsal: give --mock-gpu too")
+                raise UserError(f"{option.opts[0]} is for a dry run: give --mock-gpu too")
         assert command.callback is not None
         return command.callback(**given)
 
@@ -83,7 +83,7 @@ def _launch_rehearsal(gpus: str, slowdown: float | None, **given: Any) -> int:
         options, rehearsal = set_up(Options(**given), gpus, slowdown, choices)
     except ScheduleError as error:
         raise UserError(str(error)) from None
-    click.echo(f"rehearsal: the job has its own store and checkpoints, in {options.folder}", err=True)
+    click.echo(f"dry run: the job has its own store and checkpoints, in {options.folder}", err=True)
     status = keep_job(rehearsal, partial(real.run_job, options))
     check, broken = check_job(rehearsal, status)
     reports = take_reports(options.folder)
@@ -95,7 +95,7 @@ def _launch_rehearsal(gpus: str, slowdown: float | None, **given: Any) -> int:
         *summary.figures(rehearsal, reports),
         *summary.parts(rehearsal, reports),
     ):
-        click.echo(f"rehearsal: {one_line(line)}", err=True)
+        click.echo(f"dry run: {one_line(line)}", err=True)
     problems += broken
     if check:
         conclude(rehearsal, problems, status)

@@ -233,7 +233,7 @@ def _real_ranks(o: dict[str, Any], shape: JobShape, nodes: int, needed: tuple[in
 @contextlib.contextmanager
 def _folder(given: Path | None, keep: bool) -> Iterator[Path]:
     if given is not None and given.exists() and any(given.iterdir()):
-        raise ConfigError(f"--folder {given} is not empty: a rehearsal needs a new one")
+        raise ConfigError(f"--folder {given} is not empty: a dry run needs a new one")
     if keep:
         (given or Path("runs")).mkdir(parents=True, exist_ok=True)
     prefix = time.strftime("rehearsal-%m%d-%H%M-")
@@ -267,7 +267,7 @@ def _carry_out(rehearsal: Rehearsal, timing: step_time.Timing, json_file: Path |
         answer = [fit.line, step_time.headline(step), *problems]
         figures = [*summary.figures(rehearsal, reports), *(step_time.details(step, timing) if step else ())]
         for line in (*answer, *figures, *summary.parts(rehearsal, reports)) if reports else problems:
-            click.echo(f"rehearsal: {one_line(line)}", err=True)
+            click.echo(f"dry run: {one_line(line)}", err=True)
         if rehearsal.replicas and any(rehearsal.folder.iterdir()):
             write_planning(rehearsal, reports, passed=status == OK and not problems, step=step)
     if status and mock_error(reports):
@@ -287,7 +287,7 @@ def _search(o: dict[str, Any]) -> int:
     """Run the program on mock GPUs for each value of ``--vary``, and list which values fit in memory."""
     for name in ("replicas", "folder", "trace"):
         if o[name]:
-            raise ConfigError(f"--{name} is for one rehearsal: leave it out, or --vary")
+            raise ConfigError(f"--{name} is for one dry run: leave it out, or --vary")
     axes = search.parse_axes(o["vary"], [*o["command"], *(str(o[name]) for name in VARIED)])
     for values in search.listed(axes):  # Bad input is refused before the first rehearsal takes its time.
         with _rehearsal(_with_values(o, values), keep=False):
@@ -333,7 +333,7 @@ def _trial(o: dict[str, Any], values: search.Values, earlier: list[search.Trial]
     with tempfile.TemporaryDirectory(prefix="fthsdp-search-") as folder:
         file, log = Path(folder, "summary.json"), Path(folder, "output")
         label = search.label_of(values)
-        click.echo(f"rehearsing {label}", err=True)
+        click.echo(f"trying {label}", err=True)
         own = _with_values(o, values) | {"json_file": file}
         # With -P, a package in the working folder cannot hide one of fthsdp's.
         command = [sys.executable, "-P", "-m", "fthsdp", "run", *_arguments(own)]
@@ -344,9 +344,9 @@ def _trial(o: dict[str, Any], values: search.Values, earlier: list[search.Trial]
                 process.terminate()  # It then ends its own ranks.
                 raise
         printed = log.read_text(errors="replace").splitlines()
-        last = [line for line in printed if not line.startswith("rehearsal: ")][-SHOWN_LINES:]
+        last = [line for line in printed if not line.startswith("dry run: ")][-SHOWN_LINES:]
         if not file.exists():
-            raise ConfigError(f"{label}: {last[-1] if last else 'the rehearsal was killed'}")
+            raise ConfigError(f"{label}: {last[-1] if last else 'the dry run was killed'}")
         result = json.loads(file.read_bytes())
     if result["fits"] is None and all(trial.summary["fits"] is not None for trial in earlier):
         click.echo("\n".join(last), err=True)

@@ -46,8 +46,6 @@ def check_job(rehearsal: Rehearsal, status: int) -> tuple[dict[str, Any] | None,
 def conclude(rehearsal: Rehearsal, problems: Sequence[str], status: int) -> None:
     """Print the last line, without which the check's "all is well" would read as the verdict."""
     if problems or status != OK:
-        click.echo(
-            f"rehearsal: FAILED, see {rehearsal.folder}: {one_line(next(iter(problems), ''))}", err=True
-        )
+        click.echo(f"dry run: FAILED, see {rehearsal.folder}: {one_line(next(iter(problems), ''))}", err=True)
     else:
-        click.echo("rehearsal: PASSED; this verdict says nothing about what was substituted", err=True)
+        click.echo("dry run: PASSED; this verdict says nothing about what was substituted", err=True)

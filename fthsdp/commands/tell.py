@@ -24,7 +24,7 @@ Examples:
   fthsdp tell run save --keep              # a checkpoint now, which is never deleted
   fthsdp tell run stop                     # end after this step; the same launch continues later
   fthsdp tell run skip 1210 1260           # after a loss spike: never train these samples again ...
-  fthsdp tell run go-back 1200             # ... and return to a checkpoint from before them
+  fthsdp tell run go-back 1200             # ... and roll back to a checkpoint from before them
   fthsdp tell run leave --replica 2        # it leaves between two rounds, and is started anew
   fthsdp tell run exclude --host gpu-17    # for maintenance; admit takes it back
   fthsdp tell run rebuild                  # the store came back empty, and a replica is gone for good
@@ -59,12 +59,12 @@ TO_LEADERS: Final = ("leave", "rebuild", "grow")
 
 @click.command(epilog=EXAMPLES)
 @click.argument("where", metavar="STORE|RUN")
-@click.argument("word", type=click.Choice(list(WORDS)), metavar="ORDER")
+@click.argument("word", type=click.Choice(list(WORDS)), metavar="COMMAND")
 @click.argument("steps", type=click.IntRange(0, 2**62), nargs=-1, metavar="[STEP]...")
 @click.option(
-    "--replica", "replicas", type=click.IntRange(0), multiple=True, help="The order's replica. Repeatable."
+    "--replica", "replicas", type=click.IntRange(0), multiple=True, help="The command's replica. Repeatable."
 )
-@click.option("--host", "hosts", multiple=True, help="The order's host. Repeatable.")
+@click.option("--host", "hosts", multiple=True, help="The command's host. Repeatable.")
 @click.option("--keep", is_flag=True, help="With save: make it a milestone, which is never deleted.")
 @click.option("--no-wait", is_flag=True, help="With save: return before the checkpoint is written.")
 @click.option("--no-verify", is_flag=True, help="With go-back: do not read the checkpoint first.")
@@ -80,15 +80,15 @@ def tell(
     no_verify: bool,
     job: str,
 ) -> None:
-    """Give an order to a training job.
+    """Send a command to a training job.
 
     \b
     save               write a checkpoint now, and wait for it
     stop [STEP]        end the job after this step, or after STEP, with a checkpoint
     continue           take a stop back; fthsdp launch does that itself
-    go-back STEP       return to the checkpoint of STEP; 0 is the initial state
+    go-back STEP       roll back to the checkpoint of STEP; 0 is the initial state
     skip FIRST [LAST]  never again train the samples of these steps
-    forget STEP        never return to the checkpoint of STEP, nor wait for it
+    forget STEP        never roll back to the checkpoint of STEP, nor wait for it
     revive             start a --replica again that is out of retries
     exclude, admit     use a --host no more, or again; a replica leaves it between two steps
     leave              restart a --replica between two steps, so that none is lost
@@ -98,7 +98,7 @@ def tell(
     RUN is the folder of a run; with it, go-back, skip and forget also work while the job is not running.
     STORE names the job's store as FTHSDP_STORE does, with the job's token in FTHSDP_TOKEN.
 
-    Exit status: 0 the order was taken; 1 it did not arrive, or has failed; 2 bad input.
+    Exit status: 0 the command was accepted; 1 it did not arrive, or has failed; 2 bad input.
     """
     given = {
         "--replica": replicas,
@@ -171,7 +171,9 @@ def _tell_leaders(at: Connect, where: str, word: str, replicas: tuple[int, ...])
     answers = Teller(at, word, replicas).tell()
     for replica in sorted({*answers, *replicas}):
         said = answers.get(replica, "its address is not known")
-        print(f"replica {replica}: {said or 'the order is taken'}", file=sys.stderr if said else sys.stdout)
+        print(
+            f"replica {replica}: {said or 'the command is accepted'}", file=sys.stderr if said else sys.stdout
+        )
     if not answers:
         print(f"fthsdp tell: no leader was found by the store at {where}", file=sys.stderr)
     return 0 if "" in answers.values() else 1

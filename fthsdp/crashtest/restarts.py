@@ -57,7 +57,7 @@ def _needed_by_trainer(run: Run, before: Step, step: Step) -> tuple[int, str]:
     if len(between) > 1 and was_asked and between[0].status in (0, 1):
         return before.number + 1, "it was asked to stop and did not report unsaved steps"
     if len(between) > 1 and between[0].hasty and len(run.faults) == 1:
-        return before.number + 1, "it had time left to save after the notice"
+        return before.number + 1, "it had time left to save after SIGTERM"
     if run.faults and all(isinstance(fault, v.AllReplicasRaise | v.StepAlwaysFails) for fault in run.faults):
         return before.number + 1, "its replicas held that state when they raised an exception"
     saved = [record.step for record in run.records[: step.place] if isinstance(record, Saved)]

@@ -110,7 +110,7 @@ def judge(disturbed: Results, twin: Results) -> Finding:
             NAME, "failed", f"its weights differ from the baseline run's by {difference:.1g}", facts
         )
     if lives != [1, 3]:
-        text = f"its replicas needed {lives[0]} and {lives[1]} lives, where the two faults explain 1 and 3"
+        text = f"its replicas needed {lives[0]} and {lives[1]} starts, where the two faults explain 1 and 3"
         return Finding(NAME, "failed", text, facts)
     text = (
         f"2 replicas of {facts['ranks']} FSDP ranks here trained {facts['steps']} steps through a kill "

@@ -119,7 +119,9 @@ def catch_up(job: PlannedJob, suggest: bool = True) -> Check:
 def tap(job: PlannedJob) -> Check:
     """Check that a step's gradient sums reach a returning replica within a step, or else all must wait."""
     used, limit = tap_seconds(job), job.model.step_seconds
-    why = f"the sums of a step of {limit:g} s need {used:,.1f} s on the link of a returning replica's host"
+    why = (
+        f"the gradients of a step of {limit:g} s need {used:,.1f} s on the link of a returning replica's host"
+    )
     mend = "" if used <= limit else "set runtime.catch_up to zeros"
     return Check(name="tap", ok=used <= limit, used=used, limit=limit, unit="s", why=why, mend=mend)
 

@@ -48,15 +48,15 @@ def open_folder(path: Path) -> Folder:
     try:
         planning = read_planning(path)
         if planning is not None and planning.problem:
-            raise ConfigError(f"the rehearsal in {path} {planning.problem}; make it pass, with {REHEARSE}")
+            raise ConfigError(f"the dry run in {path} {planning.problem}; make it pass, with {REHEARSE}")
         config = read_config(path)
     except (FileNotFoundError, NotADirectoryError):
         remedy = "name the --folder of fthsdp run --replicas, or of fthsdp launch"
-        raise ConfigError(f"{path} holds no rehearsal and no run; {remedy}") from None
+        raise ConfigError(f"{path} holds no dry run and no real run; {remedy}") from None
     except (OSError, msgspec.MsgspecError, RecursionError) as error:
         raise ConfigError(f"{path} cannot be read: {error}") from None
     if planning is None and config.initial_digest.startswith("miniature"):
-        raise ConfigError(f"the rehearsal in {path} has no {FILE}; rehearse again, with {REHEARSE}")
+        raise ConfigError(f"the dry run in {path} has no {FILE}; repeat it, with {REHEARSE}")
     return Folder(path, config, planning)
 
 

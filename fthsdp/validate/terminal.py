@@ -160,7 +160,7 @@ def _days_text(found: Answer) -> str:
     dates = f", from {start} to {start + timedelta(days=days)}" if start and start.year < 9000 else ""
     most = found.plan.days / max(found.effective.low, 1e-6)
     bound = f" (95 % sure: at most {most:,.1f})" if most <= LONGEST_DAYS else ""
-    return f"{days:,.1f}{bound} for {found.plan.days:g} days of undisturbed work{dates}"
+    return f"{days:,.1f}{bound} for {found.plan.days:g} days of work without failures{dates}"
 
 
 def _cost_text(found: Answer) -> str:

@@ -100,7 +100,7 @@ def replica_rows(found: Found) -> Rows:
     title = "Replicas"
     if len(replicas) > MOST_ROWS:
         troubled = [replica for replica in replicas if replica["state"] != "up" or replica["cause"]]
-        title = f"{len(troubled)} of {len(replicas)} replicas are not training undisturbed (--json has all)"
+        title = f"{len(troubled)} of {len(replicas)} replicas need attention (--json has all)"
         replicas = troubled[:MOST_ROWS]
     columns = ["replica", "restart", "state", "step", "hosts", "doing", "cause"]
     return Rows(title, columns, [_replica_row(replica, found["status"]) for replica in replicas])

@@ -68,7 +68,7 @@ def job_config(
     name = "recompute_every" if config.recompute_every else "duplicate_every"
     if getattr(config, name) and not (trainee.place.on_cpu or torch.are_deterministic_algorithms_enabled()):
         raise ConfigError(
-            f"{name} is {getattr(config, name)}, but equal samples may give other bits on "
+            f"{name} is {getattr(config, name)}, but equal samples may give different results on "
             f"{trainee.place.device}: call torch.use_deterministic_algorithms(True), or set it to 0"
         )
     catch_up = _fitted(trainee, config.catch_up, sum(config.ftar.buckets))

@@ -30,7 +30,7 @@ def test_a_replica_told_to_leave_fails_no_round_and_comes_back(cluster):
     cluster.everyone(3)
     assert reported(cluster, "rebuild").exit_code == 1, "no store has lost anything"
     answer = reported(cluster, "leave", "--replica", "1")
-    assert (answer.exit_code, answer.stdout) == (0, "replica 1: the order is taken\n"), answer.output
+    assert (answer.exit_code, answer.stdout) == (0, "replica 1: the command is accepted\n"), answer.output
     cluster.until(lambda: cluster.launcher.life(1) == 1)
     cluster.everyone(3)
     result, log = cluster.verdict()

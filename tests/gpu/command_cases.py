@@ -173,9 +173,9 @@ def case_a_model_that_has_only_a_config_is_fine_tuned_and_the_answer_comes_first
     Path(root, "model/model.safetensors").write_text("version https://git-lfs.github.com/spec/v1")
     program = f"{EXAMPLE.with_name('finetune.py')} --model {root}/model --length 64"
     rehearse(f"--mock-gpu l4 --steps 2 --json out.json -- {program}", 0, "weights of .*model: not downloaded")
-    lines = [line for line in Path("output").read_text().splitlines() if line.startswith("rehearsal: ")]
+    lines = [line for line in Path("output").read_text().splitlines() if line.startswith("dry run: ")]
     assert (
-        re.match(r"rehearsal: FITS: .* to spare; this covers the first 2 steps", lines[0])
+        re.match(r"dry run: FITS: .* to spare; this covers the first 2 steps", lines[0])
         and "limited by" in lines[1]
     )
     memory = json.loads(Path("out.json").read_text())["memory"]

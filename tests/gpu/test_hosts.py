@@ -25,7 +25,7 @@ def test_a_rehearsal_keeps_away_from_the_jobs_folder_checkpoints_and_store(tmp_p
     options, _ = set_up(real, "h100:2", None)
     assert (options.folder.name, options.checkpoints, options.store) == ("run-rehearsal", "", "")
     assert set_up(real, "h100:2", None)[0] == options, "a launcher may be restarted"
-    with pytest.raises(ConfigError, match="holds something other than this rehearsal"):
+    with pytest.raises(ConfigError, match="holds something other than this dry run"):
         set_up(real, "a100:2", None)
     with pytest.raises(ConfigError, match="the job has real GPUs"):
         described(real.folder, "h100:2")

@@ -128,7 +128,7 @@ LOSSES = {
     "divided by 3": lambda model, step, loss: step.backward(loss() / 3),
     "a second loss": lambda model, step, loss: [step.backward(loss()) for _ in range(2)],
     "got a mean": lambda model, step, loss: step.record(loss()),
-    "trained a filler": lambda model, step, loss: step.record(4 * loss()),
+    "trained a dummy batch": lambda model, step, loss: step.record(4 * loss()),
     "remove zero_grad": lambda model, step, loss: (model.zero_grad(set_to_none=False), step.backward(loss())),
     "1.floor began with": lambda model, step, loss: (step.backward(loss()), model[1].floor.zero_()),
 }

@@ -72,7 +72,7 @@ class HeadChange:
 
     def _give_up(self) -> None:
         reason = self._client.reason or "no answer in time"
-        unsure = "; the order may have arrived: see fthsdp status" if self._writing else ""
+        unsure = "; the command may have arrived: see fthsdp status" if self._writing else ""
         self._end(Unreachable(f"the store at {self._at.store} does not answer: {reason}{unsure}"))
 
     def _end(self, outcome: Outcome) -> None:

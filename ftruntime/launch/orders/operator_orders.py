@@ -62,7 +62,7 @@ class Operator:
             for _, cause in _failed_saves(found) - before:
                 raise OrderFailed(cause)
             if head.steering.save is None:
-                raise OrderFailed("a later order has cancelled the checkpoint")
+                raise OrderFailed("a later command has cancelled the checkpoint")
 
     def stop(self, step: Step | None = None) -> None:
         if step is None:
@@ -96,7 +96,7 @@ class Operator:
         if folder is not None:
             with contextlib.suppress(OSError):  # the replicas note it too
                 note_rollback(folder, back)
-        print(f"the job goes back from step {back.from_step} to step {back.to_step} ({back.source})")
+        print(f"the job rolls back from step {back.from_step} to step {back.to_step} ({back.source})")
 
     def forget(self, step: Step) -> None:
         head = self._give_and_withdraw(lambda head: steering.forget(head, step))
@@ -120,7 +120,7 @@ class Operator:
         try:
             write_skips(self._existing_checkpoints(head), head.steering.skips)
         except (OSError, ConfigError) as error:
-            echo(f"warning: the order is not kept with the checkpoints, so repeat it later: {error}")
+            echo(f"warning: the command is not kept with the checkpoints, so repeat it later: {error}")
         count = sample_count(samples)
         print(f"the {count} samples of steps {first} to {last} are skipped from now on")
         # While the job is on its way back, the plan still shows the state that it gives up.
@@ -142,9 +142,7 @@ class Operator:
             if replica >= len(rows):
                 raise ConfigError(f"the job has no replica {replica}: it has 0 to {len(rows) - 1}")
             if not rows[replica].get("given_up"):
-                raise OrderFailed(
-                    f"replica {replica} is {rows[replica]['state']}; no launcher has given it up"
-                )
+                raise OrderFailed(f"replica {replica} is {rows[replica]['state']}, and not out of retries")
         self._give(lambda head: steering.revive(head, wanted))
         deadline = time.monotonic() + REVIVE_S
         for found in self._statuses("the launcher"):
@@ -152,12 +150,12 @@ class Operator:
                 print(f"replica {', '.join(map(str, wanted))} starts again")
                 return
             if time.monotonic() > deadline:
-                raise OrderFailed("the launcher has not started it, or has given it up again: see its output")
+                raise OrderFailed("the launcher has not started it, or it has failed again: see its output")
 
     def _give(self, order: Order) -> Head:
         head, served = change_head(self._at, self._folder, order)
         if not served:
-            print("the job is not running: the order takes effect when it is launched again")
+            print("the job is not running: the command takes effect when it is launched again")
         return head
 
     def _give_and_withdraw(self, order: Order) -> Head:

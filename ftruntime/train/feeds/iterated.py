@@ -325,7 +325,7 @@ class IteratedFeed(Feed):
             say(
                 "in a pipeline or a Job, a shard that ends begins again alone, so rows of a short "
                 "one are trained more often; to train each once in an epoch, begin the job with one "
-                "DataLoader over all the data, or with Sharded(wait=True) and a loop that expects fillers"
+                "DataLoader over all the data, or with Sharded(wait=True) and a loop for dummy batches"
             )
         if self._is_new and not self._open_shard(0, Bookmarks(None, 1)).resumes(loads=self._is_whole):
             say(

@@ -306,8 +306,8 @@ class WeightedStep(Step):
         if not all(covered or [self.batch_samples]):
             if any(covered) or loss_sum != 0:
                 raise ConfigError(
-                    "the loop has trained a filler: where step.batch_samples is 0, multiply the loss by 0 "
-                    "and record it by itself, or use step.backward"
+                    "the loop has trained a dummy batch: where step.batch_samples is 0, multiply the loss by "
+                    "0 and record it by itself, or use step.backward"
                 )
             weight = 0.0
         self._add(loss_sum, weight)

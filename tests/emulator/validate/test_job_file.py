@@ -170,7 +170,7 @@ def test_a_failure_trace_is_found_beside_the_job_file(tmp_path):
 
 
 def test_a_path_that_is_not_a_readable_file_is_reported(tmp_path):
-    for path, said in ((tmp_path, "holds no rehearsal and no run"), (tmp_path / "x.yaml", "no such file")):
+    for path, said in ((tmp_path, "holds no dry run and no real run"), (tmp_path / "x.yaml", "no such file")):
         with pytest.raises(ConfigError, match=said):
             read_job(path)
     (tmp_path / "b.yaml").write_bytes(b"\xff\xfe\x00")
