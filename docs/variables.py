@@ -79,7 +79,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         ),
         "FTHSDP_FTAR_DIRECT": (
             "0",
-            "`1` lets a neighbour write finished sums into place on a GPU, which saves a copy and costs 8 "
+            "`1` lets a neighbour write reduced gradients in place on a GPU, which saves a copy and costs 8 "
             "bytes a parameter ([FTAR](ftar.md#memory)).",
         ),
         "FTHSDP_FTAR_READS": (

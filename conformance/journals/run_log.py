@@ -128,7 +128,7 @@ def _framed(merged: Merged, meta: dict[str, Any], folding: Folding | None) -> It
         names = ", ".join(f"{replica}.{incarnation}" for replica, incarnation in entries.hung[:3])
         caveats.append(
             f"hangs count as faults, although the journals do not show their cause: {len(entries.hung)} of "
-            f"the lives hung ({names})"
+            f"the starts hung ({names})"
         )
     meta = meta | {"timed": merged.timed, "caveats": caveats, "store_epoch": _first_epoch(merged.entries)}
     if not merged.timed:

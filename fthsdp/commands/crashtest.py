@@ -80,7 +80,7 @@ def crashtest(**options: Any) -> int:
 
     COMMAND is a script, torchrun, fthsdp launch, or anything else that trains with PyTorch. It runs in a
     scratch copy of this folder, twice as a baseline and then under faults. After each failure it is submitted
-    again. Its restored state is compared, and then samples, rates, gradients and state at every step.
+    again. Its restored state is compared, and then each step's samples, learning rates, gradients and state.
 
     Exit status: 0 all that was exercised held; 1 something failed; 2 bad input; 3 nothing was tested, or
     the test itself failed.

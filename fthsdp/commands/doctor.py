@@ -43,7 +43,9 @@ Examples:
 @click.argument("meeting", metavar="[HOST:PORT]", required=False)
 @click.option("--listen", is_flag=True, help="This is the first of two hosts, and HOST is its name.")
 @click.option("--interface", default="", help="Interface, network or address, as for fthsdp launch.")
-@click.option("--gpu", default=0, show_default=True, type=click.IntRange(0), help="The GPU that sums.")
+@click.option(
+    "--gpu", default=0, show_default=True, type=click.IntRange(0), help="The GPU of the all-reduce."
+)
 @click.option("--checkpoints", default="", help="The job's folder or URL for checkpoints, to be tried.")
 @click.option(
     "--mib", default=256, show_default=True, type=click.IntRange(1, 16384), help="Gradients of a round."
@@ -53,7 +55,7 @@ Examples:
     default=10,
     show_default=True,
     type=click.IntRange(0, 86400),
-    help="How long sums are compared under load.",
+    help="How long the all-reduce is checked under load.",
 )
 @click.option(
     "--out",
@@ -75,9 +77,9 @@ def doctor(
 ) -> None:
     """Check one or two hosts before a job, and write the findings to one file.
 
-    It checks versions, each GPU, limits, the network and the storage. Two processes then sum gradients with
-    FTAR: it compares their bits under load, measures GB/s beside NCCL, and kills one of them. Last, a small
-    FSDP job goes through a kill and a hang, and must end like a baseline run.
+    It checks versions, each GPU, limits, the network and the storage. Two processes then all-reduce with
+    FTAR: it compares the results bitwise under load, measures GB/s beside NCCL, and kills one process. Last,
+    a small FSDP job goes through a kill and a hang, and must end like a baseline run.
 
     Exit status: 0 no check failed; 1 one did; 2 bad input.
     """

@@ -103,7 +103,7 @@ class Runtime(Section, frozen=True, kw_only=True):
     wire_dtype:          Gradients travel as float32 (`same`), or rounded to half that size.
     chunk_mib:           Gradients travel in chunks of this size.
     slots:               This many chunks may be under way between two neighbours.
-    window:              A returning replica may hold the sums of this many steps.
+    window:              A returning replica may hold the reduced gradients of this many steps.
     held_gib:            Each of its GPUs may hold this much of them on the host. The default is a Trainer's.
     timeouts:            Timeouts are given in seconds by name, as in `{chunk: 15}`.
     """

@@ -72,7 +72,7 @@ class CatchUp(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     outstanding:  the most ranges that are asked of one source replica at a time
     tap_chunks:   the most finished chunks that are in flight to a recovering replica
     fruitless:    the number of catch-up rounds without progress after which unreachable holders of the state
-                  are given up
+                  count as lost
     held_bytes:   the most bytes of gradients that a recovering rank buffers, which may shorten its
                   ``window``; 0 means no limit, or for a Trainer half of the rank's share of host memory
                   beside the state
@@ -143,7 +143,7 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     min_replicas:        the fewest replicas that may train a step; with fewer, the job waits
     job:                 the job's name, which separates jobs in one store
     initial_digest:      a hash of the initial state and the data; a replica with another one cannot join
-    fan_out:             the most children of a rank in its replica's tree of orders and votes
+    fan_out:             the most children of a rank in its replica's tree of commands and votes
     streams:             the number of streams into which the data is divided; 0 means 8 x replicas
     samples_per_step:    the samples that one replica trains in a step
     max_stream_lag:      the samples by which a stream may lag before another replica trains it
@@ -188,8 +188,8 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                          gradients; 0 means never. Needs deterministic kernels
     duplicate_every:     every this many steps, each rank computes its step twice, and exits if the gradients
                          differ; 0 means never. Needs deterministic kernels
-    on_unreadable:       if no replica can read the newest checkpoint, ``wait`` for it, or ``skip`` it and go
-                         back further
+    on_unreadable:       if no replica can read the newest checkpoint, ``wait`` for it, or ``skip`` it and
+                         roll back further
     save_last:           whether the last step is saved, with retries; None: one attempt is made if
                          ``checkpoint_every`` is set
     replaces:            the stopped job that this process may take over (``registry.identity``)

@@ -37,7 +37,7 @@ class JobSize(NamedTuple):
 
 @final_refusals()
 def job_size(data: Any = None, accumulation: int = 1, mesh: DeviceMesh | None = None) -> JobSize:
-    """Return the size of the job, for scaling rates and sizing schedules. Raises ConfigError.
+    """Return the size of the job, for scaling learning rates and sizing schedules. Raises ConfigError.
 
     Give the ``data`` and ``accumulation`` that the Trainer will get. Give the ``mesh`` if the replica uses
     tensor, context or pipeline parallelism.

@@ -49,7 +49,7 @@ class Trainer(Job):
                        step to the number used from that step on.
     batch:             While a replica is away, the global batch shrinks (``elastic``, the default) or stays
                        ``constant``.
-    lr:                A function of ``step.number`` that returns one rate, or one for each parameter group.
+    lr:                A function of ``step.number`` that returns the learning rate, or one for each group.
     scheduler:         One or several schedulers in place of ``lr``. They are stepped after each update.
     max_norm:          Gradients are clipped to this norm over all ranks and replicas, unless it is 0.
     state:             More state by name: dicts, or objects with a ``state_dict``.

@@ -133,7 +133,7 @@ def test_shards_that_overlap_violate_exactly_once(tmp_path):
 @pytest.mark.real_time
 def test_a_hang_that_the_job_survives_counts_as_a_fault(tmp_path):
     found = verdict(launched(tmp_path, HANG=5, ROUND=3))
-    assert found["ok"] and "lives hung (1.1)" in "".join(found["caveats"]), found
+    assert found["ok"] and "starts hung (1.1)" in "".join(found["caveats"]), found
 
 
 def overlap_of(*shards):
