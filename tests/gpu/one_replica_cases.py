@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import tempfile
 from pathlib import Path
@@ -15,6 +16,8 @@ from emulator.gpu import install
 from emulator.gpu.streams import Streams
 from fthsdp import Trainer, replica_mesh
 from ftruntime.train.model.bucket_groups import local
+from ftruntime.train.model.copy_lanes import copy_queue_of
+from ftruntime.train.state.offload import Offload
 from tests.train import scripts
 from tests.train.alone import await_storage
 
@@ -86,6 +89,21 @@ def case_a_model_without_fsdp_trains_like_the_plain_loop():
 
 def case_an_offloaded_optimizer_trains_like_the_plain_loop():
     compare(whole, offload=True)
+
+
+def case_the_memory_of_a_discarded_offloaded_optimizer_is_not_reused_during_its_copies():
+    machine.streams = Streams(1)
+    for last_use in (Offload.prefetch, Offload.step):
+        model = torch.nn.Linear(64, 64).cuda()
+        model(torch.ones(64, device="cuda")).sum().backward()
+        optimizer = sgd(model)
+        optimizer.step()
+        offload = Offload(optimizer, [list(model.parameters())], copy_queue_of(model.weight.device))
+        last_use(offload)
+        del offload
+        gc.collect()
+        successors = [torch.zeros(64, 64, device="cuda") for _ in range(4)]
+        assert not machine.races and not any(tensor.any() for tensor in successors)
 
 
 def case_steps_that_are_computed_twice_train_like_the_plain_loop():

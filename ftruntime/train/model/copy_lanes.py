@@ -12,6 +12,7 @@ training thread waits with ``before_next``, which on a GPU delays the device's n
 from __future__ import annotations
 
 import threading
+import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, Protocol, TypeAlias
@@ -44,8 +45,8 @@ class CopyQueue(Protocol):
         """Return the content of ``tensor`` in host memory that the device can copy to and from directly."""
 
     def copy(self, pairs: Pairs) -> Copied:
-        """Start copying the second tensor of each pair into the first. Both must live until the copy is
-        done."""
+        """Start copying the second tensor of each pair into the first. Both live until the copy has been
+        waited for."""
 
 
 def copy_queue_of(device: torch.device) -> CopyQueue:
@@ -114,16 +115,22 @@ class StreamCopyQueue:
         with self._entering, self._stream:
             for target, source in pairs:
                 target.copy_(source, non_blocking=True)
-        return _OnStream(self._stream.record_event(), self._current)
+        return _OnStream(self._stream.record_event(), self._current, pairs)
 
 
 class _OnStream:
-    def __init__(self, event: Any, current: Callable[[], Any]) -> None:
+    def __init__(self, event: Any, current: Callable[[], Any], pairs: Pairs) -> None:
         self._event = event
         self._current = current
+        # A Trainer may be discarded with copies in flight. The allocator knows nothing of their stream, and
+        # would give their memory to the next model at once.
+        self._keeps_tensors = weakref.finalize(self, lambda tensors: event.synchronize(), pairs)
+        self._keeps_tensors.atexit = False  # a GPU that hangs must not hold up the exit
 
     def before_next(self) -> None:
         self._current().wait_event(self._event)
+        self._keeps_tensors.detach()
 
     def wait(self) -> None:
         self._event.synchronize()
+        self._keeps_tensors.detach()
