@@ -1,4 +1,4 @@
-"""Tests the museum's scenario player with overlapping incarnations, partitions and lost stores."""
+"""Tests the player of scripts with overlapping incarnations, partitions and lost stores."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from fthsdp.selftest.museum.exhibits import SMALL
 from fthsdp.selftest.museum.stage import OLD
 from ftruntime.protocol.config import load
 
-TRAIN = ["hold A store Commit", "hold B store Commit", "start A", "start B", "run", "expect plan A B"]
+TRAIN = ["hold requests 0 1 at Commit", "start 0 1", "settle", "expect plan 0 1"]
 
 
 def played(*steps):
@@ -25,12 +25,12 @@ def ends_well(player):
 
 
 def test_a_zombie_runs_on_until_the_store_fences_it():
-    player = played("hold a watch", "hold a answers", "succeed A", "run")
+    player = played("hold watch old0", "hold answers old0", "succeed 0", "settle")
     old = player.world.member(OLD)
-    assert old is not None and player.world.member(0) > old, "both lives of A are there"
-    player.play("release a watch")
-    player.play("release a answers")
-    player.play("run")
+    assert old is not None and player.world.member(0) > old, "both lives of replica 0 are there"
+    player.play("release watch old0")
+    player.play("release answers old0")
+    player.play("settle")
     assert player.world.member(OLD) is None
     assert [reason for replica, reason, _ in player.world.exits if replica == OLD] == [
         "a later life of this replica has registered"
@@ -39,7 +39,7 @@ def test_a_zombie_runs_on_until_the_store_fences_it():
 
 
 def test_partitioned_replicas_cannot_communicate_until_they_are_rejoined():
-    player = played("part A B", "run")
+    player = played("cut 0-1", "settle")
     assert not [link for link in player.world.links if link[0][0] != link[1][0]]
     assert ends_well(player)
 
@@ -52,8 +52,8 @@ def test_a_store_that_lost_data_is_rebuilt(forget):
 
 
 def test_a_store_without_any_report_waits_for_the_operator():
-    player = played("crash A", "crash B", "forget", "start A", "start B", "run")
+    player = played("crash 0 silent", "crash 1 silent", "forget", "start 0 1", "settle")
     assert player.world.head is None, "later processes found no job"
-    player.play("confirm A")
-    player.play("run")
+    player.play("confirm 0")
+    player.play("settle")
     assert player.world.head is not None

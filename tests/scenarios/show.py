@@ -10,11 +10,6 @@ from ftruntime.protocol.leader import Leader
 from .traced import TracedWorld
 
 
-def leaders(world: TracedWorld) -> list[Leader]:
-    """Leaders of the replicas that live."""
-    return [rank.leader for _, rank in sorted(world.ranks.items()) if rank.leader is not None]
-
-
 def _head(world: TracedWorld) -> Head:
     if world.head is None:
         raise ValueError("the store is empty")

@@ -37,16 +37,21 @@ def test_a_block_without_a_rule_is_refused(text, line):
     "command, words",
     [
         ("jump 3", "no such command: jump"),
-        ("until the end", "no such condition: the end"),
+        ("until the end", "no such statement: the end"),
+        ("until see the end", "expected see the end, found no such line"),
+        ("expect step 7", "expected step 7, found step 1"),
+        ("soon step 7", "overdue: step 7 is owed"),
         ("show me", "nothing to show of: me"),
-        ("fire close 0 7", "no timer close with tag 7 at 0/0"),
-        ("lose request 7", "replica 7 has no request under way"),
-        ("job replicas=3", "the job has begun"),
+        ("fire never 0", "rank 0 has set no timer never"),
+        ("lose answers 7", "nothing is in flight in: requests 7"),
+        ("hold request 0", "no such queue: request"),
+        ("release watch 0", "not held: watch 0"),
+        ("job replicas=3", "no such command: job"),
     ],
 )
 def test_an_invalid_scenario_command_is_reported_with_its_line(command, words):
     harness = Harness()
-    harness.run(script.Block(1, ["job replicas=2", "log none", "start 0 1", "until step 1"]))
+    harness.run(script.Block(1, ["job replicas=2", "log none", "start 0 1", "until step 1", "hold device *"]))
     with pytest.raises(ValueError, match="line 9: .*" + words):
         harness.run(script.Block(9, [command]))
 

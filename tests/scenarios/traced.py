@@ -8,53 +8,27 @@ from ftruntime.protocol import events as e
 from ftruntime.protocol import store as s
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.head import Head
-from ftruntime.protocol.ids import Address, MemberId, Replica
+from ftruntime.protocol.ids import Address
 
 from .words import Words
 
 
 class TracedWorld(Stage):
-    """``level``: all, heads, none; ``seen``: every line since a command began, whatever the level.
-
-    strays:  what the last life of a replica had asked of the store when it crashed
-    """
+    """``level``: all, heads, none; ``seen``: every line since a command began, whatever the level."""
 
     def __init__(self, config: JobConfig) -> None:
         super().__init__(config)
         self.words = Words(config.ranks_per_replica)
         self.level = "all"
         self.seen: list[str] = []
-        self._lines: list[str] = []
+        self.lines: list[str] = []
         self._last: Head | None = None
-        self._gone: dict[Replica, MemberId] = {}
-        self.strays: dict[Replica, tuple[s.Request, ...]] = {}
-
-    def take(self) -> list[str]:
-        """What is to be shown since the last call."""
-        lines, self._lines = self._lines, []
-        return lines
 
     def _say(self, line: str, level: str = "all") -> None:
         if line:
             self.seen.append(line)
             if self.level == "all" or self.level == level:
-                self._lines.append(line)
-
-    def crash(self, replica: Replica, seen: bool = True, silent: bool = False) -> None:
-        """As in the world; who has a connection, or tries to make one, learns of it unless ``silent``."""
-        member = self.member(replica)
-        self.strays[replica] = tuple(request for _, request in self.requests.get(replica, ()))
-        super().crash(replica, seen)
-        if member is not None and not silent:
-            self._gone[replica] = member
-            self.lost(member.replica, member.incarnation)
-
-    def _deliver(self, source: Address, to: Address) -> None:
-        """Who sends to a dead process learns that nobody is there."""
-        super()._deliver(source, to)
-        gone = self._gone.get(to[0])
-        if to not in self.ranks and source in self.ranks and gone is not None:  # a mate goes with it
-            self.tell(source, e.PeerLost(gone.replica, gone.incarnation, "connection refused"))
+                self.lines.append(line)
 
     def _publish(self) -> None:
         for change in self.register.changes:

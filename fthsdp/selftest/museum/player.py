@@ -1,345 +1,356 @@
-"""Runs a regression schedule on a simulated job. Each line is one of these commands, for replicas A and B:
+"""Plays a script on a simulated job with the real protocol: a schedule of the museum, or a test's scenario.
 
-    start A                 the launcher starts the processes of A
-    crash A                 they are gone, and the launcher ends the lease
-    reset A                 everyone's connections to A (if it is gone: to its last life) are reset
-    expire A                the lease of A ends, as when it could not renew
-    partition A             nothing passes between A and the others or the store, and the lease of A ends
-    heal A                  it passes again; A renews its lease and asks anew, having lost all answers
-    part A B                all connections between the two are reset, and none can be made
-    join A B                they can talk again
-    succeed A               the launcher takes A for dead and starts it anew; the old life runs on, as ``a``
-    forget [N]              the store comes back without its last N heads, or without anything
-    confirm A               the operator lets A's leader rebuild the head without the missing records
-    hold WHERE [WHAT [N]]   the queue at WHERE is paused; with WHAT (and N), only once that item is next
-    release WHERE | all     it goes on
-    run                     everything that is not held happens until nothing is left
-    serve A                 the store carries out the next request of A, held or not
-    lose A                  the same, and the answer is lost
-    fire A NAME [TAG]       a timer of A's leader fires; without TAG the newest of that name
-    hang A.1                the rank does nothing any more, until its replica is started anew
-    freeze A                the processes of A end unnoticed, and their store requests stay in flight
-    thaw A                  those requests arrive
-    expect ...              asserts a statement about the job; ``Player.expect`` lists the statements
-    soon ...                like ``expect``, but a false statement is a violation: it must need no time-out
+Each line is one of these commands. R is a replica: ``0``, or ``old0`` for its replaced processes. RANK is
+``0/1``, or ``0`` for the leader. In a QUEUE, ``0`` means all ranks of the replica, and ``*`` every replica.
 
-A job begins with round 1, catch-up only, which waits for replicas; the first step is trained in round 2.
+    start R ...          launchers start the processes of these replicas
+    ask N                processes that start from now on are asked for N steps
+    crash R [unseen] [silent]
+                         its processes are gone. unseen: the lease stands. silent: no connection is reset
+    reset R              all connections to R are reset; after a silent crash, those to the dead processes
+    late R               the store requests that R had in flight when it crashed arrive
+    succeed R            the launcher presumes R dead and starts it again, while the old processes run on
+    expire R             the lease of R ends
+    hang RANK            the rank does nothing more until its replica is started again
+    flip RANK            a bit of the rank's state flips unnoticed
+    spoil RANK           the rank's next gradient is not finite
+    cut 0-1, heal 0-1    the connections between two replicas are reset, and new ones fail or work again
+    flap 0>1             the messages in flight are lost, and the sender sees a transient error
+    isolate R            all queues between R and the others or the store are held, and its lease ends
+    rejoin R             they are released. R has lost its requests and answers, and asks the store again
+    forget [N]           the store restarts without its last N heads, or empty
+    confirm R            the operator lets R's leader rebuild the head without the missing records
+    hold QUEUE [at ITEM [N]]
+                         the queue is paused; with ITEM (and N), only while that item is next
+    release QUEUE        it goes on
+    let QUEUE            its next item is delivered, held or not
+    lose QUEUE           a link loses all its messages. ``answers R``: R's next request runs unanswered
+    fire NAME RANK [TAG] the rank's timers of that name fire; with TAG only that one, even if it is obsolete
+    wait SECONDS         the clock advances
+    settle               everything happens that is not held and is no timer, until nothing is in flight
+    times N COMMAND      runs COMMAND and ``settle``, N times
+    until STATEMENT      like ``settle``, but it stops as soon as the statement is true
+    expect STATEMENT     the statement must be true now; ``Player.found`` lists the statements
+    soon STATEMENT       like ``expect``, but a false statement is a violation: it must need no timeout
 
-WHERE is a link ``A>B`` (``A.1>B.1`` for ranks other than position 0) or ``A store``, ``A answers``,
-``A watch``, ``A device``. WHAT is the name of a message, event or request (``Commit``: a Cas that lengthens
-the chain); N the number of a chunk or acknowledgement.
+A QUEUE is ``link 0>1``, ``link 0-1`` (both ways), ``requests R ...``, ``answers R ...``, ``watch R ...`` or
+``device R ...``. ITEM names a message, event or request (``Commit`` is a Cas that lengthens the chain), and N
+is the number of a chunk or acknowledgement.
+
+Events happen in turns: everything that can happen at the start of a turn happens once. Devices are slow, and
+get a turn only when nothing else is in flight. Round 1 of a job only waits for replicas; round 2 is step 1.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import TypeAlias
 
 from fthsdp.selftest.explore.world import Action
+from ftruntime.protocol import events as e
 from ftruntime.protocol.config import JobConfig
-from ftruntime.protocol.events import BucketReady
-from ftruntime.protocol.head import Head, Status
+from ftruntime.protocol.head import Status
 from ftruntime.protocol.ids import Address, MemberId, Replica
-from ftruntime.protocol.record import Record
 from ftruntime.protocol.store import Cas
 
 from .checks import Watcher, level, torn
 from .stage import OLD, Stage
 
-AT_REST = 5_000  # actions after which a world that should come to rest is taken for one that never will
-FAIR = 8_000
+TURNS = 2_000  # turns after which a job that should come to rest is taken for one that never will
 LOOKS = ("store", "poll", "renew")  # timers that only talk to the store again
-KINDS = {"store": "request", "answers": "answer", "watch": "watch", "device": "device"}
-
-
-def address(name: str) -> tuple[int, int]:
-    """Parse a rank's name: ``B.1`` is rank 1 of replica 1, and ``b.1`` the same rank of its zombie."""
-    replica, _, position = name.partition(".")
-    old = OLD if replica.islower() else 0
-    return "ABCDEFGH".index(replica.upper()) + old, int(position or 0)
+KINDS = {"requests": "request", "answers": "answer", "watch": "watch", "device": "device"}
+Place: TypeAlias = tuple[Replica | None, int | None]  # an address in which None matches anything
+Queue: TypeAlias = tuple[str, Place, Place]  # an action's kind, ``at`` and ``to``
 
 
 class Elsewhere(AssertionError):
-    """Raised when the job is not in the state that a step of the schedule expects."""
+    """Raised when the job is not in the state that a command expects."""
 
 
 class Player:
-    """Plays the steps of a schedule on ``world``, while ``watcher`` collects the violations."""
+    """Plays commands on ``world``, while ``watcher`` collects the violations. ``do_NAME`` is a command."""
 
-    def __init__(self, config: JobConfig) -> None:
-        self.world, self.watcher = Stage(config), Watcher()
-        self._held: dict[
-            tuple[str, Address, Address], tuple[str, ...]
-        ] = {}  # (kind, at, to) -> (what, number): see ``_stands``
-        self._turns: dict[Any, int] = {}  # when an action last happened, for fairness
-        self._clock = 0
-        self._dead: dict[
-            Replica, MemberId | None
-        ] = {}  # replica -> its last life, for connections that are still to be reset
-        self._left_behind: dict[str, Any] = {}
+    def __init__(self, config: JobConfig, stage: type[Stage] = Stage) -> None:
+        self.world, self.watcher = stage(config), Watcher()
+        self._held: dict[Queue, tuple[str, ...]] = {}  # with the ITEM and N at which each is held
+        self._dead: dict[Replica, MemberId | None] = {}  # last lives whose connections are not reset yet
         self._hung: set[Address] = set()
 
     def play(self, step: str) -> None:
-        """Execute one line of a schedule. Raises Elsewhere if the job's state does not allow it."""
+        """Execute one line. Raises ValueError if it is no command, and Elsewhere if it cannot happen now."""
         verb, *words = step.split()
-        getattr(self, verb)(*words)
+        if not hasattr(self, f"do_{verb}"):
+            raise ValueError(f"no such command: {verb}")
+        getattr(self, f"do_{verb}")(*words)
         self.watcher.look(self.world)
 
-    # -- verbs ---------------------------------------------------------------------------------
+    # -- processes -----------------------------------------------------------------------------
 
-    def start(self, name: str) -> None:
-        self._start(address(name)[0])
+    def do_start(self, *names: str) -> None:
+        for replica in map(int, names):
+            self._hung = {rank for rank in self._hung if rank[0] != replica}
+            self.world.start(replica)
 
-    def _start(self, replica: Replica) -> None:
-        self._hung = {rank for rank in self._hung if rank[0] != replica}
-        self.world.start(replica)
+    def do_ask(self, steps: str) -> None:
+        self.world.until = int(steps)
 
-    def hang(self, name: str) -> None:
-        self._hung.add(address(name))
-
-    def crash(self, name: str) -> None:
-        self._end(address(name)[0], seen=True)
-
-    def _end(self, replica: Replica, seen: bool) -> None:
-        self._dead[replica] = self.world.member(replica)
-        self.world.crash(replica, seen)
-
-    def succeed(self, name: str) -> None:
+    def do_crash(self, name: str, *how: str) -> None:
         replica = address(name)[0]
+        self._dead[replica] = self.world.member(replica) if "silent" in how else None
+        self.world.crash(replica, seen="unseen" not in how, silent="silent" in how)
+
+    def do_reset(self, name: str) -> None:
+        member = self._dead.pop(int(name), None) or self._member(name)
+        self.world.lost(member.replica, member.incarnation)
+
+    def do_late(self, name: str) -> None:
+        for _, request in self.world.strays.pop(address(name)[0], ()):
+            self.world.late(request)
+
+    def do_succeed(self, name: str) -> None:
+        replica = int(name)
         self._dead[replica] = self.world.member(replica)
         self._hung = {(r + OLD if r == replica else r, position) for r, position in self._hung}
         self.world.succeed(replica)
 
-    def part(self, one: str, other: str) -> None:
-        self.world.part(address(one)[0], address(other)[0])
+    def do_expire(self, name: str) -> None:
+        for member in [m for m in self.world.register.leases if m.replica == int(name)]:
+            self.world.expire(member)
 
-    def join(self, one: str, other: str) -> None:
-        self.world.join(address(one)[0], address(other)[0])
+    def do_hang(self, name: str) -> None:
+        self._hung.add(address(name))
 
-    def forget(self, heads: str = "0") -> None:
-        newest = self.world.head
-        self.world.forget(int(heads))
-        self.watcher.forgot(newest, self.world.head)
+    def do_flip(self, name: str) -> None:
+        self.world.devices[address(name)].flipped = True
 
-    def confirm(self, name: str) -> None:
-        self.world.confirm(address(name)[0])
-
-    def reset(self, name: str) -> None:
-        replica = address(name)[0]
-        member = self._dead.pop(replica, None) or self._member(name)
-        self.world.lost(replica, member.incarnation)
-
-    def expire(self, name: str) -> None:
-        self.world.expire(self._member(name))
+    def do_spoil(self, name: str) -> None:
+        self.world.devices[address(name)].overflows = True
 
     def _member(self, name: str) -> MemberId:
         member = self.world.member(address(name)[0])
-        assert member is not None, f"{name} has not registered"
+        assert member is not None, f"replica {name} has not registered"
         return member
 
-    def partition(self, name: str) -> None:
-        self._cut(name, self.hold)
-        self.expire(name)
+    # -- the network and the store -------------------------------------------------------------
 
-    def heal(self, name: str) -> None:
-        """End the partition of a replica. Its requests and answers that were in flight are lost."""
-        self._cut(name, self.release)
-        replica = address(name)[0]
+    def do_cut(self, link: str) -> None:
+        self.world.part(*map(int, link.split("-")))
+
+    def do_heal(self, link: str) -> None:
+        self.world.join(*map(int, link.split("-")))
+
+    def do_flap(self, link: str) -> None:
+        assert self.world.head is not None
+        source, to = map(int, link.split(">"))
+        self.do_lose("link", link)
+        for at in [a for a in self.world.ranks if a[0] == source]:
+            self.world.tell(at, e.Transient(self.world.head.round, to, "retry exceeded"))
+
+    def do_isolate(self, name: str) -> None:
+        self._around(name, self.do_hold)
+        self.do_expire(name)
+
+    def do_rejoin(self, name: str) -> None:
+        self._around(name, self.do_release)
         for queues in (self.world.requests, self.world.answers, self.world.watches):
-            queues[replica] = ()
+            queues[int(name)] = ()
         for timer, tag in self.world.timers[address(name)]:
             if timer in LOOKS:
                 self.world.fire(address(name), timer, tag)
 
-    def _cut(self, name: str, act: Callable[..., None]) -> None:
-        replicas, ranks = self.world.config.replicas, self.world.config.ranks_per_replica
-        for other in "ABCDEFGH"[:replicas].replace(name, ""):
-            for position in range(ranks):
-                act(f"{name}.{position}>{other}.{position}")
-                act(f"{other}.{position}>{name}.{position}")
-        for queue in ("store", "answers", "watch"):
-            act(name, queue)
+    def _around(self, name: str, act: Callable[..., None]) -> None:
+        act("link", *(f"{name}-{r}" for r in range(self.world.config.replicas) if r != int(name)))
+        for queue in ("requests", "answers", "watch"):
+            act(queue, name)
 
-    def hold(self, *words: str) -> None:
-        self._held[_place(words)] = tuple(words[1 if ">" in words[0] else 2 :])
+    def do_forget(self, heads: str = "0") -> None:
+        newest = self.world.head
+        self.world.forget(int(heads))
+        self.watcher.forgot(newest, self.world.head)
 
-    def release(self, *words: str) -> None:
-        if words == ("all",):
-            self._held.clear()
+    def do_confirm(self, name: str) -> None:
+        self.world.tell(address(name), e.Confirmed())
+
+    # -- queues --------------------------------------------------------------------------------
+
+    def do_hold(self, *words: str) -> None:
+        end = words.index("at") if "at" in words else len(words)
+        self._held |= dict.fromkeys(_queues(*words[:end]), words[end + 1 :])
+
+    def do_release(self, *words: str) -> None:
+        for queue in _queues(*words):
+            if self._held.pop(queue, None) is None:
+                raise ValueError(f"not held: {' '.join(words)}")
+
+    def do_let(self, *words: str) -> None:
+        self.world.do(self._waiting(*words)[0])
+
+    def do_lose(self, what: str, where: str) -> None:
+        if what == "answers":
+            self.world.lose_answer(self._waiting("requests", where)[0].at[0])
+        elif what == "link":
+            for action in self._in_flight(what, where):
+                del self.world.links[action.at, action.to]
         else:
-            del self._held[_place(words)]
+            raise ValueError(f"only a link or answers can be lost, not: {what}")
 
-    def run(self) -> None:
-        for _ in range(AT_REST):
-            if not self._next(timers=False):
+    def _in_flight(self, *words: str) -> list[Action]:
+        return [a for a in self.world.actions() if any(_within(a, queue) for queue in _queues(*words))]
+
+    def _waiting(self, *words: str) -> list[Action]:
+        if not (actions := self._in_flight(*words)):
+            raise Elsewhere(f"nothing is in flight in: {' '.join(words)}")
+        return actions
+
+    def _may_happen(self, action: Action) -> bool:
+        """Whether ``action`` still has an item, and neither a hold nor a hung rank stops it."""
+        if (action.to if action.kind == "message" else action.at) in self._hung:
+            return False
+        if action.kind == "timer":
+            return True
+        if (item := self.world.next_item(action)) is None:
+            return False
+        names, head = {type(item).__name__}, self.world.head
+        if isinstance(item, Cas) and head is not None and item.head.end.step > head.end.step:
+            names.add("Commit")
+        numbers = [str(getattr(item, name)) for name in ("seq", "index", "count") if hasattr(item, name)]
+        holds = [at for queue, at in self._held.items() if _within(action, queue)]
+        return not any({*at[:1]} <= names and {*at[1:]} <= {*numbers} for at in holds)
+
+    # -- time ----------------------------------------------------------------------------------
+
+    def do_fire(self, timer: str, name: str, tag: str = "") -> None:
+        at = address(name)
+        due = [a.tag for a in self.world.actions() if (a.kind, a.at, a.name) == ("timer", at, timer)]
+        if at not in self.world.ranks or not (due or tag):
+            raise Elsewhere(f"rank {name} has set no timer {timer}")
+        for each in [int(tag)] if tag else due:
+            self.world.fire(at, timer, each)
+
+    def do_wait(self, seconds: str) -> None:
+        self.world.now += float(seconds)
+
+    def do_times(self, count: str, *words: str) -> None:
+        for _ in range(int(count)):
+            self.play(" ".join(words))
+            self.do_settle()
+
+    def do_settle(self) -> None:
+        self._run(lambda: False)
+
+    def do_until(self, *words: str) -> None:
+        self._run(lambda: self.found(*words) == words)
+        self.do_expect(*words)
+
+    def _run(self, enough: Callable[[], bool]) -> None:
+        for _ in range(TURNS):
+            if enough() or not (turn := self._turn()):
                 return
-        raise AssertionError(f"the world does not come to rest in {AT_REST} actions")
+            for action in turn:
+                self._do(action)
+                if enough():
+                    return
+        raise AssertionError(f"the job does not come to rest in {TURNS} turns")
 
-    def serve(self, name: str) -> None:
-        self._waits(name)
-        self.world.do(Action("request", address(name)))
+    def _turn(self) -> list[Action]:
+        ready = [a for a in self.world.actions() if a.kind != "timer" and self._may_happen(a)]
+        return [a for a in ready if a.kind != "device"] or ready
 
-    def lose(self, name: str) -> None:
-        self._waits(name)
-        self.world.lose_answer(address(name)[0])
+    def _do(self, action: Action) -> None:
+        if self._may_happen(action):  # an earlier action of its turn may have ruled it out
+            self.world.do(action)
+            self.watcher.look(self.world)
 
-    def _waits(self, name: str) -> None:
-        if not self.world.requests.get(address(name)[0]):
-            raise Elsewhere(f"{name} asks nothing of the store")
+    # -- statements ----------------------------------------------------------------------------
 
-    def fire(self, name: str, timer: str, tag: str | None = None) -> None:
-        tags = [t for n, t in self.world.timers.get(address(name), ()) if n == timer]
-        if address(name) not in self.world.ranks or (not tags and tag is None):
-            raise Elsewhere(f"{name} has set no timer {timer}")
-        self.world.fire(address(name), timer, max(tags) if tag is None else int(tag))
-
-    def freeze(self, name: str) -> None:
-        replica = address(name)[0]
-        self._left_behind[name] = self.world.requests[replica]
-        self._end(replica, seen=False)
-
-    def thaw(self, name: str) -> None:
-        for _, request in self._left_behind.pop(name):
-            self.world.late(request)
-
-    def expect(self, *words: str) -> None:
-        """Raise Elsewhere unless the statement in ``words`` is true of the job. The statements are:
-
-        A holds N, A recorded N:  the step of A's device, or of its record
-        end N:                    the step at which the chain ends
-        status S:                 the head is ``running``, ``recovering`` or ``lost``
-        plan A B, catchers A B:   the contributors, or the catchers, of the open round
-        A knows all:              A's leader is right about every record and lease
-        A says no:                A has voted no in the open round
-        """
-        found = self._found(words)
-        if found != words:
+    def do_expect(self, *words: str) -> None:
+        if (found := self.found(*words)) != words:
             raise Elsewhere(f"expected {' '.join(words)}, found {' '.join(found)}")
 
-    def soon(self, *words: str) -> None:
-        found = self._found(words)
-        if found != words:
+    def do_soon(self, *words: str) -> None:
+        if (found := self.found(*words)) != words:
             self.watcher.report("overdue", f"{' '.join(words)} is owed, and found is {' '.join(found)}")
 
-    def _found(self, words: tuple[str, ...]) -> tuple[str, ...]:
-        world, head = self.world, self.world.head
-        if words[1:2] == ("holds",):  # also while the store has no head
-            steps = {d.state[0] for at, d in world.devices.items() if at == address(words[0])}
-            return words[0], "holds", *map(str, steps)
-        assert head is not None
-        if words[0] == "end":
-            return "end", str(head.end.step)
-        if words[0] == "status":
-            return "status", Status(head.status).name.lower()
-        if words[0] == "plan":
-            return "plan", *("ABCDEFGH"[m.replica] for m in head.plan.contributors)
-        if words[0] == "catchers":
-            return "catchers", *("ABCDEFGH"[c.member.replica] for c in head.plan.catchers)
-        if words[1] == "knows":
-            return words[0], "knows", "all" if _knows_all(world, address(words[0])) else "less"
-        if words[1] in ("recorded", "says"):
-            record = world.register.records[self._member(words[0])]
-            said = str(record.held.step) if words[1] == "recorded" else _stance(record, head)
-            return words[0], words[1], said
-        raise ValueError(f"expect {' '.join(words)}: no such question")
+    def found(self, *words: str) -> tuple[str, ...]:
+        """Return the statement in ``words`` with the job's actual values. The statements are:
 
-    # -- what happens next ---------------------------------------------------------------------
-
-    def _next(self, timers: bool) -> bool:
-        """Run the most urgent action, in a tie the longest waiting. Return False if there is none."""
-        moves = [a for a in self.world.actions() if not self._stands(a) and (timers or a.kind != "timer")]
-        if not moves:
-            return False
-        first = min(self._rank(a) for a in moves)
-        action = min((a for a in moves if self._rank(a) == first), key=lambda a: self._turns.get(a[:4], 0))
-        self._clock += 1
-        self._turns[action[:4]] = self._clock
-        self.world.do(action)
-        self.watcher.look(self.world)
-        return True
-
-    def _rank(self, action: Action) -> int:
-        """Return the priority of ``action``; the lowest runs first.
-
-        Backward passes run after everything except timeouts. Otherwise a lone replica would train faster than
-        it forwards its sums to catchers.
+        RANK holds N, R recorded N:  the step of a device, or of a replica's record
+        held N:                      the lowest step that a live leader holds
+        step N, round N:             the end of the chain, or the open round
+        status S:                    the head is ``running``, ``recovering`` or ``lost``
+        plan R ..., catchers R ...:  the contributors, or the catchers, of the open round
+        R knows all:                 R's leader is right about every record and lease
+        R says no:                   R has voted no in the open round
         """
-        if action.kind == "timer":
-            return 1 if action.name in LOOKS or not self._computing() else 2
-        return 1 if self._is_compute(action) else 0
-
-    def _is_compute(self, action: Action) -> bool:
-        return action.kind == "device" and isinstance(self._first(action), BucketReady)
-
-    def _computing(self) -> bool:
-        """Whether any rank's backward pass is under way. No timeout fires during one."""
-        return any(isinstance(event, BucketReady) for d in self.world.devices.values() for event in d.pending)
-
-    def _stands(self, action: Action) -> bool:
-        if (action.to if action.kind == "message" else action.at) in self._hung:
-            return True
-        held = self._held.get((action.kind, action.at, action.to))
-        if held is None or not held:
-            return held is not None
-        thing = self._first(action)
-        names = {type(thing).__name__}
-        head = self.world.head
-        if isinstance(thing, Cas) and head is not None and thing.head.end.step > head.end.step:
-            names.add("Commit")
-        numbers = [getattr(thing, name) for name in ("seq", "index", "count") if hasattr(thing, name)]
-        return held[0] in names and (len(held) == 1 or int(held[1]) in numbers)
-
-    def _first(self, action: Action) -> object:
-        world, replica = self.world, action.at[0]
-        if action.kind == "message":
-            return world.links[action.at, action.to][0]
-        if action.kind == "device":
-            return world.devices[action.at].pending[0]
-        if action.kind == "watch":
-            return world.watches[replica][0]
-        return getattr(world, action.kind + "s")[replica][0][1]
+        world, head, first = self.world, self.world.head, words[0]
+        match words:
+            case (_, "holds", _):
+                steps = [d.state[0] for at, d in world.devices.items() if at == address(first)]
+                return first, "holds", *map(str, steps)
+            case ("held", _):
+                return first, str(min(leader.held.step for leader in world.leaders()))
+            case _ if head is None:
+                return "no", "head"
+            case ("step" | "round", _):
+                return first, str(head.end.step if first == "step" else head.round)
+            case ("status", _):
+                return first, head.status.name.lower()
+            case ("plan", *_):
+                return first, *(str(m.replica) for m in head.plan.contributors)
+            case ("catchers", *_):
+                return first, *(str(c.member.replica) for c in head.plan.catchers)
+            case (_, "knows", _):
+                return first, "knows", "all" if _knows_all(world, address(first)) else "less"
+            case (_, "recorded", _):
+                return first, "recorded", str(world.register.records[self._member(first)].held.step)
+            case (_, "says", _):
+                record = world.register.records[self._member(first)]
+                return first, "says", record.stance.name.lower() if record.round == head.round else "nothing"
+        raise ValueError(f"no such statement: {' '.join(words)}")
 
     # -- the end -------------------------------------------------------------------------------
 
     def finish(self) -> None:
         """Run on fairly without faults, and report a violation unless all replicas train together again."""
         world = self.world
-        self.release("all")
+        self._held.clear()
         world.parted.clear()
-        for name in ["ABCDEFGH"[r] for r in self._dead]:
-            self.reset(name)
+        for member in filter(None, self._dead.values()):
+            world.lost(member.replica, member.incarnation)
         goal = 2 if world.head is None else world.head.end.step + 2
-        for _ in range(FAIR):
-            self._restart()
-            if self._together(goal):
-                break
-            self._next(timers=True)
-        else:
+        if not self._trains_together(goal):
             assert world.head is not None
-            status = world.head.status.name.lower()
-            self.watcher.report(
-                "stuck", f"not all trained step {goal} together: {status}, {world.head.plan.reason}"
-            )
+            why = f"{world.head.status.name.lower()}, {world.head.plan.reason}"
+            self.watcher.report("stuck", f"not all trained step {goal} together: {why}")
             return
-        for replica in range(world.config.replicas):
-            self.hold("ABCDEFGH"[replica], "store", "Cas")
-        self.run()
+        self.play("hold requests * at Cas")
+        self.do_settle()
         for replica in torn(world):
             self.watcher.report("torn", f"the ranks of replica {replica} hold different states")
         if not level(world):
             self.watcher.report("two lineages", "not every replica came to the end of the chain")
 
-    def _restart(self) -> None:
-        for replica in range(self.world.config.replicas):
-            if (replica, 0) not in self.world.ranks:
-                self._start(replica)
-
-    def _together(self, goal: int) -> bool:
-        head = self.world.head
-        if head is None:
-            return False
-        members = tuple(self.world.member(r) for r in range(self.world.config.replicas))
-        return head.status is Status.RUNNING and head.end.step >= goal and head.end.contributors == members
+    def _trains_together(self, goal: int) -> bool:
+        """Take turns, restart dead replicas and fire timers until all replicas commit step ``goal`` or a
+        later one. When only backward passes and timers are left, the one that waited longest is next, but
+        no timeout fires during a backward pass."""
+        world, replicas = self.world, range(self.world.config.replicas)
+        fired: dict[object, int] = {}
+        for clock in range(1, TURNS):
+            self.do_start(*(str(r) for r in replicas if (r, 0) not in world.ranks))
+            turn = self._turn()
+            if all(isinstance(world.next_item(a), e.BucketReady) for a in turn):
+                timers = [a for a in world.actions() if a.kind == "timer" and self._may_happen(a)]
+                turn += [a for a in timers if a.name in LOOKS or not turn]
+                turn = sorted(turn, key=lambda a: fired.get(a[:4], 0))[:1]
+                fired |= {a[:4]: clock for a in turn}
+            for action in turn:
+                self._do(action)
+                head = world.head
+                if head is not None and head.status is Status.RUNNING and head.end.step >= goal:
+                    if head.end.contributors == tuple(map(world.member, replicas)):
+                        return True
+        return False
 
 
 def _knows_all(world: Stage, at: Address) -> bool:
@@ -349,12 +360,34 @@ def _knows_all(world: Stage, at: Address) -> bool:
     return {r.member: r for r in members.records} == store.records and members.leased == set(store.leases)
 
 
-def _stance(record: Record, head: Head) -> str:
-    return record.stance.name.lower() if record.round == head.round else "nothing"
+def _place(name: str) -> Place:
+    replica, _, position = name.removeprefix("old").partition("/")
+    old = OLD if name.startswith("old") else 0
+    return None if replica == "*" else int(replica) + old, int(position) if position else None
 
 
-def _place(words: tuple[str, ...]) -> tuple[str, Address, Address]:
-    if ">" in words[0]:
-        source, _, to = words[0].partition(">")
-        return "message", address(source), address(to)
-    return KINDS[words[1]], address(words[0]), (-1, -1)
+def address(name: str) -> Address:
+    """Parse a rank's name: ``1/2`` is rank 2 of replica 1, and ``old1/2`` the same rank of its zombie."""
+    replica, position = _place(name)
+    if replica is None:
+        raise ValueError("this command needs one replica, not *")
+    return replica, position or 0
+
+
+def _queues(what: str, *names: str) -> Iterator[Queue]:
+    for name in names:
+        if what == "link":
+            source, to = map(_place, name.split(">" if ">" in name else "-"))
+            yield "message", source, to
+            if "-" in name:
+                yield "message", to, source
+        elif what in KINDS:
+            yield KINDS[what], _place(name), (None, None)
+        else:
+            raise ValueError(f"no such queue: {what}")
+
+
+def _within(action: Action, queue: Queue) -> bool:
+    kind, at, to = queue
+    pairs = zip((*at, *to), (*action.at, *action.to), strict=True)
+    return action.kind == kind and all(wanted in (None, actual) for wanted, actual in pairs)

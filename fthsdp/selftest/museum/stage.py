@@ -1,4 +1,4 @@
-"""Extends ``World`` with the other faults of an exploration: partitions, zombies and a store's data loss.
+"""Extends ``World`` with the other faults of a script: partitions, zombies and a store's data loss.
 
 A *zombie* is a process that keeps running after it was replaced. It is stored under its replica's number plus
 ``OLD``. It can still reach the store, but has no connection to other replicas.
@@ -6,13 +6,16 @@ A *zombie* is a process that keeps running after it was replaced. It is stored u
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
-from fthsdp.selftest.explore.world import World
+from fthsdp.selftest.explore.world import Action, World
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.config import JobConfig
-from ftruntime.protocol.ids import Address, Incarnation, Replica
+from ftruntime.protocol.ids import Address, Incarnation, MemberId, Replica
+from ftruntime.protocol.leader import Leader
+from ftruntime.protocol.store import Request
 
 OLD: Final = 100
 
@@ -28,6 +31,34 @@ class Stage(World):
     def __init__(self, config: JobConfig) -> None:
         super().__init__(config)
         self.parted: set[tuple[Replica, Replica]] = set()
+        self.strays: dict[Replica, tuple[tuple[int, Request], ...]] = {}  # in flight at the last crash
+        self._refusing: dict[Replica, MemberId] = {}  # dead lives whose host refuses connections
+
+    def leaders(self) -> list[Leader]:
+        return [rank.leader for rank in self.ranks.values() if rank.leader is not None]
+
+    def next_item(self, action: Action) -> object:
+        """Return what ``action``, which is no timer, would deliver, or None if its queue is empty."""
+        replica = action.at[0]
+        queue: Sequence[object]
+        if action.kind == "message":
+            queue = self.links.get((action.at, action.to), ())
+        elif action.kind == "device":
+            queue = self.devices[action.at].pending if action.at in self.devices else ()
+        elif action.kind == "watch":
+            queue = self.watches.get(replica, ())
+        else:
+            queue = [item for _, item in getattr(self, action.kind + "s").get(replica, ())]
+        return queue[0] if queue else None
+
+    def crash(self, replica: Replica, seen: bool = True, silent: bool = True) -> None:
+        """Kill ``replica``. Unless ``silent``, its connections are reset, and new ones are refused."""
+        member = self.member(replica)
+        self.strays[replica] = self.requests.get(replica, ())
+        super().crash(replica, seen)
+        if member is not None and not silent:
+            self._refusing[replica] = member
+            self.lost(member.replica, member.incarnation)
 
     # -- replicas that lose each other ---------------------------------------------------------------
 
@@ -53,8 +84,11 @@ class Stage(World):
         if (source[0], to[0]) in self.parted:
             self._take(source, to)
             self._tell_lost(source, to[0], "no route")
-        else:
-            super()._deliver(source, to)
+            return
+        super()._deliver(source, to)
+        gone = self._refusing.get(to[0])
+        if gone is not None and to not in self.ranks and source in self.ranks:
+            self.tell(source, e.PeerLost(gone.replica, gone.incarnation, "connection refused"))
 
     # -- lives that overlap --------------------------------------------------------------------------
 
@@ -102,7 +136,3 @@ class Stage(World):
             self.register.wipe()
         for queues in (self.answers, self.watches):
             queues.update(dict.fromkeys(queues, ()))
-
-    def confirm(self, replica: Replica) -> None:
-        """Tell a leader, as an operator would, to rebuild the head without the missing replicas' records."""
-        self.tell((replica, 0), e.Confirmed())
