@@ -23,7 +23,7 @@ from ftruntime.launch.nodes.host_records import HostRecords
 from ftruntime.launch.ranks.forks import Forked, detach
 from ftruntime.launch.ranks.parent_death import WARNINGS
 from ftruntime.launch.ranks.processes import REAL_RANKS
-from ftruntime.launch.ranks.signals import INTERRUPTS
+from ftruntime.launch.ranks.signals import INTERRUPTS, Insistence
 from ftruntime.observe import inform, say
 
 from .faults import JOB_KINDS, has_struck, victims
@@ -81,13 +81,11 @@ class Task:
 
 @contextlib.contextmanager
 def _forwarding_signals(task: Task) -> Iterator[None]:
-    interrupts = 0
+    insists = Insistence().insists
 
     def forward(number: int, frame: object) -> None:
-        nonlocal interrupts
-        interrupts += number in INTERRUPTS
-        # Slurm signals the child too, and a second SIGTERM would cut its save short.
-        for each in INTERRUPTS if interrupts > 1 else [signal.SIGUSR1]:
+        # The child may have got the same signal, and must not take the copy for a second Ctrl-C.
+        for each in INTERRUPTS if insists(number) else [signal.SIGUSR1]:
             task.send(each)
 
     heard = (n for n in SIGNALS if n != signal.SIGHUP or signal.getsignal(n) is not signal.SIG_IGN)

@@ -12,6 +12,7 @@
 #SBATCH --signal=B:TERM@120
 #SBATCH --no-kill
 #SBATCH --requeue
+#SBATCH --open-mode=append
 set -eu
 
 FTHSDP_TOKEN=$(python -c 'import secrets; print(secrets.token_hex(16))')

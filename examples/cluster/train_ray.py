@@ -48,7 +48,7 @@ def main() -> int:
         bound(command), env={**os.environ, "FTHSDP_TOKEN": token}, start_new_session=True
     )
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda *_: launcher.terminate())
+        signal.signal(number, lambda number, _: launcher.send_signal(number))
 
     task = node.options(num_cpus=each, num_gpus=0 if options.cpu else each)
     count = options.replicas * options.ranks // each + options.spares

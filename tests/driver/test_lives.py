@@ -1,5 +1,6 @@
 """The launcher owns a life: its descendants, its deadline for joining, and the signals that end it."""
 
+import contextlib
 import os
 import pty
 import signal
@@ -11,12 +12,17 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
+from emulator.workers.ports import free_port
 from ftruntime.launch.ranks import descendants
 from ftruntime.launch.ranks.families import Families
+from ftruntime.launch.ranks.signals import Insistence
 from ftruntime.launch.rules.join_deadline import JoinDeadlines
 from ftruntime.wire import Loop
 from tests.stores.served import ROOT
 from tests.wire.pair import turn_until
+
+from .launched import Launched
+from .schedulers import assert_saved
 
 # Every life needs a lock that its descendants inherit, as they inherit a GPU.
 LEAVES_A_DAEMON = """
@@ -140,3 +146,45 @@ def test_a_job_is_saved_when_its_terminal_closes_and_a_scheduler_warns_all_its_p
         job.send_signal(number)
     said = job.communicate(timeout=120)[1]
     assert job.returncode == 1 and "the job has stopped, and step 3 is saved" in said, said
+
+
+@pytest.mark.slow
+def test_a_job_on_nodes_is_saved_when_all_its_processes_get_sigterm_twice_as_slurm_preempts(tmp_path):
+    (tmp_path / "train.py").write_text(PRINTS)
+    port, store_port = free_port(), free_port()
+    job = Launched(tmp_path / "run", f"127.0.0.1:{store_port}")
+    with contextlib.closing(job), contextlib.chdir(tmp_path):
+        ports = f"--port={port}", f"--store-port={store_port}"
+        launcher = job.fthsdp("launch", "--replicas=1", "--ranks-per-node=1", "--interface=lo", *ports)
+        job.fthsdp("node", f"127.0.0.1:{port}", "--", "train.py")
+        job.until((tmp_path / "trains").exists)
+        rank = job.rank(0, 0)
+        rank.suspend()  # so that it cannot save between the two signals
+        parents = [psutil.Process(process.pid) for process in job.processes]
+        processes = [one for parent in parents for one in (parent, *parent.children(recursive=True))]
+        for _ in range(2):
+            for process in processes:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    process.terminate()
+            job.until(lambda: "the job saves its state" in job.output)
+            job.sleep(0.3)  # a process that took the signal for "end now" would kill the rank meanwhile
+        rank.resume()
+        assert job.exit_status(launcher) == 1, job.output
+        assert_saved(job)
+
+
+@pytest.mark.parametrize(
+    ("names", "insists"),
+    [
+        ("INT INT", True),
+        ("TERM INT", True),
+        ("INT TERM", True),
+        ("TERM TERM TERM", False),
+        ("HUP HUP TERM", False),
+        ("USR1 INT", False),
+    ],
+)
+def test_only_ctrl_c_cuts_a_save_short(names, insists):
+    insistence = Insistence()
+    *earlier, last = (insistence.insists(signal.Signals[f"SIG{name}"]) for name in names.split())
+    assert (any(earlier), last) == (False, insists)

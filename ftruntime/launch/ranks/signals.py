@@ -13,20 +13,30 @@ from .parent_death import WARNINGS
 INTERRUPTS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
+class Insistence:
+    """Tells which termination signal asks for an immediate exit: a second Ctrl-C, or Ctrl-C and SIGTERM.
+
+    Other repeats must not cut the save short. Slurm sends SIGTERM twice when it preempts a job, a closing
+    terminal sends SIGHUP twice, and a scheduler may send SIGTERM after a warning signal.
+    """
+
+    def __init__(self) -> None:
+        self._received: set[int] = set()
+
+    def insists(self, number: int) -> bool:
+        """Note that the signal ``number`` has arrived, and return whether the process must exit at once."""
+        earlier = INTERRUPTS if number == signal.SIGINT else (signal.SIGINT,)
+        is_repeat = number in INTERRUPTS and not self._received.isdisjoint(earlier)
+        self._received.add(number)
+        return is_repeat
+
+
 def on_notice(loop: Loop, act: Callable[[bool], object]) -> None:
     """Install handlers that call ``act(insists)`` on ``loop`` at each termination signal, such as SIGTERM.
 
-    ``insists`` asks for an immediate exit, and is true only from the second SIGINT (Ctrl-C) or SIGTERM on.
-    Other repeats must not cut the save short: a closing terminal sends SIGHUP twice, and a scheduler may send
-    SIGTERM after a warning signal. Under ``nohup``, SIGHUP stays ignored.
+    ``insists`` asks for an immediate exit (see ``Insistence``). Under ``nohup``, SIGHUP stays ignored.
     """
-    interrupts = 0
-
-    def received(number: int) -> None:
-        nonlocal interrupts
-        interrupts += number in INTERRUPTS
-        act(number in INTERRUPTS and interrupts > 1)
-
+    insists = Insistence().insists
     for number in (*INTERRUPTS, *WARNINGS):
         if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:
-            signal.signal(number, lambda number, frame: loop.call(lambda: received(number)))
+            signal.signal(number, lambda number, frame: loop.call(lambda: act(insists(number))))
