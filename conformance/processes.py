@@ -14,6 +14,7 @@ import socket
 import sys
 import tempfile
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection
 from types import ModuleType
@@ -21,11 +22,15 @@ from typing import IO, Any, Final
 
 import pytest
 
+from ftruntime.launch.ranks.fork_server import Fork, ForkServers
+
 from .broken import Broken
-from .fork_server import Fork, server_for
 
 START_S: Final = 60.0  # allowed for a process to start on a busy machine
 LINES: Final = 12  # of a failed process's output that are shown
+
+# By process id, because a fork of this process cannot share its servers.
+_servers = defaultdict[int, ForkServers](ForkServers)
 
 
 class ProcessFailed(AssertionError):
@@ -74,10 +79,9 @@ class Process:
         variables = {**os.environ, "PYTHONPATH": os.pathsep.join(path), **(environment or {})}
         request = Fork(serve, variables, os.path.abspath(folder or "."), path, preload)
         self._errors: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - closed by close()
-        self._server = server_for(request)
-        self._status: int | None = None
+        server = _servers[os.getpid()].with_seed(variables.get("PYTHONHASHSEED", "random"), path)
         with far:
-            self._pid = self._server.fork(request, far.fileno(), self._errors.fileno())
+            self._process = server.fork(request, self._errors.fileno(), far.fileno())
         self._connection = Connection(near.detach())
 
     def start(self, work: bytes) -> None:
@@ -107,23 +111,22 @@ class Process:
         return self.result(START_S + seconds)
 
     def send_signal(self, number: int) -> None:
-        if self._status is None:
-            self._status = self._server.signal(self._pid, number)
+        self._process.send_signal(number)
 
     def _last_output(self) -> str:
         self.kill()
         self._errors.seek(0)
         lines = self._errors.read().decode(errors="replace").splitlines()
-        return "\n".join([f"a process ended with status {self._status}", *lines[-LINES:]])
+        return "\n".join([f"a process ended with status {self._process.poll()}", *lines[-LINES:]])
 
     @property
     def lives(self) -> bool:
-        self.send_signal(0)
-        return self._status is None
+        return self._process.poll() is None
 
     def kill(self) -> None:
         """Kill the process with SIGKILL, so that it cannot flush anything."""
         self.send_signal(signal.SIGKILL)
+        self._process.wait(START_S)
 
     def close(self) -> None:
         """Kill the process and close its descriptors."""

@@ -109,8 +109,8 @@ def plant(name: str, copy: Path) -> None:
 def forked_servers() -> Any:
     """Return the crash test's servers as one fork of this process, which spares each mutant the imports of
     torch. They would cost more than most verdicts."""
-    from conformance.fork_server import ForkServer, serve
     from fthsdp.crashtest.servers import Servers
+    from ftruntime.launch.ranks.fork_server import ForkServer, serve
 
     near, far = Pipe()
     if (pid := os.fork()) == 0:

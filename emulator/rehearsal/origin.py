@@ -72,7 +72,7 @@ def _become_warm_process(connection: Connection, client: int) -> None:
     WarmRanks.origin = None
     free_names()
     stderr = os.dup(2)
-    command, variables = serve_forks(connection, client)
+    command, variables, _ = serve_forks(connection, client)
     # The descriptor of a request arrives as standard error. Here it is the connection to the launcher.
     sys.argv[1:] = [str(os.dup(2))]
     os.dup2(stderr, 2)

@@ -22,11 +22,11 @@ from typing import Any, Final
 
 import msgspec
 
-from conformance.fork_server import Fork
 from faultinject import kind_of
 from faultinject import vocabulary as v
 from faultinject.live.injector import acted_file, struck_file
 from ftruntime.launch.hook import hook_variables
+from ftruntime.launch.ranks.fork_server import Fork
 from ftruntime.limits import notice_seconds
 from ftruntime.protocol.redaction import masked
 

@@ -5,41 +5,29 @@ from __future__ import annotations
 import contextlib
 import os
 import select
-import signal
 import sys
-import threading
 from importlib.machinery import PathFinder
 from pathlib import Path
 
-from conformance.fork_server import Fork, ForkServer
 from ftruntime.compiled import ROOT
+from ftruntime.launch.ranks.fork_server import Fork, ForkServer, ForkServers
 from ftruntime.launch.ranks.pidfd import pidfd
 
 from ..cli import SHADOWED
 from . import submission
 
 
-class Servers:
+class Servers(ForkServers):
     """Holds up to two fork servers with torch imported. Their hash seeds differ, as in two real starts."""
 
     def __init__(self) -> None:
-        self._servers: dict[str, ForkServer] = {}
-        self._lock = threading.Lock()
+        super().__init__()
         self.path = [entry for entry in sys.path if entry]
 
     def get(self, number: int) -> tuple[ForkServer, str]:
         """Return a server and its hash seed. Consecutive numbers give different seeds."""
         seed = os.environ.get("PYTHONHASHSEED") or str(1 + number % 2)
-        with self._lock:
-            if seed not in self._servers or not self._servers[seed].lives:
-                self._servers[seed] = ForkServer(
-                    seed, [entry for entry in self.path if not _hides_ours(entry)]
-                )
-            return self._servers[seed], seed
-
-    def close(self) -> None:
-        while self._servers:
-            self._servers.popitem()[1].close()
+        return self.with_seed(seed, [entry for entry in self.path if not _hides_ours(entry)]), seed
 
 
 def _hides_ours(folder: str) -> bool:
@@ -53,13 +41,12 @@ class Started:
     ``status``."""
 
     def __init__(self, server: ForkServer, request: Fork, output: int) -> None:
-        self._server = server
         reading, writing = os.pipe()
         try:
-            self._supervisor = server.fork(request, writing, output)
+            self._supervisor = server.fork(request, output, writing)
         finally:
             os.close(writing)
-        self._exit = pidfd(self._supervisor)
+        self._exit = pidfd(self._supervisor.pid)
         self._command = int(os.read(reading, 32))
         os.close(reading)
         self.status = 0
@@ -74,13 +61,13 @@ class Started:
 
     def kill_only(self, pids: set[int]) -> None:
         submission.kill(
-            [process for process in submission.descendants(self._supervisor) if process.pid in pids]
+            [process for process in submission.descendants(self._supervisor.pid) if process.pid in pids]
         )
 
     def close(self) -> None:
         """Kill the processes that are left."""
         while not self.wait(0):
-            submission.kill_descendants(self._supervisor)
+            submission.kill_descendants(self._supervisor.pid)
             self.wait(1.0)
-        self.status = self._server.signal(self._supervisor, signal.SIGKILL) or 0
+        self.status = self._supervisor.wait(0)
         os.close(self._exit)

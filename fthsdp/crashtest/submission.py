@@ -89,9 +89,7 @@ def supervise(
 
     The child's process id is written to ``descriptor``.
     """
-    os.setsid()
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
-    signal.signal(signal.SIGINT, signal.default_int_handler)
     tempfile.tempdir = None  # the server has chosen one already
     if (child := os.fork()) == 0:
         os.close(descriptor)

@@ -45,7 +45,7 @@ def run_torchrun(arguments: list[str], run_rank: Callable[[Sequence[str]], int])
     if os.fork() == 0:  # now, because the agent will have threads
         connection.close()
         detach(agent)
-        (program, stdout), environment = serve_forks(other, agent)
+        (program, stdout), environment, _ = serve_forks(other, agent)
         os.environ.update(environment)
         if stdout:
             os.dup2(os.open(stdout, os.O_WRONLY | os.O_APPEND), 1)

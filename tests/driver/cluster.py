@@ -21,7 +21,7 @@ from ftruntime.wire import Loop, PeerIdentity
 from tests.stores.served import ROOT, TOKEN
 from tests.wire.pair import turn_until
 
-from .fork_server import ForkServer
+from .forked_ranks import ForkedRanks
 from .hosts import EmbeddedHost
 from .replay import replay
 from .toy import ELEMENTS
@@ -82,7 +82,7 @@ class Cluster:
         self.store = host(self.folder / "store")
         self.where, self.endpoint = self.store.where, self.store.where.endpoints[0]
         imports = ["tests.driver.trapped"] * bool(traps) + LIBRARIES.get(self.where.kind, [])
-        self._forks = ForkServer(ROOT, "tests.driver.rank", "numpy.random", *imports)
+        self._forks = ForkedRanks(ROOT, "tests.driver.rank", "numpy.random", *imports)
         self.journal = Journal(self.journals / "test.log")
         callbacks = StoreCallbacks(lambda call, answer: None, self._watched, lambda seats: None)
         self._client = connect(

@@ -1,4 +1,4 @@
-"""One rank of a test's job, as ``fork_server`` runs it."""
+"""One rank of a test's job, as ``forked_ranks`` runs it."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from ftruntime.wire.frames import HEADER
 from tests.stores.served import ROOT
 
 from .cluster import Cluster, hasty, summed_by
-from .fork_server import ForkServer
+from .forked_ranks import ForkedRanks
 from .rank import asked, train
 from .toy import Toy
 
@@ -83,7 +83,7 @@ def job(request, tmp_path, monkeypatch):
     is_timed = request.node.get_closest_marker("real_time")
     made = Cluster(tmp_path, msgspec.structs.replace(CONFIG, timeouts=timeouts) if is_timed else CONFIG, 0.1)
     made._forks.close()
-    made._forks = ForkServer(ROOT, __name__, "ftruntime.ftar.communicator", "ftruntime.ftar.device.kernels")
+    made._forks = ForkedRanks(ROOT, __name__, "ftruntime.ftar.communicator", "ftruntime.ftar.device.kernels")
     yield made
     made.close()
 

@@ -5,7 +5,7 @@ import json
 import re
 import time
 
-from tests.driver.fork_server import ForkServer
+from tests.driver.forked_ranks import ForkedRanks
 from tests.stores.served import ROOT
 
 BOUND_S = 150
@@ -14,7 +14,7 @@ BOUND_S = 150
 @functools.cache
 def forks():
     """Imports torch once for all tests, and ends with this process."""
-    return ForkServer(ROOT, "tests.ftar.rank")
+    return ForkedRanks(ROOT, "tests.ftar.rank")
 
 
 class Ranks:

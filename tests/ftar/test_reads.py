@@ -17,7 +17,7 @@ from ftruntime.ftar.transport import nixl_reads
 from ftruntime.ftar.transport.nixl_reads import NixlReads
 from ftruntime.memory import Pool
 from ftruntime.protocol.ids import MemberId
-from tests.driver.fork_server import ForkServer
+from tests.driver.forked_ranks import ForkedRanks
 from tests.stores.served import ROOT
 
 pytest.importorskip("nixl", reason="pip install 'fthsdp[rdma]' brings nixl")
@@ -70,7 +70,7 @@ def forks():
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("UCX_TLS", "tcp")
         patch.setenv("UCX_NET_DEVICES", "lo")
-        server = ForkServer(ROOT, __name__)
+        server = ForkedRanks(ROOT, __name__)
         yield server
         server.close()
 
@@ -95,7 +95,7 @@ class Pair:
     def stall(self):
         """Stop the peer, and begin a read whose buffer the caller has given up."""
         self.read()
-        self.peer.kill(signal.SIGSTOP)
+        self.peer.send_signal(signal.SIGSTOP)
         while "stopped" not in Path(f"/proc/{self.peer.pid}/status").read_text():
             time.sleep(1e-3)
         outcome = begin(self.reads, self.region, self.pool.take(SIZE))
@@ -136,7 +136,7 @@ def test_a_late_read_lands_in_no_buffer_that_is_in_use(pair, monkeypatch, is_pla
         monkeypatch.setattr(nixl_reads, "_Read", unowned)
     outcome = pair.stall()
     in_use = pair.take_all()
-    pair.peer.kill(signal.SIGCONT)
+    pair.peer.send_signal(signal.SIGCONT)
     assert outcome() == ""
     assert any((buffer != OWN).any() for buffer in in_use) == is_planted
 

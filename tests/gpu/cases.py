@@ -9,7 +9,6 @@ import contextlib
 import gc
 import multiprocessing
 import runpy
-import signal
 import sys
 from multiprocessing.connection import Connection
 
@@ -18,7 +17,6 @@ _pytest: list[Connection] = []
 
 def serve(module, descriptor):
     """Run the set-up of ``module``, and then each case whose name arrives on ``descriptor``."""
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # The fork server ignores it.
     _pytest.append(Connection(descriptor))
     runpy.run_module(module, run_name="__main__", alter_sys=True)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import subprocess
 import sys
 from functools import partial
 from multiprocessing import Pipe
@@ -15,13 +16,14 @@ from pathlib import Path
 
 import pytest
 
-from conformance.fork_server import Fork, ForkServer
 from fthsdp.crashtest.submission import kill_descendants
+from ftruntime.launch.ranks.fork_server import Fork, ForkServer
 from tests.gpu.cases import serve
 from tests.gpu.example_cases import RUNS
 
 ROOT = Path(__file__).parents[2]
 CASE_S = 1200
+END_S = 60
 REAL_TIME = re.compile(r"through_a_kill|that_a_fault_hits|meet_faults|a_zombie")
 
 
@@ -64,13 +66,16 @@ class Runner:
         preload = ["emulator.gpu.installation"]
         request = Fork(partial(serve, module), self._environment, str(ROOT), sys.path, preload)
         with far, self._output.open("ab") as output:
-            self._pid = self._server.fork(request, far.fileno(), output.fileno())
+            self._process = self._server.fork(request, output.fileno(), far.fileno())
         self._module = module
 
     def _stop(self):
         if self._module:
-            kill_descendants(self._pid)
+            kill_descendants(self._process.pid)
             self._connection.close()  # The process then deletes its files, and ends.
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(END_S)
+            self._process.kill()
         self._module = None
 
     def close(self):

@@ -1,7 +1,8 @@
 """Starts processes as forks of a server that has done their imports, which saves seconds and memory for each.
 
 The server forks twice, which orphans the new process. The client is a Linux subreaper meanwhile, so it
-becomes the parent and can wait for the process. For ranks, the server is ``warm_server.py``.
+becomes the parent and can wait for the process. For ranks, the server is ``warm_server.py``; for tests,
+it is ``fork_server.py``.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import select
 import signal
 import subprocess
 import sys
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
@@ -30,12 +32,15 @@ PR_GET_CHILD_SUBREAPER: Final = 37
 ADOPTION_POLL_S: Final = 0.002
 FORK_S: Final = 60.0  # a server that takes longer for a fork is stopped, or hangs
 
+_adopting = threading.Lock()  # being a subreaper is a property of the whole process
+
 
 class Request(NamedTuple):
-    """Asks the server for a fork, and holds the ``argument`` and the variables that the fork gets."""
+    """Asks the server for a fork, and holds the ``argument``, variables and open files that it gets."""
 
     argument: Any
     environment: dict[str, str]
+    descriptors: tuple[int, ...] = ()
 
 
 class Forked:
@@ -63,9 +68,12 @@ class Forked:
             raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)
         return status
 
-    def terminate(self) -> None:
+    def send_signal(self, number: int) -> None:
         if self.poll() is None:
-            os.kill(self.pid, signal.SIGTERM)
+            os.kill(self.pid, number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
 
     def kill(self) -> None:
         """Kill the process and those that it has started, such as the workers of a DataLoader."""
@@ -75,9 +83,10 @@ class Forked:
 
 def request_fork(connection: Connection, request: Request, stderr: int) -> Forked:
     """Have the server at ``connection`` fork a child for this process. Raises OSError."""
-    with _adopting_orphans():
+    with _adopting, _adopting_orphans():
         connection.send(request)
-        send_handle(connection, stderr, 0)
+        for descriptor in (stderr, *request.descriptors):
+            send_handle(connection, descriptor, 0)
         with contextlib.suppress(EOFError):
             if connection.poll(FORK_S):
                 return Forked(connection.recv())
@@ -99,24 +108,27 @@ def _adopting_orphans() -> Iterator[None]:
         prctl(PR_SET_CHILD_SUBREAPER, before.value)
 
 
-def serve_forks(connection: Connection, client: int, answer: Callable[[], object] = lambda: None) -> Request:
+def serve_forks(
+    connection: Connection, client: int, answer: Callable[[Any], object] = lambda message: None
+) -> Request:
     """Run the fork server: fork for each ``Request`` from ``client``, and return that request in the child.
 
     The server itself never returns, and ends with the connection. To any other message it replies with the
-    result of ``answer``.
+    result of ``answer(message)``.
     """
-    # Or the first fork that ends would delete the temporary folders of all.
-    for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
-        finalizer.atexit = False
-    sys.stdout.flush()
-    gc.freeze()  # a collection would copy every page into each fork
     while True:
         try:
             while not isinstance(request := connection.recv(), Request):
-                connection.send(answer())
+                connection.send(answer(request))
             stderr = recv_handle(connection)
+            descriptors = tuple(recv_handle(connection) for _ in request.descriptors)
         except (EOFError, OSError):
             os._exit(0)
+        # Or the first fork that ends would delete the temporary folders of all.
+        for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
+            finalizer.atexit = False
+        sys.stdout.flush()
+        gc.freeze()  # a collection would copy every page into each fork
         if (between := os.fork()) == 0:
             _become_child_of(client)
             connection.send(os.getpid())
@@ -125,8 +137,9 @@ def serve_forks(connection: Connection, client: int, answer: Callable[[], object
             os.close(stderr)
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             reseed()
-            return request
-        os.close(stderr)
+            return request._replace(descriptors=descriptors)
+        for descriptor in (stderr, *descriptors):
+            os.close(descriptor)
         if os.waitpid(between, 0)[1]:
             os._exit(1)
 

@@ -78,8 +78,8 @@ def main() -> None:
     versions = _versions(files)
     connection.send(True)
     # The script's path may lead through a link that is moved to a new release.
-    shown, environment = serve_forks(
-        connection, client, lambda: _versions(files) == versions and home_of(command) == home
+    shown, environment, _ = serve_forks(
+        connection, client, lambda _: _versions(files) == versions and home_of(command) == home
     )
     if str(home) in sys.path:  # it may have moved since that check
         sys.path[sys.path.index(str(home))] = str(home_of(command))
