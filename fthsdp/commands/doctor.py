@@ -6,12 +6,12 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
-import select
 import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from multiprocessing.connection import wait
 from pathlib import Path
 from typing import IO, Final
 
@@ -187,7 +187,7 @@ def _member(request: Request, token: str) -> Iterator[tuple[subprocess.Popen[byt
 def _findings(request: Request, process: subprocess.Popen[bytes], pipe: IO[bytes]) -> Iterator[Finding]:
     """Yield the check results that a child process sends, and then a failure if it hangs or dies."""
     running = Begun("start", START_S)
-    while select.select([pipe], [], [], running.limit_s)[0]:
+    while wait([pipe.fileno()], running.limit_s):
         if not (line := pipe.readline()):
             status = process.wait()
             on_purpose = request.index == 1 and (running.check, status) == (KILL, -signal.SIGKILL)

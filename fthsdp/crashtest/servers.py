@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import sys
 from importlib.machinery import PathFinder
+from multiprocessing.connection import wait
 from pathlib import Path
 
 from ftruntime.compiled import ROOT
@@ -53,7 +53,7 @@ class Started:
 
     def wait(self, seconds: float) -> bool:
         """Return whether all processes have ended within ``seconds``."""
-        return bool(select.select([self._exit], [], [], seconds)[0])
+        return bool(wait([self._exit], seconds))
 
     def signal_command(self, number: int) -> None:
         with contextlib.suppress(ProcessLookupError):

@@ -24,9 +24,10 @@ class Pictures:
 
 
 @pytest.mark.parametrize(("persistent", "augmented"), [(False, 8), (True, 16)])
-def test_workers_see_a_change_from_the_next_epoch_on_unless_persistent(persistent, augmented, monkeypatch):
-    job = FedJob(lambda: DataLoader(Pictures(), 4, num_workers=1, persistent_workers=persistent), 1).run(1)
-    monkeypatch.setattr(Pictures, "mosaic", False)
+def test_workers_see_a_change_from_the_next_epoch_on_unless_persistent(persistent, augmented):
+    pictures = Pictures()
+    job = FedJob(lambda: DataLoader(pictures, 4, num_workers=1, persistent_workers=persistent), 1).run(1)
+    pictures.mosaic = False  # not on the class, which workers import anew from Python 3.14 on
     job.run(3).close()
     assert job.values() == [True] * augmented + [False] * (16 - augmented)
 

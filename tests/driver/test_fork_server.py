@@ -3,13 +3,12 @@
 import atexit
 import contextlib
 import os
-import select
 import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from multiprocessing.connection import Connection, Pipe
+from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
 
 import psutil
@@ -108,6 +107,6 @@ def test_the_server_and_a_stopped_fork_end_when_the_client_is_killed():
         os.kill(int(client.stdout.readline()), signal.SIGSTOP)
         exits = [pidfd(child.pid) for child in client.children()]
         client.kill()
-    assert [bool(select.select([each], [], [], BOUND_S)[0]) for each in exits] == [True, True]
+    assert [bool(wait([each], BOUND_S)) for each in exits] == [True, True]
     for each in exits:
         os.close(each)

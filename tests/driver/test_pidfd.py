@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-import select
 import subprocess
+from multiprocessing.connection import wait
 
 import pytest
 
@@ -16,9 +16,9 @@ def test_the_descriptor_is_readable_when_the_process_has_ended(opened):
     process = subprocess.Popen(["sleep", "600"])
     descriptor = opened(process.pid)
     assert not os.get_inheritable(descriptor)
-    assert select.select([descriptor], [], [], 0)[0] == []
+    assert wait([descriptor], 0) == []
     process.kill()
-    assert select.select([descriptor], [], [], 30)[0] == [descriptor]
+    assert wait([descriptor], 30) == [descriptor]
     os.close(descriptor)
     process.wait()
     with pytest.raises(OSError):

@@ -81,6 +81,7 @@ def test_the_effects_load_in_a_python_without_libraries():
     subprocess.run([sys.executable, "-S", "-c", program], cwd=SITE, check=True)
 
 
+@pytest.mark.real_time
 def test_a_zombie_has_acted_when_any_thread_runs_again(tmp_path, monkeypatch):
     """Its driver may end the process at once, since it finds itself fenced."""
     monkeypatch.delattr("operator.call")  # as in Python 3.10, which a tested job may have
@@ -92,5 +93,7 @@ def test_a_zombie_has_acted_when_any_thread_runs_again(tmp_path, monkeypatch):
     before = time.monotonic()
     frozen.start()
     while frozen.is_alive():
-        assert time.monotonic() < before + 0.5 or exists() == 0
+        now = time.monotonic()
+        assert now < before + 0.5 or exists() == 0, "this thread was frozen too, and has woken first"
+        before = now
     assert marker.exists()

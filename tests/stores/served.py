@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import os
-import select
 import subprocess
 import sys
+from multiprocessing.connection import wait
 from pathlib import Path
 
 from conformance.stores import Served
@@ -30,7 +30,7 @@ def _start(*arguments, module="ftruntime.stores.serve"):
     environment = {**os.environ, "FTHSDP_TOKEN": TOKEN, "PYTHONPATH": str(ROOT)}
     process = subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT, env=environment, text=True)
     assert process.stdout is not None
-    assert select.select([process.stdout], [], [], 60)[0], "the store did not come up"
+    assert wait([process.stdout], 60), "the store did not come up"
     word, host, number = process.stdout.readline().split()
     assert word == "serving"
     return process, Endpoint(host, int(number))

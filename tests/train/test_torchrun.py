@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import re
-import select
 import subprocess
 import sys
 import time
+from multiprocessing.connection import wait
 from pathlib import Path
 
 import pytest
@@ -95,7 +95,7 @@ class Job:
         return process
 
     def _served(self, store):
-        assert select.select([store.stdout], [], [], 60)[0], "the store did not come up"
+        assert wait([store.stdout], 60), "the store did not come up"
         return store.stdout.readline().split()[-1].decode()
 
     def out(self, replica):
