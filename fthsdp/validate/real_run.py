@@ -60,11 +60,11 @@ def measure_log(entries: Sequence[Entry]) -> MeasuredRun:
         if gap.quiet and gap.contributors == before.contributors and gap.stretch == 1
     ]
     step_seconds = fmean(steps) if steps else 0.0
-    outages, failures = _outages(entries)
+    outages, failures, stops = _outages(entries)
     # A replica that is ready waits half a step for the next plan. The emulator adds that by itself.
     restarts = [max(seconds / 2, seconds - step_seconds / 2) for seconds in outages]
     return MeasuredRun(
-        seconds=sum(gap.seconds for gap in gaps),
+        seconds=sum(gap.seconds for gap in gaps if not any(gap.begin <= at < gap.end for at in stops)),
         steps=len(steps),
         step_seconds=step_seconds,
         failures=failures,
@@ -73,18 +73,28 @@ def measure_log(entries: Sequence[Entry]) -> MeasuredRun:
     )
 
 
-def _outages(entries: Sequence[Entry]) -> tuple[list[float], int]:
-    """Return the seconds from each exit of a training replica until it trained again, and the number of
-    restarts. The end of the whole job does not count, even if the job is continued later."""
+def _outages(entries: Sequence[Entry]) -> tuple[list[float], int, set[float]]:
+    """Return the seconds from each exit of a training replica until it trained again, the number of restarts,
+    and the times at which the whole job ended. A job that ends at its last step or on SIGTERM has not failed,
+    and its wait for the next launch is no restart."""
     training: dict[int, int] = {}  # The incarnation of each replica that last contributed.
     ended_at: dict[int, float] = {}
     restarted: set[tuple[int, int]] = set()
+    signalled: set[tuple[int, int]] = set()
     outages = []
+    stops: set[float] = set()
     for kind, now, *fields in entries:
         if kind == "over":
-            training.pop(fields[0], None)
+            if training.pop(fields[0], None) is not None:
+                stops.add(now)
+        elif kind == "fault" and fields[0]["kind"] == "drain":
+            signalled.update(life for life in training.items() if life[0] == fields[0].get("replica"))
         elif kind in ("crash", "exit") and training.get(fields[0]) == fields[1]:
             ended_at.setdefault(fields[0], now)
+            if (fields[0], fields[1]) in signalled and training.keys() <= ended_at.keys():
+                training = dict(training.items() - signalled)
+                ended_at.clear()
+                stops.add(now)
         elif kind == "register" and fields[0] in training:
             restarted.add((fields[0], training[fields[0]]))
         elif kind == "head" and fields[6] is not None:
@@ -92,4 +102,4 @@ def _outages(entries: Sequence[Entry]) -> tuple[list[float], int]:
                 if training.get(replica) != incarnation and replica in ended_at:
                     outages.append(now - ended_at.pop(replica))
                 training[replica] = incarnation
-    return outages, len(restarted)
+    return outages, len(restarted), stops

@@ -9,7 +9,7 @@ from emulator.config.settings import RunSettings
 from emulator.emulation import Emulation
 from emulator.rehearsal.planning import FILE, Planning
 from faultinject import Schedule
-from faultinject.vocabulary import Crash
+from faultinject.vocabulary import Crash, Drain
 from fthsdp.selftest.fuzz.run import Names
 from fthsdp.validate.job import GIB
 from fthsdp.validate.job_file import read_job
@@ -85,6 +85,19 @@ def test_the_times_measured_in_a_log_are_those_that_the_job_had():
     found = measure_log(entries)
     assert (found.failures, found.restarts) == (2, 2) and found.step_seconds == pytest.approx(10.2, abs=0.1)
     assert found.restart_seconds == pytest.approx(100, abs=12)
+
+
+@pytest.mark.parametrize("preempted, failures", [((1,), 2), ((0, 1, 2), 1)])
+def test_a_job_that_is_preempted_as_a_whole_has_not_failed_and_its_wait_is_no_restart(preempted, failures):
+    settings = RunSettings(replicas=3, ranks_per_replica=1, steps=60, step_seconds=10, restart_seconds=100)
+    away_s = 100.0 if len(preempted) == 1 else 3000.0
+    drains = (Drain(replica=replica, at=355.0, duration=away_s, sigterm=True) for replica in preempted)
+    schedule = Schedule(job=settings.shape(), faults=(Crash(replica=2, at=55.0), *drains))
+    entries = []
+    Emulation(settings, schedule, entries.append, corpus=Names()).run()
+    found = measure_log(entries)
+    assert (found.failures, found.restarts) == (failures, failures)
+    assert found.restart_seconds < 250 and 600 < found.seconds < 900
 
 
 @pytest.mark.parametrize(
