@@ -118,7 +118,8 @@ class StrikingDriver(PointedDriver):
             factor *= math.prod(fault.factor for fault in self.injector.active("donor_slow"))
             if self.injector.take("corrupt_range"):
                 spoilt = bytearray(frame.views[-1])
-                spoilt[-1] ^= 1  # an offer ends with its checksum
+                # An offer ends with its checksum. The bytes of a small state may end in unused padding.
+                spoilt[-1 if len(frame.views) == 1 else 0] ^= 1
                 frame.views[-1] = memoryview(spoilt)
         delay_s = self.network.delay_s(self.address, to, size) + transfer_s(size, factor)
         if delay_s or not self._delayed.empty:  # its round may be over by then, and its memory reused
