@@ -23,6 +23,25 @@ class Pictures:
         return self.mosaic
 
 
+class Epochs(Pictures):
+    epoch = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __getitem__(self, index):
+        return self.epoch
+
+
+@pytest.mark.parametrize("workers", [{}, {"num_workers": 1}, {"num_workers": 1, "persistent_workers": True}])
+def test_a_dataset_is_told_its_epoch_also_after_a_restart(workers):
+    job = FedJob(lambda: DataLoader(Epochs(), 4, **workers), 1).run(5)
+    job.close()
+    job.restart(0)
+    job.run(3).close()
+    assert job.values() == [epoch for epoch in range(4) for _ in range(8)]
+
+
 @pytest.mark.parametrize(("persistent", "augmented"), [(False, 8), (True, 16)])
 def test_workers_see_a_change_from_the_next_epoch_on_unless_persistent(persistent, augmented):
     pictures = Pictures()
