@@ -2,7 +2,8 @@
 # sbatch examples/cluster/train.sbatch examples/train_lm.py --steps 100000 --checkpoint-every 500
 #
 # Four replicas of two nodes each, and one spare. Submit it from a folder that all nodes share. Two minutes
-# before its time limit the job saves its state and ends; submit it again to continue.
+# before its time limit the job saves its state and ends; submit it again to continue. If the launcher's
+# host is lost, --no-kill keeps the allocation although nobody trains: run scontrol requeue JOBID.
 #SBATCH --job-name=fthsdp
 #SBATCH --nodes=9
 #SBATCH --ntasks-per-node=1
