@@ -61,7 +61,7 @@ def test_a_back_end_that_repeats_its_first_sums_fails_the_check_of_bits(monkeypa
 
 @pytest.mark.parametrize(
     ("first", "second", "life", "text"),
-    [(1.0, 1.000001, 2, "DIFFERENT"), (1.001, 1.001, 2, "by 0.001"), (1.0, 1.0, 3, "needed 1 and 4 lives")],
+    [(1.0, 1.000001, 2, "DIFFERENT"), (1.001, 1.001, 2, "by 0.001"), (1.0, 1.0, 3, "needed 1 and 4 starts")],
 )
 def test_the_trial_fails_if_weights_differ_or_a_replica_restarts_without_a_fault(first, second, life, text):
     disturbed = [[trial.RankResult(9, 0, [first])], [trial.RankResult(9, life, [second])]]
