@@ -115,11 +115,12 @@ def case_a_zombie_is_fenced_and_a_spoilt_gradient_and_a_stuck_loader_do_no_harm(
 
 
 def case_a_flipped_bit_in_the_state_shows_in_the_journals():
-    """Step 2 is not compared. In step 1 the checksums might see the flip first, and stop the job."""
+    """The job ends before the next comparison, which would stop it, and well after the fault, or the dry run
+    might add a step."""
     rehearse(
-        f"--replicas 2 --ranks 1 --faults faults.json --folder job -- {EXAMPLE} --width 8 --steps 4",
+        f"--replicas 2 --ranks 1 --faults faults.json --folder job -- {EXAMPLE} --width 8 --steps 8",
         0, "corrupt_parameter strikes rank 1/0",
-        faults=[{"kind": "corrupt_parameter", "rank": [1, 0], "step": 2, "phase": "forward"}],
+        faults=[{"kind": "corrupt_parameter", "rank": [1, 0], "step": 5, "phase": "forward"}],
     )  # fmt: skip
     assert check(whole_log(Path("job"))).corruptions_seen
 
