@@ -12,9 +12,7 @@ import msgspec
 import pytest
 
 from ftruntime.driver import Driver, Settings
-from ftruntime.driver.peers.links import RangeOffer, decode_messages
 from ftruntime.ftar.transport.nixl_reads import NixlReads
-from ftruntime.wire.frames import HEADER
 from tests.stores.served import ROOT
 
 from .cluster import Cluster, hasty, summed_by
@@ -35,14 +33,15 @@ CONFIG = msgspec.structs.replace(
 
 
 def main(file, pause, until, traps):
-    """Run a rank that notes each range that it stages, and that misbehaves as a donor when it is asked to."""
+    """Run a rank that notes each range that it stages, and that spoils a transfer when it is asked to."""
     settings = msgspec.json.decode(Path(file).read_bytes(), type=Settings, dec_hook=lambda kind, x: kind(x))
     if (Path(file).parent / f"off-{settings.replica}").exists():
         os.environ["FTHSDP_FTAR_READS"] = "0"
     toy = Toy(0)
     driver = Driver(settings, toy)
-    links, states = driver.links, driver.states
-    transfer, arrived, read, offer = links.transfer, states.arrived, states.reads.read, NixlReads.offer
+    Path(file).with_name(f"pid-of-{settings.replica}").write_text(str(os.getpid()))
+    states = driver.states
+    arrived, read, offer = states.arrived, states.reads.read, NixlReads.offer
 
     def note(path, donor, size):
         with open(Path(file).parent / "paths", "a") as paths:
@@ -54,14 +53,11 @@ def main(file, pause, until, traps):
 
     def by_read(source, offered, into, verified):
         note("offered", source, offered.size)
+        # Not by the donor itself, whose offer might then never leave.
+        for what, number in (("kill-donor", signal.SIGKILL), ("freeze-donor", signal.SIGSTOP)):
+            if source[0] == 0 and asked(driver, what):
+                os.kill(int(Path(file).with_name("pid-of-0").read_text()), number)
         read(source, offered, into, lambda: (note("read", source, offered.size), verified()))
-
-    def send(to, frame, bulk=False):
-        is_offer = isinstance(decode_messages(frame.views[0][HEADER.size :]), RangeOffer)
-        transfer(to, frame, bulk)
-        for what, number in (("die", signal.SIGKILL), ("freeze", signal.SIGSTOP)):
-            if is_offer and asked(driver, what):
-                os.kill(os.getpid(), number)
 
     def bad_offer(self, data, offered, failed):
         if asked(driver, "refuse", once=False):
@@ -71,7 +67,7 @@ def main(file, pause, until, traps):
         else:
             offer(self, data, offered, failed)
 
-    links.transfer, states.arrived, states.reads.read, NixlReads.offer = send, over_tcp, by_read, bad_offer
+    states.arrived, states.reads.read, NixlReads.offer = over_tcp, by_read, bad_offer
     train(driver, toy, until, pause)
 
 
@@ -127,7 +123,7 @@ def test_the_state_travels_by_reads_and_over_tcp_only_from_a_donor_whose_reads_f
 def test_a_donor_that_dies_during_a_read_costs_a_retry(job):
     job.everyone(2)
     job.fault("crash", 0)
-    got = come_back(job, "die-0-0")
+    got = come_back(job, "kill-donor-2-0")
     assert got["offered", 0] and got["read", 1] > STATE_BYTES / 2
     job.everyone(2)
     assert job.launcher.incarnation(1) == 1 and job.launcher.incarnation(2) == 2
@@ -139,7 +135,7 @@ def test_a_donor_that_freezes_during_a_read_costs_a_retry(job):
     job.everyone(2)
     job.fault("pause", 0)
     donor = job.launcher.pid(0, 0)
-    got = come_back(job, "freeze-0-0")
+    got = come_back(job, "freeze-donor-2-0")
     assert got["offered", 0] and got["read", 1] > STATE_BYTES / 2
     os.kill(donor, signal.SIGCONT)
     job.heal("pause", 0)
