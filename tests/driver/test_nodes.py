@@ -94,14 +94,19 @@ class Site:
 
 @contextlib.contextmanager
 def running(kind, folder, monkeypatch, nodes):
-    """A ``Site`` of this kind with short timers, whose replicas have started."""
+    """A ``Site`` of this kind with short timers. Replica 0 has started on a and b, and 1 on c and d."""
     for module in (node, node_pool):
         monkeypatch.setattr(module, "HEARTBEAT_S", 0.02)
     for name in ("RETRY_S", "GROW_S", "VERDICT_S"):
         monkeypatch.setattr(launcher, name, 0.02)
     made = kind(folder)
     try:
+        # Each replica asks for nodes on its own timer, so either could get the first two.
+        reserve = made.pool.reserve
+        made.pool.reserve = lambda replica, *wanted: "waits" if replica else reserve(replica, *wanted)
         made.join(nodes)
+        turn_until(made.loop, lambda: made.placed(0) == "aabb", 30)
+        del made.pool.reserve
         made.expect("aabb", "ccdd")
         yield made
     finally:
