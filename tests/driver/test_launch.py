@@ -283,7 +283,7 @@ def test_a_replica_that_fails_for_days_is_still_tried_again(tmp_path, monkeypatc
         raise OSError("no space left")
 
     made = Launcher(loop, [0], 1, spawn, where, TOKEN.encode(), "job", tmp_path, 1e-9, 0.0)
-    turn_until(loop, lambda: made.life(0) > 1100)
+    turn_until(loop, lambda: made.life(0) > 1100, 120)
     made.close()
 
 

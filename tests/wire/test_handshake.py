@@ -55,8 +55,8 @@ def test_a_proof_is_valid_for_one_role_nonce_and_identity_only():
 
 
 def test_a_silent_peer_is_disconnected(monkeypatch):
-    monkeypatch.setattr(h, "PATIENCE_S", 0.05)
     pair = Pair().up()
+    monkeypatch.setattr(h, "PATIENCE_S", 0.05)  # only now, since the pair's own handshake may take longer
     with socket.create_connection((pair.listener.endpoint.host, pair.listener.endpoint.port)) as silent:
         silent.setblocking(False)
         pair.until(lambda: _is_over(silent))
