@@ -3,7 +3,7 @@
 #
 # Four replicas of two nodes each, and one spare. Submit it from a folder that all nodes share. Two minutes
 # before its time limit the job saves its state and ends; submit it again to continue. If the launcher's
-# host is lost, --no-kill keeps the allocation although nobody trains: run scontrol requeue JOBID.
+# host is lost, the job requeues itself. The script needs Slurm 22.05 or later.
 #SBATCH --job-name=fthsdp
 #SBATCH --nodes=9
 #SBATCH --ntasks-per-node=1
@@ -24,6 +24,20 @@ head=$(python -c 'from ftruntime.wire import local_address; print(local_address(
 
 # The step must outlive the loss of a node. RDMA needs locked memory, so the login node's limits stay behind.
 srun --propagate=NONE --no-kill --kill-on-bad-exit=0 --wait=0 fthsdp node "$head:29650" -- "$@" &
+
+# With --no-kill, Slurm only drops a lost host from the job, even this one, without which nobody trains. So a second
+# step requeues the job once it runs without its batch host. The nodes take turns, so that Slurm is asked every 10 s.
+watch() {
+    trap 'exit 0' TERM
+    sleep $((10 * SLURM_PROCID))
+    while sleep $((10 * SLURM_NTASKS)); do
+        read -r batch nodes < <(squeue -h -j "$SLURM_JOB_ID" -t running -o '%B %N') &&
+            hosts=$(scontrol show hostnames "$nodes") && ! grep -qxF "$batch" <<<"$hosts" &&
+            scontrol requeue "$SLURM_JOB_ID"
+    done
+}
+# Slurm cancels this step at the end of every job, which should not look like an error.
+srun --overlap --no-kill --kill-on-bad-exit=0 --wait=0 --quiet --error=/dev/null bash -c "$(declare -f watch); watch" &
 
 # With exec, the launcher gets Slurm's signal.
 exec fthsdp launch --replicas=4 --ranks=16 --ranks-per-node=8 --interface=eth0 --folder=run
