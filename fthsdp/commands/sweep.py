@@ -46,8 +46,8 @@ def sweep(
 
     In OUT: sweep.html, with the curves, and sweep.json, the same figures.
 
-    Exit status: 0 some settings are sound; 1 none are; 2 bad input; 130 interrupted with Ctrl-C (the next
-    call goes on from there).
+    Exit status: 0 some settings are sound; 1 none are, or every combination is a no-go; 2 bad input;
+    130 interrupted with Ctrl-C (the next call goes on from there).
 
     \b
     Examples:
@@ -69,4 +69,4 @@ def sweep(
         runs = f"--seeds {job.run.seeds} --hours {job.run.hours:g}"
         write_answer(out, swept, SUMMARY, page(swept, f"{command} {varied} {runs}"), REPORT)
     tell(swept, as_json, show, out / REPORT)
-    return WRONG if swept.best is None else OK
+    return OK if swept.go else WRONG

@@ -46,6 +46,11 @@ class Swept(msgspec.Struct, frozen=True, kw_only=True):
     best: dict[str, Any] | None
     job: PlannedJob
 
+    @property
+    def go(self) -> bool:
+        """Whether there are best settings, and some combination also reaches the required training time."""
+        return self.best is not None and any(point.answer.go for point in self.points)
+
 
 def axis(job: PlannedJob, text: str) -> Axis:
     """Parse a text such as "replicas=4,8" into a setting and its values. Raises ConfigError."""

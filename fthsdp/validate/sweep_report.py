@@ -30,7 +30,11 @@ def show(swept: Swept, console: Console) -> None:
         table.add_row(*map(said, point.values), least, trains, f"{_memory(point):,.1f} GiB", mark)
     console.print(table)
     best = best_of(swept)
-    console.print(f"best: {best}" if best else "no settings are sound; the report has the reasons")
+    if best and not swept.go:
+        closest = f"; closest: {best}" if swept.best else ""
+        console.print(f"NO-GO: no combination passes every check{closest}", soft_wrap=True)
+    else:
+        console.print(f"best: {best}" if best else "no settings are sound; the report has the reasons")
 
 
 def said(value: object) -> str:

@@ -12,7 +12,7 @@ from fthsdp.validate.sweep import Plan, axis
 from fthsdp.validate.sweep_report import best_of, page
 from ftruntime.protocol.errors import ConfigError
 
-from .made_up import PAPER, run
+from .made_up import PAPER, ROOT, run
 from .test_command import _fthsdp
 
 SWEEP = [("layout.replicas", (4, 8, 12)), ("failures.mtbf_minutes", (9.0, 18.0))]
@@ -103,3 +103,24 @@ def test_the_sweep_command_writes_its_page_and_needs_something_to_vary(tmp_path,
     assert {path.name for path in (tmp_path / "out").iterdir()} == {"sweep.html", "sweep.json"}
     status, _, err = _fthsdp(capsys, *words)
     assert status == 2 and "nothing to vary" in err
+
+
+@pytest.mark.parametrize(
+    "threshold, status, last_line",
+    [
+        ("60%", 0, "best: 12 replicas"),
+        ("99%", 1, "NO-GO: no combination passes every check; closest: 12 replicas"),
+    ],
+)
+def test_a_sweep_fails_if_every_combination_misses_the_threshold(
+    tmp_path, capsys, monkeypatch, threshold, status, last_line
+):
+    def made_up_runs(tasks, *how):
+        return [run(task.seed, 0.9 + task.job.layout.replicas / 1000) for task in tasks]
+
+    monkeypatch.setattr("fthsdp.commands.sweep.carry_out", made_up_runs)
+    words = ["--vary", "replicas=8,12", "--set", f"accept.effective_training_time={threshold}"]
+    found, out, _ = _fthsdp(capsys, "sweep", ROOT / "examples/jobs/paper-98k.yaml", *words, "--out", tmp_path)
+    assert found == status and out.splitlines()[-2] == last_line
+    assert ('class="verdict no-go"' in (tmp_path / "sweep.html").read_text()) == bool(status)
+    assert json.loads((tmp_path / "sweep.json").read_text())["best"] == {"layout.replicas": 12}
