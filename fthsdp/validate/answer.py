@@ -330,7 +330,7 @@ def _training_time_text(job: PlannedJob, effective: Spread, runs: Sequence[SeedR
     """Return a sentence with the share of time spent training, and the number of failures behind it."""
     struck, hours = sum(len(run.history.strikes) for run in runs), sum(run.seconds for run in runs) / 3600
     if not struck:
-        rare = f"one comes in {mtbf_seconds(job) / 3600:,.0f}"
+        rare = f"one comes in {mtbf_seconds(job) / 3600:,.0f} hours"
         found = (
             f"{effective.mean:.2%} of the time trains by what a restart takes, {effective.low:.2%} at worst"
         )

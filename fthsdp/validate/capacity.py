@@ -68,7 +68,8 @@ def gpu_memory(job: PlannedJob, suggest: bool = True) -> Check:
     used = gpu_bytes(job) / GIB
     limit = job.accept.memory_share * job.cluster.hbm_gib
     activations = f"{job.model.activations_gib:,.1f} GiB, {job.source_of('model.activations_gib').kind}"
-    why = f"shards, gradients and activations ({activations}) take {used:,.1f} GiB of {job.cluster.hbm_gib:g}"
+    there = job.cluster.hbm_gib
+    why = f"shards, gradients and activations ({activations}) take {used:,.1f} GiB of {there:g} GiB"
     mend = ""
     if used > limit and suggest:
         larger = f"use more GPUs, or such with {used / job.accept.memory_share:,.0f} GiB"
@@ -80,7 +81,7 @@ def host_memory(job: PlannedJob, suggest: bool = True) -> Check:
     """Check that a host has the memory for the model states and summed gradients that catch-up needs."""
     used, limit = host_bytes(job) / GIB, job.accept.memory_share * job.cluster.host_memory_gib
     there = job.cluster.host_memory_gib
-    why = f"states and sums kept for replicas that return take {used:,.0f} GiB of a host's {there:,.0f}"
+    why = f"states and sums kept for replicas that return take {used:,.0f} GiB of a host's {there:,.0f} GiB"
     mend = (
         ""
         if used <= limit or not suggest
@@ -109,7 +110,7 @@ def catch_up(job: PlannedJob, suggest: bool = True) -> Check:
     slower fetch begins again, and the other replicas must then wait for it."""
     used, limit = held_steps(job), most_held_steps(job)
     fetches = f"a returning replica fetches for {fetch_seconds(job):,.1f} s"
-    why = f"{fetches} and must hold {used} steps; it may hold {limit}"
+    why = f"{fetches} and must hold {used} steps; it may hold {limit} steps"
     if limit < job.runtime.window:
         why += " within catch_up.held_bytes"
     mend = "" if used <= limit or not suggest else _catch_up_remedy(job)

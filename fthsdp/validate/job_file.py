@@ -33,6 +33,7 @@ MOST_GPUS = 1 << 24
 MOST_REPLICAS = 256
 MOST_RUN_HOURS = 24.0 * 365
 MOST_SEEDS = 10_000
+UNITS = {"seconds": " s", "minutes": " min", "gib": " GiB", "bytes": " bytes"}  # by the last word of a key
 MOST_RUN_STEPS = 10_000_000
 # Numbers lie in this range, unless ``_RANGES`` has another for their key. It keeps all arithmetic finite.
 _RANGE = (1e-6, 1e9)
@@ -147,7 +148,8 @@ def _converted(values: dict[str, Any], lines: Lines, figures: Figures) -> Planne
         elif isinstance(value, dict) and isinstance(section[key], dict):
             section[key] = value | section[key]
         elif isinstance(value, float) and source.kind != "typed" and value != section[key]:
-            sources[path] = Source("typed", f"in place of {value:.4g}, {source.kind} ({source.note})")
+            unit = UNITS.get(key.rpartition("_")[2], "")
+            sources[path] = Source("typed", f"in place of {value:.4g}{unit}, {source.kind} ({source.note})")
     try:
         job = msgspec.convert(values, PlannedJob, strict=False)
     except msgspec.ValidationError as error:

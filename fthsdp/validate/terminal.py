@@ -159,8 +159,8 @@ def _days_text(found: Answer) -> str:
     start = found.job.plan.start
     dates = f", from {start} to {start + timedelta(days=days)}" if start and start.year < 9000 else ""
     most = found.plan.days / max(found.effective.low, 1e-6)
-    bound = f" (95 % sure: at most {most:,.1f})" if most <= LONGEST_DAYS else ""
-    return f"{days:,.1f}{bound} for {found.plan.days:g} days of work without failures{dates}"
+    bound = f" (95 % sure: at most {most:,.1f} days)" if most <= LONGEST_DAYS else ""
+    return f"{days:,.1f} days{bound} for {found.plan.days:g} days of work without failures{dates}"
 
 
 def _cost_text(found: Answer) -> str:
@@ -174,8 +174,10 @@ def _cost_text(found: Answer) -> str:
     if bill.cost is None:
         return f"{gpus} and {storage}; set plan.gpu_hour_price for a sum"
     if plan.storage_tb:
-        storage += f" at {prices.storage_price:g} a month" if prices.storage_price else " without a price"
-    return f"{bill.cost:,.0f} for {gpus} at {prices.gpu_hour_price:g} each, and {storage}"
+        price = prices.storage_price
+        storage += f" at {price:g} per TB and month" if price else " without a price"
+    gpus += f" at {prices.gpu_hour_price:g} per GPU-hour"
+    return f"{bill.cost:,.0f} in your currency for {gpus}, and {storage}"
 
 
 def basis(found: Answer) -> str:
@@ -196,10 +198,11 @@ def questions(found: Answer) -> list[str]:
         return []
     ours, synchronous = plan.bills[-1], plan.bills[0]
     cost = "" if ours.cost is None or synchronous.cost is None else (
-        f"; cost {ours.cost:,.0f}, synchronous {synchronous.cost:,.0f}"
+        f"; cost in your currency: {ours.cost:,.0f}; synchronous {synchronous.cost:,.0f}"
     )  # fmt: skip
     return [
-        f"{plan.days:g} days of training take {ours.days:,.1f} days; synchronous {synchronous.days:,.1f}",
+        f"{plan.days:g} days of training take {ours.days:,.1f} days; "
+        f"synchronous {synchronous.days:,.1f} days",
         f"GPU-hours lost: {ours.gpu_hours_lost:,.0f}; synchronous {synchronous.gpu_hours_lost:,.0f}{cost}",
         f"spare hosts needed: {plan.spare_hosts:,}",
         f"maintenance: {plan.maintenance}",

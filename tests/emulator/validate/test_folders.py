@@ -64,8 +64,16 @@ def test_a_typed_value_wins_and_the_report_names_the_other(tmp_path):
     job = read_job(tmp_path / "job.yaml", [_folder(tmp_path / "rehearsal", PLANNING)])
     assert (
         job.model.activations_gib == 10
-        and "in place of 25, predicted" in job.source_of("model.activations_gib").note
+        and "in place of 25 GiB, predicted" in job.source_of("model.activations_gib").note
     )
+
+
+def test_a_measured_value_that_a_typed_one_replaces_has_its_unit(tmp_path, monkeypatch):
+    measured = MeasuredRun(86_400, steps=900, step_seconds=11, failures=4, restarts=4, restart_seconds=95.0)
+    monkeypatch.setattr("fthsdp.validate.folders.measure_run", lambda folder: measured)
+    job = read_job(_folder(tmp_path), settings=["failures.restart=10min", "failures.mtbf=2h"])
+    assert job.source_of("failures.restart_seconds").note.startswith("in place of 95 s, measured")
+    assert job.source_of("failures.mtbf_minutes").note.startswith("in place of 360 min, measured")
 
 
 def test_a_real_run_gives_its_times_and_its_failure_rate_scaled_to_the_job(tmp_path, monkeypatch):

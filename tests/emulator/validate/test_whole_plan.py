@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from datetime import date
 from itertools import islice
 
@@ -29,7 +30,7 @@ from fthsdp.validate.seed import run_seed
 from fthsdp.validate.sizes import fetch_seconds, host_bytes, network_of
 from fthsdp.validate.spanning import spanning_share
 from fthsdp.validate.survey import survey
-from fthsdp.validate.terminal import basis, decision, headline
+from fthsdp.validate.terminal import basis, decision, headline, questions
 from fthsdp.validate.validate import tasks_of
 from ftruntime.protocol.errors import ConfigError
 
@@ -162,6 +163,24 @@ def test_the_first_lines_have_what_a_decision_needs():
         "restart 10 min (typed)" in lines["Assumptions"] and "repair 24 h (default)" in lines["Assumptions"]
     )
     assert "min_replicas 6" in headline(found) and basis(found).startswith("No GPU has run this runtime")
+
+
+def test_amounts_of_time_memory_and_money_have_their_units():
+    found = _answer(changed(PRICED, "plan.storage_price", 20.0))
+    lines = [text for _, text in decision(found, date(2027, 1, 2))]
+    text = "\n".join([*lines, *questions(found), *(check.why for check in found.capacity)])
+    for pattern in (
+        "# days (95 % sure: at most # days)",
+        "# in your currency for # GPU-hours",
+        "at 2 per GPU-hour",
+        "at 20 per TB and month",
+        "take # days; synchronous # days",
+        "cost in your currency: #; synchronous #",
+        "GiB of 80 GiB",
+        "of a host's 2,048 GiB",
+        "it may hold 64 steps",
+    ):
+        assert re.search(re.escape(pattern).replace(r"\#", r"[\d,.]+"), text), pattern
 
 
 @pytest.mark.parametrize(
