@@ -108,6 +108,21 @@ def test_a_job_that_is_preempted_as_a_whole_has_not_failed_and_its_wait_is_no_re
     assert found.restart_seconds < 250 and 600 < found.seconds < 900
 
 
+def test_the_pause_between_a_finished_job_and_its_next_launch_is_neither_failure_nor_training():
+    settings = RunSettings(replicas=2, ranks_per_replica=1, steps=10, step_seconds=10)
+    entries = []
+    Emulation(settings, Schedule(job=settings.shape()), entries.append, corpus=Names()).run()
+    whole = measure_log(entries)
+    middle = [number for number, entry in enumerate(entries) if entry[0] == "head"][6]
+    now = entries[middle - 1][1]
+    relaunch = [(kind, now, replica, 1) for kind in ("over", "register") for replica in (0, 1)]
+    later = [(kind, at + 3000, *fields) for kind, at, *fields in entries[middle:]]
+    found = measure_log([*entries[:middle], *relaunch, *later])
+    assert (found.failures, found.restarts) == (0, 0) and found.seconds == pytest.approx(
+        whole.seconds, abs=11
+    )
+
+
 @pytest.mark.parametrize(
     "change, settings, said",
     [
