@@ -32,6 +32,10 @@ class Stall(msgspec.Struct, tag=True):
     why: str
 
 
+class Stopped(msgspec.Struct, tag=True):
+    """Says that a signal from the user or a scheduler has told the job to end."""
+
+
 class Usage(msgspec.Struct, tag=True):
     """Reports a rank's use of its mock GPUs. ``peak_bytes`` is the peak memory of the fullest GPU.
     ``computed`` counts the operators that ran on the CPU, and ``skipped`` those that produced only shapes."""
@@ -90,7 +94,7 @@ class Unfold(msgspec.Struct, tag=True):
     ranks: list[int]
 
 
-Report: TypeAlias = Finding | RankFailure | Stall | Usage | Sizes | RealPart | Substitute | Unfold
+Report: TypeAlias = Finding | RankFailure | Stall | Stopped | Usage | Sizes | RealPart | Substitute | Unfold
 
 
 def own_rank() -> str:

@@ -28,7 +28,7 @@ from ftruntime.observe import inform, say
 
 from .faults import JOB_KINDS, has_struck, victims
 from .progress import ProgressWatch, busy_file
-from .report import Stall, report
+from .report import Stall, Stopped, report
 from .settings import Rehearsal
 
 POLL_S: Final = 0.1
@@ -80,13 +80,14 @@ class Task:
 
 
 @contextlib.contextmanager
-def _forwarding_signals(task: Task) -> Iterator[None]:
+def _forwarding_signals(task: Task, note: Callable[[], None] = lambda: None) -> Iterator[None]:
     insists = Insistence().insists
 
     def forward(number: int, frame: object) -> None:
         # The child may have got the same signal, and must not take the copy for a second Ctrl-C.
         for each in INTERRUPTS if insists(number) else [signal.SIGUSR1]:
             task.send(each)
+        note()
 
     heard = (n for n in SIGNALS if n != signal.SIGHUP or signal.getsignal(n) is not signal.SIG_IGN)
     before = {number: signal.signal(number, forward) for number in heard}
@@ -121,7 +122,7 @@ def keep_job(rehearsal: Rehearsal, launch: Main, nodes: Sequence[Main] = ()) -> 
     breaks_hosts = any(kind_of(fault) in DEVICE_ERRORS for fault in ahead.values())
     launcher, *others = tasks = [Task(partial(_naming_ranks, rehearsal, main)) for main in (launch, *nodes)]
     try:
-        with _forwarding_signals(launcher):
+        with _forwarding_signals(launcher, partial(report, folder, Stopped())):
             while (status := launcher.process.poll()) is None:
                 for index in [index for index in ahead if has_struck(folder, index)]:
                     _strike(rehearsal, ahead.pop(index), launcher)

@@ -18,7 +18,19 @@ from ..timing.costs import costs_of
 from ..timing.prediction import Prediction
 from .faults import has_struck
 from .memory_fit import Fit, judge, mock_error, needed_bytes, usages_in
-from .report import EXTENDED, Finding, RankFailure, RealPart, Report, Sizes, Stall, Substitute, Unfold, Usage
+from .report import (
+    EXTENDED,
+    Finding,
+    RankFailure,
+    RealPart,
+    Report,
+    Sizes,
+    Stall,
+    Stopped,
+    Substitute,
+    Unfold,
+    Usage,
+)
 from .settings import Rehearsal
 
 MAX_FINDINGS = 10
@@ -33,6 +45,10 @@ def fit(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: 
     found = judge(rehearsal, reports, failed, trained)
     if found.fits is not False and any(_overfull_gpus(reports)):
         return Fit(False, None, "DOES NOT FIT: several ranks share a GPU")
+    if found.fits is None and failed and Stopped() in reports and not mock_error(reports):
+        why = "a signal such as SIGTERM stopped the dry run before its end"
+        remedy = "run it again, with more time or fewer steps"
+        return Fit(None, None, f"NOT KNOWN whether it fits: {why}; {remedy}")
     return found
 
 

@@ -24,7 +24,7 @@ from emulator.rehearsal.hosts import check_memory
 from emulator.rehearsal.memory_fit import mock_error
 from emulator.rehearsal.planning import write_planning
 from emulator.rehearsal.program import check_command, is_python
-from emulator.rehearsal.report import take_reports
+from emulator.rehearsal.report import Stopped, report, take_reports
 from emulator.rehearsal.settings import MAX_PROCESSES, Rehearsal, faults_and_ranks
 from emulator.timing.calibration import calibrated
 from emulator.timing.costs import costs_of
@@ -258,13 +258,17 @@ def _carry_out(rehearsal: Rehearsal, timing: step_time.Timing, json_file: Path |
         status = launch.run()
         if rehearsal.replicas:
             check, broken = check_job(launch.rehearsal, status)
+    except KeyboardInterrupt:
+        report(rehearsal.folder, Stopped())
+        raise
     finally:  # after Ctrl-C too
         rehearsal = launch.rehearsal
         reports = take_reports(rehearsal.folder)
         problems = list(summary.problems(rehearsal, reports, failed=status != OK))
         step = step_time.predict_step(rehearsal.folder, timing, keep)
         fit = summary.fit(rehearsal, reports, failed=status != OK, trained=step is not None)
-        answer = [fit.line, step_time.headline(step), *problems]
+        is_cut_short = step is None and status != OK and Stopped() in reports
+        answer = [fit.line, *([] if is_cut_short else [step_time.headline(step)]), *problems]
         figures = [*summary.figures(rehearsal, reports), *(step_time.details(step, timing) if step else ())]
         for line in (*answer, *figures, *summary.parts(rehearsal, reports)) if reports else problems:
             click.echo(f"dry run: {one_line(line)}", err=True)

@@ -37,6 +37,7 @@ def rehearse(options, status, *patterns, faults=()):
         descriptor = os.open("output", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         for standard in (1, 2):
             os.dup2(descriptor, standard)
+        os.environ["DRY_RUN_PID"] = str(os.getpid())
         main(["run", "--mock-gpu", "h100:2", *options.split()])
 
     process = multiprocessing.get_context("fork").Process(target=command)
@@ -336,6 +337,26 @@ def case_pipeline_stages_are_unfolded():
     rehearse(f"{options} -- {program}", 0, r"\(position 0, 8\)", "2 steps committed", "tokens a second")
     events = json.loads(Path("step.json").read_text())["traceEvents"]
     assert {event["pid"] for event in events if event["name"] == "send"} == {0, 8}
+
+
+def case_a_dry_run_that_gets_sigterm_says_that_it_was_stopped():
+    script = Path(root, "preempted.py")
+    script.write_text(
+        "import itertools, os, runpy, signal\n"
+        "from torch.optim.optimizer import register_optimizer_step_post_hook\n"
+        "steps = itertools.count()\n"
+        "def preempt(*_):\n"
+        "    if next(steps) == 3:\n"
+        "        os.kill(int(os.environ['DRY_RUN_PID']), signal.SIGTERM)\n"
+        "register_optimizer_step_post_hook(preempt)\n"
+        f"runpy.run_path({str(EXAMPLE)!r}, run_name='__main__')\n"
+    )
+    for options, status in (("--replicas 1", 1), ("", 130)):
+        rehearse(
+            f"--fold {options} -- {script} --width 8 --length 4 --steps 100000", status,
+            "NOT KNOWN whether it fits: a signal .* stopped the dry run before its end; run it again",
+        )  # fmt: skip
+        assert "no torch.optim.Optimizer has stepped" not in Path("output").read_text()
 
 
 def case_a_trainer_runs_folded_without_a_launcher():
