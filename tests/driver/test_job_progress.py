@@ -130,6 +130,8 @@ def test_max_restarts_counts_also_the_failures_that_the_job_gets_past(limit):
         progress.see(at(step + 1), step)
         assert bool(progress.count_restart(MemberId(0, step + 1), "OOM")) == (step == limit)
     assert bool(progress.count_restart(MemberId(1, 1), "OOM")) == (limit == 0)
+    why = progress.count_restart(MemberId(0, limit + 2), "OOM")
+    assert why == f"out of retries after --max-restarts {limit}: OOM"
 
 
 def test_different_data_ends_the_job():

@@ -179,7 +179,7 @@ class JobProgress:
         if self.misses_the_end(replica):
             return f"out of retries after {self._failed_starts[replica]} starts in a row: {reason}"
         if self._max_restarts is not None and self._failures[replica] > self._max_restarts:
-            return f"given up after --max-restarts {self._max_restarts}: {reason}"
+            return f"out of retries after --max-restarts {self._max_restarts}: {reason}"
         return ""
 
     def misses_the_end(self, replica: Replica) -> bool:
