@@ -414,6 +414,8 @@ class Launcher:
         # After a notice no GPU counts as lost, because a scheduler then kills healthy ranks.
         lost = {} if self.noticed else self._inquest.record_lost_gpus(number, replica.failed)
         end = self._inquest.life_end(number, replica.failed, lost)
+        if self.noticed and end.how is Ended.KILLED:  # a rank that is still starting dies of the SIGTERM
+            end = end._replace(how=Ended.LEFT)
         if end.how is Ended.PHASE_OVER:
             replica.leaves = True
         if replica.status.growing and not lost and AGAIN in replica.failed.values():

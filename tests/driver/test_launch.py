@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import signal
@@ -244,6 +245,19 @@ def test_a_replica_that_cannot_be_started_is_tried_again_and_disturbs_no_other(t
         assert made.life(1) == 0 and made.state(1) is ProcessState.RUNNING
     finally:
         made.close()
+
+
+@pytest.mark.parametrize(("preempted", "state"), [(True, ProcessState.RESTING), (False, ProcessState.AWAY)])
+def test_a_start_that_the_jobs_preemption_ends_is_no_failed_start(tmp_path, preempted, state):
+    loop = Loop()
+    with contextlib.closing(_launcher(loop, tmp_path, [0], 2, lambda *_: _sleeper(), tries=1)) as made:
+        turn_until(loop, lambda: made.state(0) is ProcessState.RUNNING)
+        if preempted:
+            made.give_notice()
+        else:
+            os.kill(made.pid(0, 1), signal.SIGTERM)
+        turn_until(loop, lambda: not made.busy)
+        assert made.state(0) is state
 
 
 def test_an_unkillable_process_delays_only_its_own_replica(tmp_path, monkeypatch, capsys):
