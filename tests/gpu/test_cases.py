@@ -22,7 +22,7 @@ from tests.gpu.cases import serve
 from tests.gpu.example_cases import RUNS
 
 ROOT = Path(__file__).parents[2]
-CASE_S = 1200
+CASE_S = 3600  # only against a hang: the case of 200 model families needs over 20 minutes on a slow machine
 END_S = 60
 REAL_TIME = re.compile(r"through_a_kill|that_a_fault_hits|meet_faults|a_zombie")
 
