@@ -72,7 +72,10 @@ def test_a_parent_still_receives_after_it_forked():
         os.waitpid(child, 0)
 
 
-def test_a_child_of_a_rank_keeps_the_scripts_own_connections():
+def test_a_child_of_a_rank_keeps_the_scripts_own_connections(monkeypatch):
+    # The stores of earlier tests have left their ports here, and the kernel may give one to this server.
+    for name in ("_remote_ports", "_served_ports", "_rank_pids"):
+        monkeypatch.setattr(f"ftruntime.wire.fork.{name}", set())
     disconnect_libraries_in_children()
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
