@@ -45,6 +45,8 @@ MODULES = (
     "conformance.loaders", "fthsdp", "ftruntime.stores",
     # since ba86b44e
     "conformance.jobs",
+    # since 2782de28
+    "conformance.scale",
 )  # fmt: skip
 # Single names of modules that are no part of the surface otherwise.
 NAMES = (

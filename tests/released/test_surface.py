@@ -22,6 +22,7 @@ SURFACES = {
         ("4eab3f2", "surface-4eab3f2.json"),
         ("ba86b44e", "surface-ba86b44e.json"),
         ("57def889", "surface-57def889.json"),
+        ("2782de28", "surface-2782de28.json"),
     )
 }
 RELEASED = SURFACES["033fc3d"]
