@@ -21,7 +21,8 @@ from ftruntime.protocol.ids import Lineage, MemberId, Position, Replica, Round
 from ftruntime.protocol.plan import Kind, Plan
 from ftruntime.protocol.record import Record, Stance
 
-from .messages import inform
+from .absences import Absences
+from .messages import inform, say
 from .observed_event import ObservedEvent, Sink
 from .report import FAILURES, HUNG, LEFT, Report, ReportedFailure, host_name, restart_text, short
 from .stalls import StallClock
@@ -79,6 +80,7 @@ class Observer:
         self._replica, self._position, self._me, self._ranges = replica, position, me, ranges
         self._sinks, self._now, self._wall = tuple(sinks), now, wall
         self.stalls = StallClock()
+        self._absences = Absences(now())
         self._start = StartPhases(failed_at, wall)
         self.phase = "starting"
         self.update: Callable[[], Any] = lambda: None
@@ -178,6 +180,7 @@ class Observer:
     def _failed(self, event: str, culprit: Replica, cause: str, round: Round = -1) -> None:
         """Emit and record a failure, unless it repeats the last, as when two links to a peer break."""
         self.stalls.fault(self._now())
+        self._absences.causes[culprit] = cause
         self._remember(event, culprit, short(cause), round)
 
     def _gone(self, event: str, member: MemberId, cause: str) -> None:
@@ -252,11 +255,14 @@ class Observer:
         round. If this replica is the accuser, record a failure with its reason for giving up."""
         if (record.leaving or record.growing) and record.stance is not Stance.GONE:
             self._leaving[record.member.replica] = record.member
+            self._absences.causes[record.member.replica] = "it has left the job"
         if record.stance is not Stance.NO or not record.accuses:
             return
         if record.member.replica == self._replica:
             self._failed("round-failed", record.accuses[0], self._given_up, record.round)
         else:
+            for accused in record.accuses:
+                self._absences.causes.setdefault(accused, f"its all-reduce with {record.member} has failed")
             self._emit("accused", by=record.member.replica, accused=list(record.accuses))
 
     def _lease(self, member: MemberId, live: bool) -> None:
@@ -278,9 +284,18 @@ class Observer:
             return
         if head.fate_of(before.plan) is Fate.COMMITTED:
             self._committed(before.plan)
+            if self._absences.committed(before.plan, self._now()) or head.finished:
+                self._warn_of_absences()
         elif before.plan.kind is Kind.TRAIN:
             self._closed(before.plan, head.closes)
         self._planned(head.plan)
+
+    def _warn_of_absences(self) -> None:
+        """Say which replicas have missed most steps, if this one is the first that trained the last step."""
+        head = self._head
+        if head is not None and min(head.end.contributors, default=None) == self._me():
+            if warning := self._absences.warning(len(head.incarnations)):
+                say(warning)
 
     def _received(self, event: e.Received) -> None:
         """Track the start and commit of rounds from the leader's messages. A message to discard a round is
@@ -351,6 +366,7 @@ class Observer:
         self._emit("phase", phase=effect.what, detail=effect.detail)
 
     def _exit(self, effect: f.Exit) -> None:
+        self._warn_of_absences()
         if self._position == 0 and effect.restart and not effect.overdue:
             self._gone("exit", self._me(), effect.reason)
         elif not self._follows:

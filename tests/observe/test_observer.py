@@ -6,6 +6,7 @@ import json
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from emulator.results.lost_time import attribute
 from fthsdp.commands.status import status as status_command
@@ -247,3 +248,20 @@ def test_status_says_in_one_line_what_is_wrong(where, code, word, monkeypatch, t
     done = CliRunner().invoke(status_command, [where])
     assert (done.exit_code, "Traceback" in done.output) == (code, False)
     assert word in done.output
+
+
+@pytest.mark.parametrize(("first_step", "step_s", "warnings"), [(6, 1, 0), (16, 1, 1), (99, 60, 2)])
+def test_a_job_that_trains_mostly_without_a_replica_says_why(first_step, step_s, warnings, capfd):
+    seen = Watched()
+    seen.observer.event(e.PeerLost(2, 1, "no route to host"))
+    for step in range(21):
+        head = head_at(CONFIG, step)
+        present = tuple(one for one in head.plan.contributors if one.replica != 2 or step >= first_step)
+        seen.time = step * step_s
+        head = replace(head, until=20, plan=replace(head.plan, contributors=present))
+        seen.observer.event(e.Watched(s.HeadChanged(head)))
+    lines = capfd.readouterr().err.splitlines()
+    assert len(lines) == warnings
+    for line in lines[-1:]:
+        assert f"without replica 2, which was in {max(0, 20 - first_step)} of the last 20 steps" in line
+        assert "no route to host" in line

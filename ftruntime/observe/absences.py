@@ -1,0 +1,46 @@
+"""Finds the replicas without which a job has mostly trained, so that its log can say so."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from ftruntime.protocol.ids import Replica
+from ftruntime.protocol.plan import Plan
+
+LEAST_STEPS: Final = 10  # in fewer, any late start would count
+FIRST_WARNING_S: Final = 600.0
+NAMED: Final = 3
+
+
+class Absences:
+    """Counts the steps that each replica has trained since ``now``. ``causes`` has its last failure."""
+
+    def __init__(self, now: float) -> None:
+        self.causes: dict[Replica, str] = {}
+        self._trained: Counter[Replica] = Counter()
+        self._steps = 0
+        self._began_s = now
+        self._due_after_s = FIRST_WARNING_S
+
+    def committed(self, plan: Plan, now: float) -> bool:
+        """Count a step. Return whether a warning is due, as it is whenever the job's age has doubled."""
+        self._steps += 1
+        self._trained.update(member.replica for member in plan.contributors)
+        if now - self._began_s < self._due_after_s:
+            return False
+        self._due_after_s = 2 * (now - self._began_s)
+        return True
+
+    def warning(self, replicas: int) -> str:
+        """Name those of the job's ``replicas`` that have missed most steps, or return ""."""
+        absent = [replica for replica in range(replicas) if 2 * self._trained[replica] < self._steps]
+        if not absent or self._steps < LEAST_STEPS:
+            return ""
+        named = [
+            f"replica {replica}, which was in {self._trained[replica]} of the last {self._steps} steps "
+            f"({self.causes.get(replica, 'it was not started, or not ready')})"
+            for replica in absent[:NAMED]
+        ]
+        more = f", and {len(absent) - NAMED} more" if absent[NAMED:] else ""
+        return f"the job has trained mostly without {' and '.join(named)}{more}"
