@@ -40,12 +40,20 @@ def ucx_equivalents(settings: Mapping[str, str]) -> dict[str, str]:
     }
 
 
+def disables_rdma(settings: Mapping[str, str]) -> bool:
+    """Return whether ``settings`` keep NCCL off the RDMA NICs, as users do when those do not work."""
+    is_disabled = settings.get("NCCL_IB_DISABLE", "0").strip("0 ").isdecimal()
+    return is_disabled or settings.get("NCCL_NET", "").lower() == "socket"
+
+
 def chosen_ports(ports: Sequence[str], settings: Mapping[str, str]) -> list[str]:
     """Return those of the RDMA ``ports``, written like ``mlx5_0:1``, that ``NCCL_IB_HCA`` allows.
 
     Its value lists cards, each with an optional port. A leading ``^`` excludes them, and a ``=`` after that
     asks for whole names instead of prefixes. Raises ConfigError if there are ports and it allows none.
     """
+    if disables_rdma(settings):
+        return []
     choice = settings.get("NCCL_IB_HCA", "")
     excludes = choice.startswith("^")
     exact = choice.removeprefix("^").startswith("=")

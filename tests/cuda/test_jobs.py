@@ -66,7 +66,7 @@ def test_a_replica_trains_on_through_a_kill_and_a_hang_of_the_other(stand_in, tm
         assert facts.count("module loaded") == 1, "a second one would wait for the running kernel"
         assert not re.search("loading waited|is blocked with", "\n".join(facts))
         assert "flush with scope 100" in facts and "CUDA IPC" not in output
-        assert re.search(r"WARNING .* rank 0/0 \(cuda:0 of .*do NOT travel by RDMA", output)
+        assert re.search(r"WARNING .* rank 0/0 \(cuda:0 of .*through host memory", output)
 
 
 def test_each_rank_starts_on_its_nearest_nic_and_stores_no_secret(stand_in, tmp_path):

@@ -30,8 +30,8 @@ def test_the_real_ucx_lists_the_transports_that_its_settings_allow(monkeypatch):
         (RDMA, True, -1, ""),
         (RDMA, True, 8 << 20, "RDMA may fail, because only 8192 KiB may be locked"),
         (TCP, False, -1, "has no RDMA NIC"),
-        (TCP, True, 65536, "slow; only 64 KiB may be locked: set ulimit -l unlimited"),
-        (TCP, True, -1, "UCX uses none of this host's RDMA NICs"),
+        (TCP, True, 65536, "; only 64 KiB may be locked: set ulimit -l unlimited"),
+        (TCP, True, -1, "UCX uses none of the host's RDMA NICs"),
     ],
 )
 def test_a_rank_without_rdma_is_warned_with_the_reason(
@@ -63,7 +63,7 @@ def test_a_rank_whose_efa_devices_are_not_used_is_sent_to_libfabric_or_nccl(tmp_
     (tmp_path / "rdmap0/device").mkdir(parents=True)
     (tmp_path / "efa").mkdir()
     (tmp_path / "rdmap0/device/driver").symlink_to("../../efa")
-    assert "=libfabric or FTHSDP_SUMS=nccl" in ucx.warning([ucx.Transport("tcp", "eth0")], None, tmp_path)
+    assert "FTHSDP_NIXL_BACKEND=libfabric" in ucx.warning([ucx.Transport("tcp", "eth0")], None, tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -90,3 +90,46 @@ def test_a_rank_keeps_to_one_nic_at_the_switch_of_its_gpu(
     monkeypatch.setattr(ucx, "transports", lambda library: found)
     ucx.configure("127.0.0.1", ucx.Gpu(index, tmp_path / "pci0000:00" / switch / "0000:50:00.0", None))
     assert os.environ.get("UCX_NET_DEVICES") == expected
+
+
+FAST, SLOW, ROCE = (400, "InfiniBand"), (100, "Ethernet"), (400, "Ethernet")
+
+
+def configured(folder, monkeypatch, nics, **variables):
+    """Return the variables for GPU 1 at switch 0. ``nics`` has each NIC's switch, rate and link layer."""
+    monkeypatch.setattr(os, "environ", variables)
+    (folder / "net/lo").mkdir(parents=True)
+    for number, (switch, (rate, layer)) in enumerate(nics):
+        (port := folder / f"infiniband/mlx5_{number}/ports/1").mkdir(parents=True)
+        (port.parents[1] / "device").symlink_to(folder / f"0000:1{switch}:01.0/nic{number}")
+        (port / "rate").write_text(f"{rate} Gb/sec (4X)\n")
+        (port / "link_layer").write_text(f"{layer}\n")
+    found = [ucx.Transport("rc_mlx5", f"mlx5_{number}:1") for number in range(len(nics))]
+    monkeypatch.setattr(ucx, "RDMA_DEVICES", folder / "infiniband")
+    monkeypatch.setattr(ucx, "transports", lambda library: found)
+    ucx.configure("127.0.0.1", ucx.Gpu(1, folder / "0000:10:01.0/gpu", None))
+    return variables
+
+
+@pytest.mark.parametrize(
+    ("nics", "ports", "rails"),
+    [
+        ([(0, FAST), (0, SLOW), (0, SLOW)], "mlx5_0:1", "2"),
+        ([(0, SLOW), (1, FAST), (2, FAST)], "mlx5_1:1,mlx5_2:1", "1"),
+        ([(0, FAST), (0, ROCE)], "mlx5_0:1", "2"),
+        ([(0, ROCE), (0, FAST), (1, ROCE)], "mlx5_0:1", "2"),
+        ([(0, ROCE), (0, (2.5, "InfiniBand"))], "mlx5_0:1", "2"),
+    ],
+)
+def test_the_fastest_ports_win_and_only_a_single_one_is_striped(tmp_path, monkeypatch, nics, ports, rails):
+    variables = configured(tmp_path, monkeypatch, nics)
+    assert (variables["UCX_NET_DEVICES"], variables[ucx.RAILS]) == (ports, rails)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "ports"),
+    [("NCCL_IB_DISABLE", "1", "lo"), ("NCCL_NET", "Socket", "lo"), ("NCCL_IB_DISABLE", "0", "mlx5_0:1")],
+)
+def test_rdma_stays_off_where_it_is_off_for_nccl(tmp_path, monkeypatch, name, value, ports):
+    assert configured(tmp_path, monkeypatch, [(0, FAST)], **{name: value})["UCX_NET_DEVICES"] == ports
+    assert (name in ucx.why_no_gpu_direct(TCP, None)) == (ports == "lo")

@@ -205,7 +205,7 @@ class NixlWire:
             if known is not None:
                 self._give_up(peer, _status(error))
             # An unreachable neighbour is never a local fault, whichever error nixl reports (!).
-            raise WireError(f"{UNREACHABLE}: the card of {peer} leads nowhere ({_status(error)})") from None
+            raise WireError(f"{UNREACHABLE}: {_status(error)}") from None
         if known is None:
             self._forget_before(peer)
             self._epochs[peer] = self._epochs.get(peer, 0) + 1
@@ -450,6 +450,7 @@ def _shipped(pattern: str, otherwise: str) -> Path:
 
 def _agent(me: MemberId, backend: str, threaded: bool = False) -> Any:
     nixl = _nixl()
+    ucx.limit_rails()
     config = nixl.nixl_agent_config(enable_prog_thread=threaded, backends=[backend])
     return nixl.nixl_agent(agent_name(me), config)
 

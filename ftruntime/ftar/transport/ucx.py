@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.wire.interface import interface_name
-from ftruntime.wire.nccl_settings import chosen_ports, nccl_settings, ucx_equivalents
+from ftruntime.wire.nccl_settings import chosen_ports, disables_rdma, nccl_settings, ucx_equivalents
 
 DEFAULTS: Final = {
     # The wire reports errors itself, and a dead neighbour would otherwise fill every member's log.
@@ -22,12 +22,13 @@ DEFAULTS: Final = {
     "UCX_TCP_CONN_NB": "y",
     # UCX never unmaps what it has mapped by CUDA IPC, so a GPU could not free a killed rank's buffers (!).
     "UCX_TLS": "^cuda_ipc",
-    # A chunk that is striped over two NICs is not ordered before its announcement (!). nixl would use two.
-    "UCX_MAX_RMA_RAILS": "1",
+    # UCX takes one page of an expandable segment for the whole allocation, and would register only that (!).
+    "UCX_CUDA_COPY_REG_WHOLE_ALLOC": "off",
 }
 RDMA_TRANSPORTS: Final = ("rc_", "dc_", "srd")  # those with one-sided writes; "srd" is AWS's EFA
 RDMA_DEVICES: Final = Path("/sys/class/infiniband")
 PCI_ADDRESS: Final = re.compile(r"\w{4,}:\w\w:\w\w\.\d")
+RAILS: Final = "UCX_MAX_RMA_RAILS"
 GPU_DIRECT: Final = "UCX_IB_GPU_DIRECT_RDMA"
 LEAST_LOCKED_BYTES: Final = 64 << 20  # a rough floor for the queues and registered buffers of one rank
 
@@ -59,15 +60,19 @@ class Gpu(NamedTuple):
 def configure(address: str = "", gpu: Gpu | None = None) -> None:
     """Set the variables of UCX that the user has not set, and raise the limit of locked memory for RDMA.
 
-    A rank gives its ``address``. UCX then follows NCCL's settings, and keeps to the NIC that is nearest to
+    A rank gives its ``address``. UCX then follows NCCL's settings, and keeps to the best NIC for
     ``gpu``, or else to NCCL's ports and the interface of ``address``. Raises ConfigError if there is no port.
     """
     for name, value in DEFAULTS.items():
         os.environ.setdefault(name, value)
     hard_limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1]
     resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard_limit, hard_limit))
-    if not address:
-        return
+    if address:
+        _choose_devices(address, gpu)
+        limit_rails()
+
+
+def _choose_devices(address: str, gpu: Gpu | None) -> None:
     settings = nccl_settings()
     for name, value in ucx_equivalents(settings).items():
         os.environ.setdefault(name, value)
@@ -79,9 +84,17 @@ def configure(address: str = "", gpu: Gpu | None = None) -> None:
     if interface.exists() and not (interface / "bridge").exists():  # UCX cannot use an alias or a bridge
         os.environ["UCX_NET_DEVICES"] = ",".join([*allowed, interface.name])
     elif allowed != ports:
-        os.environ["UCX_NET_DEVICES"] = ",".join(allowed)
-    if allowed and gpu is not None and (nearest := _nearest_port(gpu)):
-        os.environ["UCX_NET_DEVICES"] = nearest
+        every = sorted(one.name for one in interface.parent.glob("*"))
+        os.environ["UCX_NET_DEVICES"] = ",".join(allowed or every)
+    if allowed and gpu is not None and (best := _best_ports(gpu)):
+        os.environ["UCX_NET_DEVICES"] = ",".join(best)
+
+
+def limit_rails() -> None:
+    """Keep a write on one NIC, because one that is striped over two is not ordered before its announcement
+    (!). UCX counts each link of a bond as a rail, so a rank that has only one port may use two."""
+    has_one_port = re.fullmatch(r"\w+:\d+", os.environ.get("UCX_NET_DEVICES", ""))
+    os.environ.setdefault(RAILS, "2" if has_one_port else "1")
 
 
 def transports(library: Path) -> list[Transport]:
@@ -123,8 +136,9 @@ def reaches_gpus(library: Path) -> bool:
         os.environ[GPU_DIRECT] = before
 
 
-def _nearest_port(gpu: Gpu) -> str:
-    """Return a working RDMA port at the PCIe switch of ``gpu``, or "". GPUs that share several take turns.
+def _best_ports(gpu: Gpu) -> list[str]:
+    """Return the RDMA ports for ``gpu``: of the fastest that work, one at its PCIe switch, or else all. GPUs
+    that share several take turns. The result is empty if all working ports are equally good and far.
 
     With more ports, UCX would send a write through the NIC nearest to the GPU, and its notification through
     the one nearest to the rank's cores. The two stay in order only on a single NIC (!).
@@ -135,10 +149,28 @@ def _nearest_port(gpu: Gpu) -> str:
         common = Path(os.path.commonpath([nic.resolve(), gpu.folder.resolve()]))
         return sum(PCI_ADDRESS.fullmatch(part) is not None for part in common.parts)
 
-    found = transports(gpu.library)
-    nearness = {port: shared_bridges(port) for port in sorted({one.device for one in found if one.is_rdma})}
-    nearest = [port for port, bridges in nearness.items() if bridges == max(nearness.values()) > 0]
-    return nearest[gpu.number % len(nearest)] if nearest else ""
+    ports = sorted({one.device for one in transports(gpu.library) if one.is_rdma})
+    kinds = [_kind_of(port) for port in ports]
+    # Ports of different link layers cannot reach each other, so all GPUs of a host take the same kind (!).
+    best = max(kinds, key=lambda kind: (kind.gbit_s, kinds.count(kind), kind.is_infiniband), default=None)
+    nearness = {port: shared_bridges(port) for port, kind in zip(ports, kinds, strict=True) if kind == best}
+    if nearest := [port for port, bridges in nearness.items() if bridges == max(nearness.values()) > 0]:
+        return [nearest[gpu.number % len(nearest)]]
+    return list(nearness) if len(nearness) < len(ports) else []
+
+
+class _PortKind(NamedTuple):
+    gbit_s: float
+    is_infiniband: bool
+
+
+def _kind_of(port: str) -> _PortKind:
+    folder = RDMA_DEVICES / port.replace(":", "/ports/")
+    try:
+        rate, layer = ((folder / name).read_text(encoding="utf-8") for name in ("rate", "link_layer"))
+        return _PortKind(float(rate.partition(" ")[0]), layer.strip() == "InfiniBand")
+    except (OSError, ValueError):
+        return _PortKind(0.0, False)
 
 
 def describe(found: list[Transport]) -> str:
@@ -153,23 +185,31 @@ def describe(found: list[Transport]) -> str:
 def warning(found: list[Transport], library: Path, devices: Path = RDMA_DEVICES) -> str:
     """Return why a rank on a GPU will not get RDMA's speed, with the remedy, or "" if nothing is wrong.
     ``found`` are the transports of the UCX in ``library``."""
-    locked_bytes = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
-    too_little = 0 <= locked_bytes < LEAST_LOCKED_BYTES
-    unlock = f"only {locked_bytes >> 10} KiB may be locked: set ulimit -l unlimited, or add IPC_LOCK"
+    if reason := why_no_gpu_direct(found, library, devices):
+        return f"FTAR copies gradients through host memory, which is far slower than nccl; {reason}"
+    return f"RDMA may fail, because {reason}" if (reason := _lock_limit()) else ""
+
+
+def why_no_gpu_direct(found: list[Transport], library: Path, devices: Path = RDMA_DEVICES) -> str:
+    """Return why none of the transports ``found`` writes to GPU memory by RDMA, or "" if one does."""
     if any(transport.is_rdma for transport in found):
-        if not reaches_gpus(library):
-            remedy = f"load nvidia-peermem, or use a driver with dma-buf, and leave {GPU_DIRECT} unset"
-            return f"gradients are copied through host memory, because GPUDirect RDMA is off: {remedy}"
-        return f"RDMA may fail, because {unlock}" if too_little and not _may_lock_all() else ""
+        remedy = f"load nvidia-peermem, or use a driver with dma-buf, and leave {GPU_DIRECT} unset"
+        return "" if reaches_gpus(library) else f"GPUDirect RDMA is off: {remedy}"
+    if disables_rdma(nccl_settings()):
+        return "NCCL_IB_DISABLE or NCCL_NET turns RDMA off"
     if not any(devices.glob("*")):
-        reason = "this host or container has no RDMA NIC: ask the scheduler for one"
-    elif any(driver.resolve().name == "efa" for driver in devices.glob("*/device/driver")):
-        reason = "UCX does not use this host's EFA: set FTHSDP_NIXL_BACKEND=libfabric or FTHSDP_SUMS=nccl"
-    elif too_little and not _may_lock_all():
-        reason = unlock
-    else:
-        reason = "UCX uses none of this host's RDMA NICs: check /dev/infiniband, UCX_TLS and UCX_NET_DEVICES"
-    return f"gradients do NOT travel by RDMA and are copied through host memory, which is slow; {reason}"
+        return "the host or container has no RDMA NIC"
+    if any(driver.resolve().name == "efa" for driver in devices.glob("*/device/driver")):
+        return "UCX does not use the host's EFA, for which FTAR needs FTHSDP_NIXL_BACKEND=libfabric"
+    unused = "UCX uses none of the host's RDMA NICs: check /dev/infiniband, UCX_TLS and UCX_NET_DEVICES"
+    return _lock_limit() or unused
+
+
+def _lock_limit() -> str:
+    locked_bytes = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
+    if not 0 <= locked_bytes < LEAST_LOCKED_BYTES or _may_lock_all():
+        return ""
+    return f"only {locked_bytes >> 10} KiB may be locked: set ulimit -l unlimited, or add IPC_LOCK"
 
 
 def _may_lock_all() -> bool:
