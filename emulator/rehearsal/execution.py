@@ -120,7 +120,8 @@ class RehearsedExecution(Execution):
 
     def driver(self, settings: Settings, shelf: TorchShelf | None) -> Driver:
         """Create a driver that injects faults, and starts the ranks that do not run the script."""
-        settings = replace(settings, config=self._protocol_config(settings.config))
+        # The report says which all-reduce has run, so no other may take its place.
+        settings = replace(settings, config=self._protocol_config(settings.config), fallbacks=())
         if self.rehearsal.folded:
             seating = self.rehearsal.seating(settings.config.fan_out)
             settings = replace(settings, positions=() if self.rehearsal.nodes else seating.positions)

@@ -88,6 +88,7 @@ class StrikingDriver(PointedDriver):
             FaultyClock(injector, self.loop)
         links: Any = self.links
         links.transfer = partial(self._transfer, links.transfer)
+        links.lives.name = partial(self._name, links.lives.name)
         self._handlers[f.StoreCall] = self._ask_store
         self._handlers[f.SendRange] = self._send_range
 
@@ -128,6 +129,13 @@ class StrikingDriver(PointedDriver):
         is_doubled = len(frame.views) == 1 and self.network.duplicates(self.address, to)
         for each in (frame, frame.again()) if is_doubled else (frame,):
             self._delayed.put(to, delay_s, partial(send, to, each, bulk))
+
+    def _name(self, name: Callable[..., None], peer: int, life: int, number: int, card: bytes = b"") -> None:
+        """Delay a peer's new card like its messages, or a partition would look like a broken all-reduce."""
+        name(peer, life, number)
+        if card and peer != self.address[0]:
+            delay_s = self.network.delay_s((peer, self.address[1]), self.address)
+            self._delayed.put(("card", peer), delay_s, partial(name, peer, life, number, card))
 
     def _ask_store(self, effect: f.StoreCall) -> None:
         is_refused = isinstance(effect.request, Cas | Put) and self.injector.active("store_leader_change")

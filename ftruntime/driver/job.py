@@ -31,6 +31,7 @@ class Settings(msgspec.Struct, frozen=True):
                   are those of ``config``
     stateless:    whether the trainee lacks the job's initial state, so the replica must fetch or restore one
     place:        where the replica lies in the network (``protocol/proximity.py``)
+    fallbacks:    the paths that the job may take in place of ``config.ftar.sums`` (``ftar/choice.py``)
     """
 
     config: JobConfig
@@ -50,3 +51,4 @@ class Settings(msgspec.Struct, frozen=True):
     description: bytes = b""
     stateless: bool = False
     place: Place = ()
+    fallbacks: tuple[str, ...] = ()

@@ -43,7 +43,7 @@ from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.protocol.ids import Address, Incarnation, MemberId, Step
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.rank import Rank
-from ftruntime.seams import AllReduce
+from ftruntime.seams import AllReduce, AllReduceOptions
 from ftruntime.threads import RankThread
 from ftruntime.wire import Connection, Loop, PeerIdentity, checked_token
 from ftruntime.wire.fork import disconnect_libraries_in_children
@@ -193,18 +193,29 @@ class Driver:
         """Create the external all-reduce, if one is configured. Raises ConfigError if it is unavailable."""
         if self.config.ftar.sums == "ring":
             return None
-        from ftruntime.ftar.backends import chosen  # needs torch, and some back ends need more
-        from ftruntime.ftar.single import SingleReplica
-
         confine_libraries(self._own_address)
-        make: Callable[[MemberId], AllReduce] = lambda me: SingleReplica()  # noqa: E731
-        if not self.device.gradients.in_place:
-            make = chosen(self.config, dtype, self._own_address, place.device)
+        make = self._back_end(AllReduceOptions(dtype, self._own_address, place.device, self.config))
         patience = 2 * self.config.timeouts.chunk
         callbacks = SumCallbacks(self._reachable, lambda ended: self.handle(ended), self._local_error)
         return ExternalSums(
             self.loop, lambda me: place.summing(lambda: make(me)), self.links.lives.card, patience, callbacks
         )
+
+    def _back_end(self, options: AllReduceOptions) -> Callable[[MemberId], AllReduce]:
+        from ftruntime.ftar import backends  # needs torch, and some back ends need more
+        from ftruntime.ftar.single import SingleReplica
+        from ftruntime.ftar.verified import Verified
+
+        def publish(card: bytes) -> None:
+            assert self.sums is not None
+            self.sums.publish(card)
+
+        if self.device.gradients.in_place:
+            return lambda me: SingleReplica()
+        if self.config.ftar.sums not in backends.BACKENDS:  # a plug-in may be lossy, and so fail a trial
+            return backends.chosen(self.config, options.dtype, options.host, options.device)
+        offer = backends.offer(options, self.settings.fallbacks, "{}/{}".format(*self.address))
+        return lambda me: Verified(me, offer, self.links.lives.card, publish)
 
     def _create_handlers(self, shelf: Shelf | None) -> None:
         """Create the objects that carry out effects, and map each type of effect to its handler."""
@@ -220,7 +231,7 @@ class Driver:
         self._hand_over = HandOver(parts, self.checkpoint_writer, getattr(shelf, "folder", None))
         self.chunks = Chunks(parts)
         self.rounds = Rounds(parts, self.chunks, self.sums)
-        self.states = StateTransfers(parts, self.checkpoint_writer)
+        self.states = StateTransfers(parts, self.checkpoint_writer, self.sums)
         self.store = StoreRequests(
             parts,
             self.checkpoint_writer,
@@ -480,7 +491,7 @@ class Driver:
             self.sums.begin(self.rank.member.me)
 
     def _reachable(self) -> None:
-        """Publish the contact card of the external all-reduce, which has just become ready."""
+        """Publish the contact card of the external all-reduce, which is ready or has changed it."""
         assert self.sums is not None
         self.links.card = self.sums.card
         self.links.name(self.rank.member.me.incarnation)

@@ -1,12 +1,13 @@
 """Creates the all-reduce that the setting ``ftar.sums`` names: one of ``BACKENDS``, or a plug-in
-(docs/backends.md)."""
+(docs/backends.md). A job wraps the former in ``Verified``, which may fall back to another."""
 
 from __future__ import annotations
 
 import importlib.util
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,9 +20,10 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import AllReduce, AllReduceFactory, AllReduceOptions
 
-from .device.cuda_driver import Flush, remote_write_flush, require_supported
+from .device.cuda_driver import Flush, gpu_uuid, remote_write_flush, require_supported
 from .transport import libfabric, ucx
 from .transport.wire import Wire, WireError
+from .waiting import first_line
 
 if TYPE_CHECKING:
     import torch
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from .device.engine import Engine
     from .device.stream import Stream
     from .native.loop import NativeLoop
+    from .verified import Offer
 
 LOOP_VARIABLE: Final = "FTHSDP_FTAR_LOOP"
 DIRECT_VARIABLE: Final = "FTHSDP_FTAR_DIRECT"
@@ -39,13 +42,14 @@ ONE_QUEUE: Final = (
     "with CUDA_DEVICE_MAX_CONNECTIONS=1, the backward pass may queue behind FTAR's waiting kernel: "
     "run fthsdp doctor with that setting, or set FTHSDP_SUMS=nccl"
 )
-MISSING: Final = "sums by ftar need {}, which is not here: pip install 'fthsdp[cuda,rdma]', or choose nccl"
+MISSING: Final = "ftar needs {}, which is not here: pip install 'fthsdp[cuda,rdma]'"
 
 
 def chosen(config: JobConfig, dtype: str, host: str, device: str) -> Callable[[MemberId], AllReduce]:
     """Return a function that creates the configured all-reduce, for a rank that has ``dtype`` gradients on
     ``device`` and is reachable at ``host``. Raises ConfigError if the back end is unknown, not installed or
     unsupported."""
+    _check_variables()
     factory = _factory(config.ftar.sums)
     options = AllReduceOptions(dtype, host, device, config)
     if config.ftar.sums == "ftar":
@@ -53,10 +57,65 @@ def chosen(config: JobConfig, dtype: str, host: str, device: str) -> Callable[[M
         libfabric.check(config.replicas)
     if config.ftar.sums != "nccl":  # a plug-in may use UCX too
         ucx.configure(host, platform.gpu(device) if config.ftar.sums == "ftar" else None)
+    return lambda me: factory(me, options)
+
+
+def offer(options: AllReduceOptions, fallbacks: Sequence[str], rank: str) -> Offer:
+    """Return the paths of the rank named ``rank``: the one of ``BACKENDS`` that is configured, and then
+    ``fallbacks``. Raises ConfigError if the first cannot run here and there is no other."""
+    from .verified import Offer
+
+    _check_variables()
+    dtype, host, device, config = options
+    first = config.ftar.sums
+    prepare = partial(chosen, config, dtype, host, device)
+    # Despite an objection, the other replicas may choose it.
+    factories: dict[str, Callable[[MemberId], AllReduce]] = {first: lambda me: prepare()(me)}
+    try:
+        objection = _objection_to_ftar(host, device) if fallbacks and first == "ftar" else ""
+        if not objection:
+            factories[first] = prepare()
+    except ConfigError as error:
+        if not fallbacks:
+            raise
+        objection = str(error)
+    for path in fallbacks:
+        factories[path] = partial(_collective, options=options, through_host=path == "host")
+    return Offer(
+        factories,
+        options,
+        rank=f"rank {rank} ({device} of {socket.gethostname()})",
+        gpu="" if device == "cpu" else gpu_uuid(_gpu_index(device)),
+        objections={first: objection} if objection else {},
+        last_error=_ucx_errors() if first == "ftar" and not objection else str,
+    )
+
+
+def _objection_to_ftar(host: str, device: str) -> str:
+    """Return why FTAR would be slow on this host, or "". Raises ConfigError if it cannot run."""
+    _factory("ftar")
+    gpu = platform.gpu(device)
+    ucx.configure(host, gpu)
+    return "" if gpu is None else ucx.why_no_gpu_direct(ucx.transports(gpu.library), gpu.library)
+
+
+def _ucx_errors() -> Callable[[], str]:
+    from .native.loop import last_ucx_error
+
+    try:
+        last_ucx_error()
+    except (BuildError, WireError):
+        return str
+    return last_ucx_error
+
+
+def _check_variables() -> None:
     for name in (DIRECT_VARIABLE, OVERLAP_VARIABLE, READS_VARIABLE):
         if os.environ.get(name, "") not in ("", "0", "1"):
             raise ConfigError(f"{name} is {os.environ[name]!r}: write 0 or 1")
-    return lambda me: factory(me, options)
+    if os.environ.get(LOOP_VARIABLE, "") not in ("", "native", "python"):
+        raise ConfigError(f"{LOOP_VARIABLE} is {os.environ[LOOP_VARIABLE]!r}: write native or python")
+    libfabric.is_chosen()
 
 
 def reads_state() -> bool:
@@ -86,16 +145,24 @@ def _check_system(device: str) -> None:
     failed check nor the compile time costs the other replicas a round."""
     from .native.loop import library
 
-    choice = os.environ.get(LOOP_VARIABLE, "")
-    if choice not in ("", "native", "python"):
-        raise ConfigError(f"{LOOP_VARIABLE} is {choice!r}: write native or python")
     platform.check(device)
     try:
-        if choice != "python":
+        if os.environ.get(LOOP_VARIABLE) != "python":
             library()
     except BuildError as error:
         if _needs_native_loop(device):
             raise ConfigError(f"{error}; or set {LOOP_VARIABLE}=python") from None
+
+
+def _check_triton() -> None:
+    """Let Triton build its launcher now, which it would otherwise do at the first launch."""
+    from triton.runtime import driver
+
+    try:
+        driver.active.get_current_target()
+    except Exception as error:  # whatever its compiler or its loader raises
+        needs = "it needs a C compiler and Python's headers (python3-dev)"
+        raise ConfigError(f"Triton cannot build its launcher; {needs}: {first_line(error)[:200]}") from None
 
 
 def _gpu_index(device: str) -> int:
@@ -118,6 +185,7 @@ class Platform:
         """Raise ConfigError if FTAR cannot run on ``device``."""
         if device != "cpu":
             require_supported(_gpu_index(device))
+            _check_triton()
 
     def stream(self, device: str) -> tuple[Stream, int]:
         """Return the stream on which kernels run for ``device``, and their number of thread blocks."""
@@ -161,10 +229,10 @@ class Platform:
         if os.environ.get("CUDA_DEVICE_MAX_CONNECTIONS") == "1":
             say(f"{rank}: {ONE_QUEUE}")
         if libfabric.is_chosen():
-            inform(f"{rank} sums by ftar over {libfabric.UNEXAMINED}")
+            inform(f"{rank}: FTAR's transport is {libfabric.UNEXAMINED}")
             return
         found = ucx.transports(ucx_library())
-        inform(f"{rank} sums by ftar over {ucx.describe(found)}")
+        inform(f"{rank}: FTAR's transport is {ucx.describe(found)}")
         if warning := ucx.warning(found, ucx_library()):
             say(f"{rank}: {warning}")
 
@@ -222,11 +290,12 @@ def _communicator(me: MemberId, options: AllReduceOptions) -> AllReduce:
     )
 
 
-def _nccl(me: MemberId, options: AllReduceOptions) -> AllReduce:
-    """Create an all-reduce on NCCL, or on gloo if the gradients are on a CPU."""
+def _collective(me: MemberId, options: AllReduceOptions, through_host: bool = False) -> AllReduce:
+    """Create an all-reduce on NCCL, or on gloo if the gradients are on a CPU or go ``through_host``."""
     from .library.collective import Collective, Gloo, Nccl
 
-    library = Gloo() if options.device == "cpu" else Nccl()
+    on_gloo = through_host or options.device == "cpu"
+    library = Gloo() if on_gloo else Nccl()
     timeouts = options.config.timeouts
     alone_on_gpu = (
         options.config.ranks_per_replica == 1
@@ -237,9 +306,9 @@ def _nccl(me: MemberId, options: AllReduceOptions) -> AllReduce:
         options.dtype,
         host=options.host,
         patience=timeouts.chunk,
-        overlaps=options.device == "cpu" or alone_on_gpu or os.environ.get(OVERLAP_VARIABLE) == "1",
+        overlaps=on_gloo or alone_on_gpu or os.environ.get(OVERLAP_VARIABLE) == "1",
         step_s=timeouts.close,
     )
 
 
-BACKENDS: Final[dict[str, AllReduceFactory]] = {"ftar": _communicator, "nccl": _nccl}
+BACKENDS: Final[dict[str, AllReduceFactory]] = {"ftar": _communicator, "nccl": _collective}

@@ -17,6 +17,7 @@ __all__ = ["Failure", "as_they_come", "check_given_up", "failure", "first_line",
 BACKOFF_S: Final = (0.0,) * 30 + (20e-6,) * 30 + (100e-6,) * 30  # between the first idle polls
 IDLE_S: Final = 1e-3  # between later ones
 DOZE_S: Final = 0.1  # between looks at the neighbours and the device, while this rank computes
+MESSAGE_CHARACTERS: Final = 600
 
 
 class Pace:
@@ -95,6 +96,12 @@ def await_gradient(wanted: Summing, bucket: int, idle: int) -> int:
 def first_line(error: BaseException) -> str:
     """Return the first line of an exception's message, or the name of its type if it has none."""
     return (str(error).splitlines() or [type(error).__name__])[0]
+
+
+def one_line(error: BaseException) -> str:
+    """Return an exception's whole message on one line. NCCL's gives the cause last, before torch's stack."""
+    message = str(error).partition("\nException raised from")[0]
+    return " ".join(message.split())[:MESSAGE_CHARACTERS] or type(error).__name__
 
 
 def rest(idle: int) -> int:

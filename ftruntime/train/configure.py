@@ -82,6 +82,15 @@ def _sums(me: Environment, trainee: TorchTrainee) -> str:
     return me.sums or ("ring" if trainee.place.on_cpu else "ftar")
 
 
+def fallbacks(me: Environment, config: JobConfig, settings: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the paths that the job may take in place of FTAR: none if the user has chosen an all-reduce."""
+    ftar = settings.get("ftar", {})
+    if config.ftar.sums != "ftar" or me.sums or isinstance(ftar, Ftar) or "sums" in ftar:
+        return ()
+    # A shrunk replica runs two all-reduces on one GPU, where NCCL may deadlock.
+    return ("nccl", "host") if me.layouts is None else ("host",)
+
+
 def _fitted(trainee: TorchTrainee, given: CatchUp, gradient_bytes: int) -> CatchUp:
     """Return ``given``, fitted to all ranks of the replica.
 

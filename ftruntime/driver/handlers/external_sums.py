@@ -27,7 +27,7 @@ FATAL: Final = (ErrorClass.LOCAL_FATAL, ErrorClass.JOB_FATAL)
 
 class SumCallbacks(NamedTuple):
     """The callbacks by which the all-reduce thread reports to the event loop: ``made`` when the back end has
-    been created, ``summed`` with each round's outcome, and ``failed`` when the back end is unusable."""
+    a new card, ``summed`` with each round's outcome, and ``failed`` when the back end is unusable."""
 
     made: Callable[[], object]
     summed: Callable[[Summed], object]
@@ -59,6 +59,7 @@ class ExternalSums:
         self._patience = patience
         self._callbacks = callbacks
         self.card = b""
+        self._back_end: AllReduce | None = None
         self._inbox: queue.SimpleQueue[tuple[Summing, ExternalRound | None] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._over: Round = 0  # rounds up to this one are given up
@@ -66,6 +67,11 @@ class ExternalSums:
         self._lost: set[MemberId] = set()
         self._news = threading.Event()  # for which the back end may be waiting
         self._met: dict[MemberId, bytes] = {}
+
+    @property
+    def path(self) -> str:
+        """The path of a built-in all-reduce (``Verified.path``), or "" if there is none."""
+        return getattr(self._back_end, "path", "")
 
     def begin(self, me: MemberId) -> None:
         """Start the all-reduce thread, now that the rank has registered as ``me``."""
@@ -108,6 +114,11 @@ class ExternalSums:
         self._lost = {other for other in self._lost if other.replica != peer.replica} | {peer}
         self._news.set()
 
+    def publish(self, card: bytes) -> None:
+        """Replace this rank's card. The all-reduce thread calls it."""
+        self.card = card
+        self._loop.call(self._callbacks.made)
+
     def close(self) -> None:
         """Close the back end: some libraries crash at exit otherwise."""
         self._over = 1 << 62
@@ -119,9 +130,8 @@ class ExternalSums:
 
     def _run(self, me: MemberId) -> None:
         try:
-            back_end = self._make(me)
-            self.card = back_end.card
-            self._loop.call(self._callbacks.made)
+            back_end = self._back_end = self._make(me)
+            self.publish(back_end.card)
             while (queued := self._inbox.get()) is not None:
                 self._busy_with = queued[0].round
                 ended = self._sum_into(me, back_end, *queued)

@@ -24,6 +24,7 @@ from ftruntime.protocol.ids import Address
 from ftruntime.wire import Frame
 
 from .driver_parts import DriverParts
+from .external_sums import ExternalSums
 
 if TYPE_CHECKING:
     from ftruntime.ftar.transport.nixl_reads import NixlReads, Region
@@ -33,8 +34,9 @@ class RangeReads:
     """Chooses between a read and TCP for each range. The transport starts with the first range, so that a job
     without a recovery pays nothing for it."""
 
-    def __init__(self, parts: DriverParts) -> None:
+    def __init__(self, parts: DriverParts, sums: ExternalSums | None) -> None:
         self._parts = parts
+        self._sums = sums
         self._is_enabled = False
         if parts.settings.config.ftar.sums == "ftar":
             from ftruntime.ftar.backends import reads_state
@@ -44,6 +46,9 @@ class RangeReads:
         self._started: NixlReads | None = None
         self._readers: set[Address] = set()  # catchers whose last request asked for an offer
         self._over_tcp: set[Address] = set()  # donors from which a read has failed
+
+    def _may_read(self) -> bool:
+        return self._is_enabled and self._sums is not None and self._sums.path == "ftar"
 
     def _transport(self) -> NixlReads:
         if self._started is None:
@@ -61,7 +66,7 @@ class RangeReads:
 
     def requested(self, source: Address, request: m.RangeRequest) -> None:
         self._readers.discard(source)
-        if request.reads and self._is_enabled:
+        if request.reads and self._may_read():
             self._readers.add(source)
 
     def send(self, to: Address, message: m.RangeData, data: memoryview) -> None:
@@ -90,7 +95,7 @@ class RangeReads:
     # -- catcher -------------------------------------------------------------------------------
 
     def request(self, to: Address, request: m.RangeRequest) -> None:
-        if self._is_enabled and to not in self._over_tcp:
+        if self._may_read() and to not in self._over_tcp:
             self._transport()
             request = msgspec.structs.replace(request, reads=True)
         self._parts.links.send(to, request)

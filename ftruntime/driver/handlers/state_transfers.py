@@ -16,6 +16,7 @@ from ftruntime.protocol.ids import Address
 
 from .checkpoint_writer import USUAL_BPS, CheckpointWriter
 from .driver_parts import DriverParts, Handlers
+from .external_sums import ExternalSums
 from .range_reads import RangeReads
 
 SLOW_SHARE = 0.4  # of the time for a last save, so that a second writer can still finish
@@ -24,12 +25,14 @@ SLOW_SHARE = 0.4  # of the time for a last save, so that a second writer can sti
 class StateTransfers:
     """Sends, fetches, saves and restores a rank's whole state. ``settings.bulk_bps`` limits the send rate."""
 
-    def __init__(self, parts: DriverParts, checkpoint_writer: CheckpointWriter) -> None:
+    def __init__(
+        self, parts: DriverParts, checkpoint_writer: CheckpointWriter, sums: ExternalSums | None
+    ) -> None:
         self._parts = parts
         self._checkpoint_writer = checkpoint_writer
         self._snapshots = parts.device.snapshots
         self._arrived: memoryview | None = None  # the range that is being handled
-        self.reads = RangeReads(parts)
+        self.reads = RangeReads(parts, sums)
         self._bulk_free = 0.0
         self._slow_s = SLOW_SHARE * (notice_seconds() or NOTICE_S) + self._snapshots.state_bytes / USUAL_BPS
         self._is_slow = False

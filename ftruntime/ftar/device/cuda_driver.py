@@ -56,6 +56,15 @@ def active_context() -> int:
     return context.value or 0
 
 
+def gpu_uuid(index: int) -> str:
+    """Return the UUID of GPU ``index``, or of its MIG instance; "" if NVIDIA's driver does not tell it."""
+    device = ctypes.c_int()
+    uuid = ctypes.create_string_buffer(16)
+    if not active_context() or driver().cuDeviceGet(ctypes.byref(device), index):
+        return ""
+    return "" if driver().cuDeviceGetUuid_v2(uuid, device) else uuid.raw.hex()
+
+
 # torch keeps the interpreter's lock while it queries or records an event. If CUDA blocked such a call, all
 # threads of the rank would stop, and its heartbeats with them. ctypes releases the lock.
 

@@ -22,7 +22,7 @@ import torch.distributed as dist
 
 from ftruntime.ftar.device.cuda_driver import await_driver, ignore_graph_captures
 from ftruntime.ftar.device.stream import synchronize_stream
-from ftruntime.ftar.waiting import Failure, as_they_come, check_given_up, failure, first_line, rest
+from ftruntime.ftar.waiting import Failure, as_they_come, check_given_up, failure, one_line, rest
 from ftruntime.protocol.errors import ConfigError, ErrorClass
 from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.seams import Summing
@@ -38,7 +38,7 @@ CONNECT_FACTOR: Final = 3  # making a communicator may take this many timeouts; 
 class Library(Protocol):
     """A collective library whose groups can be made by any set of members, and ended at any time.
 
-    aborts:  whether ``end`` stops a group from writing to its tensors
+    aborts:  whether ``end`` stops a group from writing to its tensors. If not, it sums copies in host memory
     """
 
     aborts: bool
@@ -89,7 +89,7 @@ class Nccl:
 
 
 class Gloo:
-    """Creates gloo groups for CPUs.
+    """Creates gloo groups, which sum in host memory.
 
     Gloo cannot abort, so a running collective occupies its group until it times out. A busy group is kept
     until then, because destroying it earlier would block.
@@ -191,7 +191,8 @@ class Collective:
             synchronize_stream(device)
             whole = True
             if not alone:
-                self._wait_for([self._sum(torch.ones(1, device=device))], wanted.given_up)  # barrier (!)
+                barrier = torch.ones(1, device=device if self._library.aborts else "cpu")
+                self._wait_for([self._sum(barrier)], wanted.given_up)  # (!)
         except Failure as error:
             error.whole = whole
             self._end_group()
@@ -208,7 +209,7 @@ class Collective:
         for bucket in buckets if self._overlaps else list(buckets):
             total = wanted.sums[bucket]
             # A collective that outlives its round must not write to the sums of a later one (!).
-            target = total if alone or self._library.aborts else torch.empty_like(total)
+            target = total if alone or self._library.aborts else torch.empty_like(total, device="cpu")
             if wanted.grads is None:
                 target.view(self._dtype).fill_(-0.0)
             else:
@@ -234,7 +235,7 @@ class Collective:
             self._group = self._library.group(store, members.index(self.me), len(members), self._patience)
         except RuntimeError as error:
             self._rendezvous.forget(members[0])  # a late reply may still arrive on this connection
-            raise failure(ErrorClass.PEER_LOST, f"no group of {len(members)}: {first_line(error)}") from None
+            raise failure(ErrorClass.PEER_LOST, f"no group of {len(members)}: {one_line(error)}") from None
         self._made = round
         self._timeout_s = self._patience
         self.made += 1
@@ -245,7 +246,7 @@ class Collective:
         try:
             return self._group.allreduce([tensor])
         except RuntimeError as error:
-            raise failure(ErrorClass.PEER_LOST, f"all-reduce: {first_line(error)}") from None
+            raise failure(ErrorClass.PEER_LOST, f"all-reduce: {one_line(error)}") from None
 
     def _wait_for_sums(self, wanted: Summing, works: list[Any]) -> None:
         """Wait for the round's collectives. If they time out, the Failure accuses members that are late."""
@@ -277,7 +278,7 @@ class Collective:
                 work.wait()
             self._busy = False
         except RuntimeError as error:
-            raise failure(ErrorClass.PEER_LOST, f"all-reduce: {first_line(error)}") from None
+            raise failure(ErrorClass.PEER_LOST, f"all-reduce: {one_line(error)}") from None
 
     def _end_group(self) -> None:
         if self._group is not None:

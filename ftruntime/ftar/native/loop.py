@@ -15,8 +15,8 @@ import numpy as np
 import torch
 
 from ftruntime.ftar.device import flags
-from ftruntime.ftar.transport import libfabric
-from ftruntime.ftar.transport.nixl_wire import agent_name, c_library
+from ftruntime.ftar.transport import libfabric, ucx
+from ftruntime.ftar.transport.nixl_wire import agent_name, c_library, ucx_library
 from ftruntime.ftar.transport.wire import WireError
 from ftruntime.ftar.waiting import Pace
 from ftruntime.native import build_library
@@ -108,6 +108,16 @@ def _call(name: str, *arguments: Any) -> int:
     function = getattr(library(), f"ftar_{name}")
     function.restype = ctypes.c_int64
     return int(function(*(ctypes.c_int64(a) if isinstance(a, int) else a for a in arguments)))
+
+
+def last_ucx_error() -> str:
+    """Return what UCX has logged since the last call, unless the user lets it print its log. The first call
+    begins to listen. Raises BuildError, and WireError without nixl."""
+    if os.environ.get("UCX_LOG_LEVEL") == ucx.DEFAULTS["UCX_LOG_LEVEL"]:
+        _call("capture_ucx_log", bytes(ucx_library()))
+    text = ctypes.create_string_buffer(512)
+    _call("take_ucx_log", text, len(text))
+    return " ".join(text.value.decode(errors="replace").split())
 
 
 class NativeLoop:

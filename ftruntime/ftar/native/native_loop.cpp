@@ -12,6 +12,7 @@
 #include "memory_transport.h"
 #include "native_round.h"
 #include "nixl_transport.h"
+#include "ucx_log.h"
 
 namespace ftar {
 
@@ -271,5 +272,8 @@ void ftar_costs(Loop* loop, Costs* costs) { *costs = loop->costs(); }
 void ftar_end(Loop* loop) { loop->end(); }
 void ftar_pace(int64_t idle_ns) { longest_sleep = std::chrono::nanoseconds(idle_ns); }
 int64_t ftar_outcome(Loop* loop, int64_t round) { return loop->outcome(round); }
+
+void ftar_capture_ucx_log(const char* library) { ucx_log::capture(library); }
+void ftar_take_ucx_log(char* text, int64_t bytes) { ucx_log::take(text, bytes); }
 
 }  // extern "C"

@@ -1,0 +1,216 @@
+"""Which path a ring chooses: the rules under a search, and their members on gloo."""
+
+import itertools
+import threading
+from contextlib import closing
+from functools import partial
+
+import pytest
+from msgspec.structs import replace
+
+from conformance.allreduce import AllReduceConformance, Ring
+from ftruntime.ftar import verified
+from ftruntime.ftar.choice import MOST_TURNS, PATHS, Findings, NoPath, Result, Try, Use, decide
+from ftruntime.ftar.library.collective import Collective, Gloo
+from ftruntime.ftar.verified import Offer, Verified
+from ftruntime.ftar.waiting import failure
+from ftruntime.protocol.config import JobConfig, Timeouts
+from ftruntime.protocol.errors import ErrorClass
+from ftruntime.seams import AllReduceOptions
+
+NEW = Findings(PATHS)
+NO_RDMA = Findings(PATHS, objections={"ftar": "no RDMA"})
+
+
+def links(group):
+    return {frozenset(pair) for pair in zip(group, (*group[1:], group[0]), strict=True)}
+
+
+def outcome(members, fails=lambda trial: False):
+    ring = dict(enumerate(members))
+    for _ in range(MOST_TURNS + 1):
+        if not isinstance(decision := decide(ring), Try):
+            return decision
+        busy = [replica for trial in decision.trials for replica in trial.group]
+        assert len(busy) == len(set(busy))
+        for trial in decision.trials:
+            result = Result(False, "no route") if fails(trial) else Result(True)
+            for replica in trial.group:
+                ring[replica] = replace(ring[replica], results={**ring[replica].results, trial: result})
+    raise AssertionError("the trials do not end")
+
+
+def subsets(items):
+    return [set(some) for count in range(len(items) + 1) for some in itertools.combinations(items, count)]
+
+
+@pytest.mark.parametrize("size", [2, 3, 4, 5])
+@pytest.mark.parametrize("paths", [PATHS, ("ftar",)])
+@pytest.mark.parametrize("hit", [PATHS, ("ftar",)])
+def test_every_set_of_broken_links_and_of_newcomers(size, paths, hit):
+    everyone = tuple(range(size))
+    for broken, old in itertools.product(subsets(links(everyone)), subsets(everyone)):
+        if any(link <= old for link in broken):
+            continue
+        members = [Findings(paths, chosen="ftar" * (replica in old)) for replica in everyone]
+        found = outcome(
+            members, lambda trial, broken=broken: trial.path in hit and links(trial.group) & broken
+        )
+        if isinstance(found, NoPath):
+            assert broken and not old and set(paths) <= set(hit) and "no route" in found.error
+        else:
+            assert found.path in paths and len(found.left_out) < size
+            assert found.path not in hit or all(link & set(found.left_out) for link in broken)
+            assert old or 2 * len(found.left_out) < size
+            assert broken or found == Use("ftar")
+        for bad in set(everyone) - old if size > 2 or old else ():
+            if broken == {link for link in links(everyone) if bad in link}:
+                assert (found.path, found.left_out) == ("ftar", (bad,))
+
+
+@pytest.mark.parametrize(
+    ("members", "path", "why"),
+    [
+        ([NO_RDMA, NO_RDMA], "nccl", ("no RDMA",)),
+        ([NEW, NO_RDMA], "nccl", ("no RDMA",)),
+        ([NEW, NEW, NO_RDMA], "ftar", ()),
+        ([replace(NEW, chosen="ftar"), NO_RDMA], "ftar", ()),
+        ([replace(NO_RDMA, chosen="nccl"), NEW, NEW], "nccl", ()),
+        ([replace(NEW, chosen="ftar"), replace(NEW, chosen="nccl")], "nccl", ()),
+        ([replace(NEW, gpu=gpu) for gpu in "aba"], "host", ("replicas 0 and 2 share a GPU",)),
+        (
+            [Findings(PATHS, "a", chosen="nccl"), Findings(PATHS, "a")],
+            "host",
+            ("replicas 0 and 1 share a GPU",),
+        ),
+        ([Findings(("ftar",), "a")] * 2, "ftar", ()),
+    ],
+)
+def test_the_path_follows_from_the_hosts_unless_it_is_chosen_already(members, path, why):
+    assert outcome(members) == Use(path, why)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_a_trial_that_fails_once_ends_no_job(size):
+    assert outcome([Findings(("ftar",))] * size, lambda trial: trial.is_ring) == Use("ftar")
+
+
+@pytest.mark.parametrize("chosen", ["", "ftar"])
+def test_a_network_of_two_islands_is_not_taken_for_two_bad_hosts(chosen):
+    members = [replace(NEW, chosen=chosen)] * 2 + [NEW] * 2
+    found = outcome(members, lambda one: one.path == "ftar" and len({at // 2 for at in one.group}) > 1)
+    assert (found.path, found.left_out, found.fell_back) == ("nccl", (), True)
+
+
+class Network:
+    """Every path is gloo. ``cut``, ``spoilt`` and ``missing`` hold pairs of a path and a replica."""
+
+    def __init__(self, paths=PATHS, replicas=3, cut=(), spoilt=(), missing=()):
+        self.paths, self.replicas = paths, replicas
+        self.cut, self.spoilt, self.missing = set(cut), set(spoilt), set(missing)
+        self.cards, self.calls = {}, []
+
+    def join(self, me, dtype, timeout_s=60.0):
+        config = JobConfig(replicas=self.replicas, timeouts=Timeouts(chunk=timeout_s))
+        factories = {path: partial(self._back_end, path, dtype, timeout_s) for path in self.paths}
+        offer = Offer(factories, AllReduceOptions(dtype, "", "cpu", config), str(me), "", {}, str)
+        return Verified(me, offer, self.cards.get, partial(self.cards.__setitem__, me))
+
+    def _back_end(self, path, dtype, timeout_s, me):
+        if (path, me.replica) in self.missing:
+            raise RuntimeError("no such device")
+        made = Collective(me, Gloo(), dtype, host="127.0.0.1", patience=timeout_s)
+
+        def all_reduce(wanted, plain=made.all_reduce):
+            self.calls.append(path)
+            if wanted.members[1:] and any((path, one.replica) in self.cut for one in wanted.members):
+                raise failure(ErrorClass.PEER_LOST, f"no route in round {wanted.round}")
+            plain(wanted)
+            if (path, me.replica) in self.spoilt:
+                wanted.sums[0][-2] ^= 1
+
+        made.all_reduce = all_reduce
+        return made
+
+    def ring(self):
+        return closing(Ring(self.join, self.replicas, "float32"))
+
+
+def accusations(ring, members, suspect):
+    """Run a round that fails. As in a job, it is given up at ``suspect`` once the others have voted."""
+    over = threading.Event()
+    started = ring.start(ring.requests(ring.whole(members, (8,)), given_up=over.is_set))
+    last = started.pop(ring.ids[suspect])
+    found = {report.accused for report in ring.finish(started).values()}
+    over.set()
+    assert not last.result().accused
+    return found
+
+
+@pytest.mark.parametrize(
+    ("fault", "said"), [("cut", "no route in round 1"), ("spoilt", "WRONG"), ("missing", "no such")]
+)
+def test_the_first_round_falls_back_once_and_a_new_life_follows(fault, said, capfd):
+    network = Network(replicas=2, **{fault: {("ftar", 1)}})
+    with network.ring() as ring:
+        ring.check([0, 1], (8,))
+        (line,) = (line for line in capfd.readouterr().err.splitlines() if "the job sums" in line)
+        assert "by nccl" in line and said in line
+        getattr(network, fault).clear()
+        network.calls.clear()
+        ring.check([0, 1], (8,))
+        assert network.calls == ["nccl"] * 2
+        ring.restart(0)
+        ring.check([0, 1], (8,))
+        assert network.calls == ["nccl"] * 6
+
+
+def test_a_path_that_the_user_chose_ends_the_job_with_its_error(monkeypatch):
+    monkeypatch.setattr(verified, "FAREWELL_S", 0)
+    with Network(("ftar",), cut={("ftar", replica) for replica in range(3)}).ring() as ring:
+        for members, kind in (([0, 1], ErrorClass.PEER_LOST), ([0, 1, 2], ErrorClass.JOB_FATAL)):
+            for report in ring.reduce(ring.whole(members, (8,))).values():
+                assert report.error_class is kind and "no route" in report.reason
+
+
+@pytest.mark.parametrize("fault", ["cut", "spoilt"])
+def test_a_bad_host_stays_out_also_in_its_next_life_until_it_works(fault):
+    network = Network(**{fault: {("ftar", 0)}})
+    with network.ring() as ring:
+        for _ in range(2):
+            assert accusations(ring, [0, 1, 2], suspect=0) == {(0,)}
+            ring.check([1, 2], (8,))
+            ring.restart(0)
+        getattr(network, fault).clear()
+        ring.check([0, 1, 2], (8,))
+        assert set(network.calls) == {"ftar"}
+
+
+@pytest.mark.parametrize("members", [[0, 1], [1, 0, 2]])
+def test_a_link_that_breaks_later_is_found_although_the_library_names_nobody(members):
+    network = Network(("nccl", "host"))
+    with network.ring() as ring:
+        ring.check(members, (8,))
+        network.cut.add(("nccl", 1))
+        assert accusations(ring, members, suspect=1) == {()}
+        assert accusations(ring, members, suspect=1) == {(1,)}
+        network.cut.clear()
+        ring.check(members, (8,))
+        assert set(network.calls) == {"nccl"}
+
+
+@pytest.mark.real_time
+def test_a_member_that_misses_the_first_round_is_accused_and_no_path_is_judged():
+    network = Network(("ftar",), 2)
+    with closing(Ring(partial(network.join, timeout_s=0.1), 2, "float32")) as ring:
+        (report,) = ring.reduce(ring.whole([0, 1], (8,)), absent=[ring.ids[1]]).values()
+    assert (report.error_class, report.accused, network.calls) == (ErrorClass.PEER_LOST, (1,), [])
+
+
+@pytest.mark.slow
+class TestAfterAFallback(AllReduceConformance):
+    capabilities = frozenset({"bfloat16", "float16", "names"})
+
+    @pytest.fixture
+    def join(self):
+        return Network(cut={("ftar", replica) for replica in range(3)}).join
