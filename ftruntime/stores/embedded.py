@@ -78,10 +78,10 @@ class EmbeddedStore:
         self._loop = loop
         self._durable = DurableRegister(folder, history)
         self._durable.register.prolong(loop.now())
-        self._guests: set[_Guest] = set()
+        self._guests: dict[_Guest, None] = {}  # ordered sets, so that a simulation can be replayed
         # By the rank that they watch, or None for all. A starting rank briefly watches itself.
-        self._watchers: dict[Address | None, set[_Guest]] = {}
-        self._register_watchers: set[_Guest] = set()
+        self._watchers: dict[Address | None, dict[_Guest, None]] = {}
+        self._register_watchers: dict[_Guest, None] = {}
         self._board = Board()
         self._work: list[tuple[_Guest, Request]] = []
         self._timer: Timer | None = None
@@ -113,7 +113,7 @@ class EmbeddedStore:
 
     def _welcome(self, connection: Connection, who: PeerIdentity) -> None:
         guest = _Guest(connection, who.kind)
-        self._guests.add(guest)
+        self._guests[guest] = None
         connection.payloads = 0  # no request has one
         connection.turn = TURN_BYTES
         connection.room = 2 * MAX_BODY  # a client that stops reading is dropped, and can connect again
@@ -121,13 +121,13 @@ class EmbeddedStore:
         connection.on_lost = lambda reason: self._left(guest)
 
     def _left(self, guest: _Guest) -> None:
-        self._guests.discard(guest)
+        self._guests.pop(guest, None)
         self._unwatch(guest)
 
     def _unwatch(self, guest: _Guest) -> None:
-        self._register_watchers.discard(guest)
-        watchers = self._watchers.get(guest.of, set())
-        watchers.discard(guest)
+        self._register_watchers.pop(guest, None)
+        watchers = self._watchers.get(guest.of, {})
+        watchers.pop(guest, None)
         if not watchers:
             self._watchers.pop(guest.of, None)
 
@@ -175,8 +175,8 @@ class EmbeddedStore:
         self._unwatch(guest)
         guest.of = asked.of
         if asked.changes:
-            self._register_watchers.add(guest)
-        self._watchers.setdefault(asked.of, set()).add(guest)
+            self._register_watchers[guest] = None
+        self._watchers.setdefault(asked.of, {})[guest] = None
         seats = self._durable.seats
         wanted = seats if asked.of is None else [asked.of]
         view = self._durable.register.view() if asked.changes else None
