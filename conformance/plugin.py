@@ -30,6 +30,7 @@ NAMES: Final = (
     "runtime",
     "samples",
     "scale",
+    "simulator",
     "snapshots",
     "stores",
     "wires",

@@ -23,15 +23,15 @@ def verdicts(
 
     A seed gives the same verdicts with any ``jobs`` and ``engine``. Raises PoolError.
     """
-    numbers = _batches(schedules, None if seconds is None else time.monotonic() + seconds)
+    numbers = batches(schedules, None if seconds is None else time.monotonic() + seconds)
     if engine == LOCAL and jobs == 1:
         return _here(seed, numbers)
     return in_order(_batch, seed, numbers, jobs, engine)
 
 
-def _batches(schedules: int | None, end: float | None) -> Iterator[range]:
-    for first in count(0, BATCH):
-        beyond = first + BATCH if schedules is None else min(first + BATCH, schedules)
+def batches(schedules: int | None, end: float | None, size: int = BATCH) -> Iterator[range]:
+    for first in count(0, size):
+        beyond = first + size if schedules is None else min(first + size, schedules)
         if first >= beyond or (end is not None and time.monotonic() >= end):
             return
         yield range(first, beyond)

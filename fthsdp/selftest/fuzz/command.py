@@ -12,6 +12,7 @@ from typing import Any
 import click
 import msgspec
 
+from conformance.simulator.client import SimulatorError
 from emulator.results.run_folder import write_atomic
 from emulator.results.summary import release
 from faultinject.fuzz import draw_case, formats
@@ -19,7 +20,8 @@ from fthsdp.cli import INTERRUPTED, OK, WRONG, UserError
 from fthsdp.pool import ENGINES, LOCAL, PoolError
 
 from .campaign import verdicts
-from .failure import FILES, smaller, write_failure
+from .failure import ALIKE, FAILURES, FILES, REPORT, smaller, write_failure
+from .histories import run_campaign
 from .interrupts import heeding
 from .replay import replay
 from .report import CampaignProgress, show
@@ -29,8 +31,6 @@ from .tally import Tally
 MINUTES = 1.0
 MOST_JOBS = 1024
 SHRUNK = 10  # failures that are shrunk: those of one campaign often share a bug
-ALIKE = 2  # of them with the same labels
-REPORT, FAILURES = "report.json", "failures"
 UNFINISHED = b"{}\n"  # marks the folder as a campaign's until the report is written
 OUT_HELP = "Folder for the report and the failures; one that is there must be empty or a campaign's."
 
@@ -54,6 +54,7 @@ OUT_HELP = "Folder for the report and the failures; one that is there must be em
 )
 @click.option("--json", "as_json", is_flag=True, help="One JSON object on standard output, and nothing else.")
 @click.option("-q", "--quiet", is_flag=True, help="No progress.")
+@click.option("--simulator", is_flag=True, help="Run the whole runtime, under a virtual operating system.")
 def fuzz(
     minutes: float | None,
     schedules: int | None,
@@ -64,6 +65,7 @@ def fuzz(
     again: Path | None,
     as_json: bool,
     quiet: bool,
+    simulator: bool = False,
 ) -> int:
     """Run random schedules of faults over the real protocol, and check every run against the invariants.
 
@@ -74,12 +76,16 @@ def fuzz(
     A campaign of 3,000 schedules or more must also have drawn every kind of fault and reached every fault
     point ("fthsdp faults list").
 
+    With --simulator, each case is a history of several launches, with the shipped launcher, nodes, store,
+    checkpoints and Trainer, and is judged by what a user would see (docs/simulator.md).
+
     Exit status: 0 all is well; 1 a case failed, or something was never reached; 2 bad input; 130 interrupted
     with Ctrl-C (what was done until then is reported).
 
     \b
     Examples:
       fthsdp fuzz --minutes 10 --jobs 2
+      fthsdp fuzz --simulator --minutes 10 --jobs 2
       fthsdp fuzz --schedules 500 --seed 7 --out fuzz-7
       fthsdp fuzz --replay fuzz-7/failures/000123/case.json
       RAY_ADDRESS=auto fthsdp fuzz --engine ray --jobs 64 --minutes 60
@@ -90,10 +96,11 @@ def fuzz(
     seconds = None if schedules is not None and minutes is None else 60.0 * (minutes or MINUTES)
     try:
         _prepare(out)
-        return _run(out, seed, jobs, engine, schedules, seconds, as_json, quiet)
+        run = run_campaign if simulator else _run
+        return run(out, seed, jobs, engine, schedules, seconds, as_json, quiet)
     except OSError as error:
         raise UserError(f"cannot write to {out}: {error.strerror or error}; choose another --out") from None
-    except PoolError as error:
+    except (PoolError, SimulatorError) as error:
         raise UserError(str(error)) from None
 
 

@@ -25,6 +25,8 @@ from .run import SLOW, STUCK, Ran, Verdict, judge, run, settings_of
 CASE, SCHEDULE, SETTINGS = "case.json", "schedule.json", "settings.json"
 STORY, DRAWN = "story.txt", "drawn.json"
 FILES = (CASE, SCHEDULE, SETTINGS, STORY, DRAWN)
+REPORT, FAILURES = "report.json", "failures"  # in the folder of a campaign
+ALIKE = 2  # failures with the same labels that are shrunk
 SHRUNK_SECONDS = 10.0  # time limit of one attempt at shrinking
 TAIL = 30  # last log entries shown for a failure that violates no invariant
 UNTOLD = ("computed", "reused", "applied", "dropped")  # omitted: every rank logs them each round

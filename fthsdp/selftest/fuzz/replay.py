@@ -7,6 +7,8 @@ from pathlib import Path
 import click
 import msgspec
 
+from conformance.simulator.history import History
+from conformance.simulator.validation import loads
 from faultinject import ScheduleError, check
 from faultinject.fuzz import Case, formats
 from fthsdp.cli import OK, WRONG, UserError
@@ -14,6 +16,7 @@ from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.errors import ConfigError
 
 from .failure import story
+from .histories import replay_history
 from .run import run, settings_of
 
 MOST_BYTES = 1 << 20
@@ -22,16 +25,20 @@ MOST_BYTES = 1 << 20
 def replay(file: Path) -> int:
     """Run the self-contained case in ``file``. Raises UserError if it is not a valid case."""
     case = read_case(file)
+    if isinstance(case, History):
+        return replay_history(case)
     found = run(case)
     click.echo("\n".join(story(found, case)))
     return WRONG if found.verdict.labels else OK
 
 
-def read_case(file: Path) -> Case:
+def read_case(file: Path) -> Case | History:
     """Read and validate a saved fuzzing case. Raises UserError if it is unreadable or invalid."""
     try:
         with file.open("rb") as opened:
             content = opened.read(MOST_BYTES)
+        if b'"launches"' in content:
+            return loads(content)
         if why := refusal_of_json(content, formats.CASE):
             raise ConfigError(why)
         case = msgspec.json.decode(content, type=Case)

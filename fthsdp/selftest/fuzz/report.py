@@ -46,11 +46,16 @@ class CampaignProgress:
 
     def update(self, tally: Tally) -> None:
         """Show the progress, at a limited rate. Called after every case."""
+        if self.is_due():
+            self.say(one_line(tally, self._goal, self._last - self._began))
+
+    def is_due(self) -> bool:
+        """Return whether the caller should show its progress now."""
         now = time.monotonic()
         if self._quiet or now - self._last < (LINE_SECONDS if self._live is None else LIVE_SECONDS):
-            return
+            return False
         self._last = now
-        self.say(one_line(tally, self._goal, now - self._began))
+        return True
 
     def say(self, line: str) -> None:
         if self._live is not None:

@@ -1,0 +1,220 @@
+"""Draws histories. Each uses only a few kinds of fault and a few settings, so that these meet each other."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from random import Random
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from faultinject.points import POINTS
+from faultinject.vocabulary import JOB_KINDS, KINDS
+
+from .history import Change, History, Injection, Launch, Script, Way
+
+TRAINER_EVERY: Final = 4  # of a campaign's histories; they cost about as much as the others together
+LONGEST_SAVE_S: Final = 200.0
+LONGEST_OUTAGE_S: Final = 800.0  # longer than any timeout
+
+# The kinds that are simulated, each with its weight. Those that cost minutes of virtual time have less.
+ANY_WAY: Final = {
+    "crash": 8,
+    "job_killed": 5,
+    "notice": 6,
+    "out_of_memory": 3,
+    "all_replicas_raise": 5,
+    "pause": 2,
+    "loader_stuck": 1,
+    "message_delay": 3,
+    "disk_full": 3,
+    "disk_slow": 2,
+    "checkpoint_unreadable": 3,
+    "foreign_files": 1,
+}
+LAUNCHED: Final = {
+    "all_replicas_crash": 4,
+    "hang": 1.5,
+    "hang_at_start": 0.2,
+    "uncorrectable_ecc": 1,
+    "step_always_fails": 1,
+    "drain": 3,
+    "launcher_killed": 4,
+    "launcher_down": 1,
+    "store_away": 2,
+    "store_restart": 3,
+    "link_flap": 3,
+    "checkpoint_damaged": 2,
+    "order": 6,
+    "second_submission": 1,
+    "live_page": 1,
+}
+ON_NODES: Final = {"node_lost": 5, "partition": 5}
+WITH_TRAINER: Final = {"evaluation": 2, "corrupt_parameter": 2}
+
+# The points of each phase of a job. Only an earlier fault leads to those of a recovery.
+PHASES: Final = {
+    "start": "launcher.start store.read store.register store.put start.connect start.warm_up "
+    "start.warm prepared",
+    "step": "compute.launch compute.bucket round.reduced round.measured vote.yes leader.voted store.commit "
+    "store.taken store.news apply.begin apply.done",
+    "save": "checkpoint.save checkpoint.saved store.checkpoint",
+    "recovery": "launcher.start store.register start.warm fetch.ask fetch.stage install.begin hold.begin "
+    "tap.ask tap.post donor.freeze donor.send donor.release leader.sealing leader.sealed round.drop "
+    "compute.reuse store.close store.recover store.rollback restore.begin restore.done link.lost",
+}
+
+
+def numbered(seed: int, number: int, script: Script | None = None) -> History:
+    """Return history ``number`` of a campaign, which depends on nothing else."""
+    script = script or ("trainer" if number % TRAINER_EVERY == TRAINER_EVERY - 1 else "driver")
+    return draw_history(Random(f"{seed}/{number}"), script)
+
+
+def draw_history(r: Random, script: Script) -> History:
+    """Draw a job, its launches and their faults."""
+    step_s = _spread(r, 0.02, 1.0 if r.random() < 0.85 else 10.0)
+    save_steps = _spread(r, *r.choice(((0.01, 1), (0.01, 1), (1, 10), (1, 10), (0.01, 1000))))
+    launches = _launches(r, script, is_long=1 < save_steps < 10)
+    # A Trainer's data often ends in the last launch, which shows whether each sample was trained.
+    most_samples = launches[-1].until * max(2 * one.replicas * one.ranks for one in launches)
+    history = History(
+        script,
+        launches,
+        seed=r.randrange(1 << 32),
+        step_s=step_s,
+        save_s=round(min(LONGEST_SAVE_S, save_steps * step_s), 4),
+        settings=_settings(r, launches, step_s),
+        samples=max(24, most_samples - r.randrange(4)) * r.choice((1, 1, 8)),
+    )
+    firsts = [0, *(launch.until for launch in launches)]
+    with_faults = (replace(one, faults=_faults(r, history, one, firsts[n])) for n, one in enumerate(launches))
+    return replace(history, launches=tuple(with_faults))
+
+
+def _spread(r: Random, least: float, most: float) -> float:
+    """Draw a number whose orders of magnitude are all equally likely."""
+    return float(f"{math.exp(r.uniform(math.log(least), math.log(most))):.2g}")
+
+
+def _launches(r: Random, script: Script, is_long: bool) -> tuple[Launch, ...]:
+    has_trainer = script == "trainer"
+    count = r.choice((1, 1, 1, 2, 2, 3))
+    way: Way = r.choice(("launcher", "nodes", "alone") if has_trainer else ("launcher", "nodes"))
+    experiments = 2 if way == "alone" and r.random() < 0.4 else 1
+    launches: list[Launch] = []
+    until = 0
+    for number in range(count):
+        changes: list[Change] = ["comment"] if r.random() < 0.3 else []
+        if number and way != "alone" and r.random() < 0.5:
+            changes.append(r.choice(("go_back", "skip", "checkpoints_only" if has_trainer else "go_back")))
+        if number and experiments == 1 and r.random() < 0.3:
+            way = r.choice(("launcher", "nodes"))
+        if not number or (has_trainer and way != "alone" and r.random() < 0.4):
+            replicas = 1 if way == "alone" else r.choice((1, 1, 2, 2, 2, 3))
+            ranks = r.choice((1, 1, 1, 2) if has_trainer or replicas == 3 else (1, 1, 1, 2, 2, 4 // replicas))
+        is_last = number == count - 1
+        if not is_last and r.random() < 0.12:
+            changes.append("typo")
+        until += max(2, r.randint(*((10, 30) if is_long else (4, 12))) // count)
+        launch = Launch(
+            until, way, replicas, ranks, changes=tuple(changes), requeues=is_last or r.random() < 0.5
+        )
+        if way == "nodes":
+            is_elastic = replicas > 1 and r.random() < 0.06
+            hosts = r.choice((1, min(2, ranks)))
+            launch = replace(
+                launch, hosts=hosts, spares=0 if is_elastic else r.randrange(2), elastic=is_elastic
+            )
+        launches.append(replace(launch, experiment=r.randrange(experiments)))
+    return tuple(launches)
+
+
+def _settings(r: Random, launches: Sequence[Launch], step_s: float) -> dict[str, Any]:
+    """Draw limits that are small enough for a short job to reach them, as an old one does."""
+    fewest = min(1 if launch.elastic else launch.replicas for launch in launches)
+    window = r.randint(2, 4)
+    choices: list[tuple[float, dict[str, Any]]] = [
+        (0.7, {"checkpoint_every": r.randint(1, 5)}),
+        (0.25, {"save_minutes": round(r.randint(2, 6) * step_s / 60, 5)}),
+        (0.3, {"checkpoints_kept": r.randint(1, 2)}),
+        (0.3, {"catch_up": {"mode": "zeros"}}),
+        (
+            0.5,
+            {"chain_limit": 2 * window, "catch_up": {"window": window, "mode": r.choice(("tap", "zeros"))}},
+        ),
+        (0.3, {"max_stream_lag": r.randint(1, 4)}),
+        (0.3, {"batch": "constant"}),
+        (0.3, {"min_replicas": r.randint(1, fewest)}),
+        (0.2, {"compare_every": r.randint(1, 4)}),
+        (0.5, {"fan_out": 2}),
+    ]
+    settings = {name: value for share, some in choices if r.random() < share for name, value in some.items()}
+    if "checkpoint_every" in settings and r.random() < 0.2:
+        settings["milestone_every"] = r.randint(3, 7)
+    return settings
+
+
+def kinds_for(script: Script, way: Way) -> dict[str, float]:
+    """Return the kinds of fault that such a launch can meet, with their weights."""
+    weights: dict[str, float] = {**ANY_WAY, **(WITH_TRAINER if script == "trainer" else {})}
+    return {**weights, **(LAUNCHED if way != "alone" else {}), **(ON_NODES if way == "nodes" else {})}
+
+
+def _faults(r: Random, history: History, launch: Launch, first_step: int) -> tuple[Injection, ...]:
+    weights = kinds_for(history.script, launch.way)
+    kinds = r.choices(list(weights), list(weights.values()), k=r.randint(1, 4))
+    faults: list[Injection] = []
+    for index in range(r.choice((1, 2, 2, 3, 3, 4) if len(history.launches) == 1 else (0, 1, 2, 3))):
+        follows = bool(faults) and r.random() < 0.7
+        onset = _onset(r, history, range(first_step, launch.until), follows)
+        kind = kinds[index % len(kinds)]
+        fields = _fields(
+            r, kind, launch, at_leader="point" in onset and POINTS[onset["point"]].where == "leader"
+        )
+        calls = r.choice((0, 0, r.randint(1, 8), r.randint(1, 40)))
+        faults.append(Injection((KINDS | JOB_KINDS)[kind](**onset, **fields), follows, calls))
+    if faults and r.random() < 0.08:
+        faults += [replace(faults[-1], follows=True)] * r.randint(1, 6)
+    return tuple(faults)
+
+
+def _onset(r: Random, history: History, steps: range, follows: bool) -> dict[str, Any]:
+    phases = ("time", "time", "recovery", "recovery") if follows else ("time", "start", "end", "step", "step")
+    phase = r.choice((*phases, "step", "save"))
+    if phase == "time" and follows:
+        return {"at": r.choice((0.0, _spread(r, 0.001, 1 + 2 * history.step_s + history.save_s)))}
+    if phase == "time":
+        return {"at": round(r.uniform(0, 2 + len(steps) * history.step_s + history.save_s), 3)}
+    if phase == "end":
+        return {"point": r.choice(("apply.done", "checkpoint.saved")), "step": steps.stop}
+    point = r.choice(PHASES[phase].split())
+    return {"point": point} if follows or phase == "start" else {"point": point, "step": r.choice(steps)}
+
+
+def _fields(r: Random, kind: str, launch: Launch, at_leader: bool) -> dict[str, Any]:
+    replica = r.randrange(launch.replicas)
+    rank = {"rank": (replica, 0 if at_leader else r.randrange(launch.ranks))}
+    host = {"host": (replica, 0)}
+    node = host if launch.way == "nodes" else rank
+    parties: list[int | str] = ["store", *(other for other in range(launch.replicas) if other != replica)]
+    lasts = {"duration": _spread(r, 0.1, r.choices((25.0, 150.0, LONGEST_OUTAGE_S), (15, 4, 1))[0])}
+    choices: dict[str, list[dict[str, Any]]] = {
+        "crash": [rank, rank, rank, {"replica": replica}, host, {"building": 0}],
+        "pause": [rank | lasts, node | lasts, {"replica": replica} | lasts],
+        "link_flap": [rank | lasts, node | lasts],
+        "partition": [{"groups": ((replica,), tuple(r.sample(parties, r.randint(1, len(parties)))))} | lasts],
+        "message_delay": [{**rank, "seconds": _spread(r, 0.005, 0.3), "duration": 60.0}],
+        "notice": [{"seconds": 30.0}, {"seconds": 30.0}, {"seconds": _spread(r, 0.1, 120)}],
+        "drain": [{"replica": replica, "sigterm": True} | lasts],
+        "disk_slow": [{"seconds": _spread(r, 0.01, LONGEST_OUTAGE_S)} | lasts],
+        "checkpoint_unreadable": [lasts],
+        "checkpoint_damaged": [{"position": 0, "damage": how} for how in ("torn", "truncated", "missing")],
+        "order": [{"replica": replica, "order": word} for word in ("save", "leave", "go_back", "stop")],
+    }
+    if kind in choices:
+        return r.choice(choices[kind])
+    names = (KINDS | JOB_KINDS)[kind].__struct_fields__
+    target: dict[str, Any] = rank if "rank" in names else {"replica": replica} if "replica" in names else {}
+    return target | (lasts if "duration" in names else {})

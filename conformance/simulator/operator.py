@@ -1,0 +1,95 @@
+"""Gives the commands of a job's operator, during a launch and between two, and judges their answers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from faultinject.vocabulary.job import Order
+
+from .cluster import CHECKPOINTS, RUN
+from .history import Change
+from .judge import Judge
+from .system import processes
+from .system.console import console
+from .system.disk import disk
+from .system.kernel import Process, kernel
+
+REFUSED: Final = 2  # exit status
+
+
+class Operator:
+    def __init__(self, judge: Judge) -> None:
+        self._judge = judge
+        self._witness = judge.witness
+        self._cluster = judge.cluster
+
+    def _tell(self, *words: object, accepted: Callable[[], object] = lambda: None) -> Process:
+        console.add("operator", f"[tell {' '.join(map(str, words))}]")
+        process = self._cluster.command("tell", RUN, *words)
+        process.on_exit.append(lambda: process.status or accepted())
+        return process
+
+    def order(self, fault: Order) -> None:
+        """Give a running job a command, without waiting for the answer."""
+        if fault.order == "save":
+            self._save()
+        elif fault.order == "leave":
+            self._tell("leave", "--replica", fault.replica)
+        elif fault.order == "stop":
+            self._judge.excuses.early_end = True
+            self._tell("stop")
+        else:
+            self._go_back()
+
+    def _save(self) -> None:
+        witness = self._witness
+        step, rollbacks = witness.newest.step, len(witness.rollbacks)
+
+        def accepted() -> None:
+            is_saved = any(save.step >= step for save in witness.saves) or not step
+            if not (is_saved or witness.ordered or len(witness.rollbacks) > rollbacks):
+                self._judge.report("status", f"tell save has succeeded at step {step}, but that is not saved")
+
+        self._tell("save", *kernel.random.choice(((), ("--keep",))), accepted=accepted)
+
+    def _go_back(self) -> Process:
+        """Send the job to one of its older checkpoints, or to its initial state."""
+        witness = self._witness
+        steps = [save.step for save in witness.saves if save.counts and save.exists]
+        step = kernel.random.choice([step for step in steps if step < witness.newest.step] or [0])
+        witness.ordered.append(step)
+        process = self._tell("go-back", step)
+        process.on_exit.append(lambda: witness.take_back(step) if process.status == REFUSED else None)
+        return process
+
+    def submit_again(self) -> None:
+        """Repeat the launch of a job that runs. Its patience ends before it could follow the first."""
+        first = self._cluster.main[0]
+        if self._cluster.living("store"):
+            second = self._cluster.command(*self._cluster.launch_command())
+            first.on_exit.append(lambda: self._cluster.kill([second]))
+
+    def forget_damaged(self) -> None:
+        """Follow the advice of a rank that cannot read a damaged checkpoint."""
+        for save in self._judge.damaged:
+            if any(
+                f"forget {save.step}" in line.text for line in console.lines[-20:] if "rank" in line.writer
+            ):
+                self._judge.excuses.lost_steps = True
+                self._tell("forget", save.step)
+
+    def prepare(self, change: Change) -> None:
+        """Make a change while the job does not run, and wait for it."""
+        witness = self._witness
+        if change == "checkpoints_only" and witness.saved_step:
+            for name in sorted(disk.folder(RUN).entries):
+                if f"{RUN}/{name}" != CHECKPOINTS:
+                    disk.put(f"{RUN}/{name}", None)
+        elif change in ("go_back", "skip") and witness.saved_step:
+            state, step = witness.newest, witness.saved_step
+            skip = self._tell("skip", step) if change == "skip" else None
+            if skip is not None and processes.wait_for(skip) and skip.status == 0:
+                witness.skipped.update(state.batches[step - 1])
+            if processes.wait_for(back := self._go_back()) and back.status == 0:
+                self._judge.must_begin_at = witness.ordered[-1]

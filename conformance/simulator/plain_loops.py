@@ -1,0 +1,47 @@
+"""Computes the weights that each script must reach, from nothing but the samples of its steps."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+Weights: TypeAlias = NDArray[np.float32]
+
+ELEMENTS: Final = 8
+MODULUS: Final = 65_521  # float32 adds up to 256 such integers exactly, in any order
+RATE: Final = 0.05
+MOMENTUM: Final = 0.5
+
+
+def sample_gradient(weights: Weights, sample: int) -> Weights:
+    """Return the driver script's gradient, which changes entirely with the sample and with the weights."""
+    return np.asarray((weights.astype(np.int64) + 7) * (sample + 3) % MODULUS, np.float32)
+
+
+def first_shard(position: int) -> Weights:
+    return np.arange(position * ELEMENTS, (position + 1) * ELEMENTS, dtype=np.float32)
+
+
+def shard_after(weights: Weights, samples: Sequence[int]) -> Weights:
+    total = sum(sample_gradient(weights, sample) for sample in samples)
+    return np.asarray((weights + total + len(samples)) % MODULUS, np.float32)
+
+
+def first_model(samples: int, experiment: int) -> Weights:
+    """Return the Trainer script's parameters, one for each sample and a bias, and then their momentum."""
+    return np.concatenate([np.linspace(1, 2, samples + 1) + experiment, np.zeros(samples + 1)], dtype="f")
+
+
+def model_after(state: Weights, samples: Sequence[int]) -> Weights:
+    """Take a step of SGD with momentum. A sample's loss is the softplus of its parameter plus the bias."""
+    if not samples:
+        return state
+    weights, momentum = np.split(state, 2)
+    gradient = np.zeros_like(weights)
+    gradient[list(samples)] = 1 / (1 + np.exp(-weights[list(samples)] - weights[-1])) / len(samples)
+    gradient[-1] = gradient.sum()
+    momentum = MOMENTUM * momentum + gradient
+    return np.concatenate([weights - RATE * momentum, momentum], dtype="f")

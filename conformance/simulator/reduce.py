@@ -1,0 +1,88 @@
+"""Makes a failing history smaller while it keeps failing in the same way, and stores it."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from .history import History, Launch, Outcome, dumps
+
+TRIES: Final = 80
+T = TypeVar("T")
+
+
+def reduced(history: History, run: Callable[[History], Outcome], tries: int = TRIES) -> History:
+    """Return the smallest variant found in ``tries`` runs whose first finding has the same label."""
+    label = [finding.label for finding in run(history).findings[:1]]
+    position = 0  # after a success, the variants that have failed before are tried last
+    failed = 0
+    for _ in range(tries):
+        variants = [variant for variant in _variants(history) if variant != history]
+        if failed >= len(variants):
+            break
+        variant = variants[position % len(variants)]
+        if [finding.label for finding in run(variant).findings[:1]] == label:
+            history, failed = variant, 0
+        else:
+            position, failed = position + 1, failed + 1
+    return history
+
+
+def story(outcome: Outcome) -> str:
+    """Return the log of a simulation, and then its verdict."""
+    caveats = [f"fthsdp check did not judge it, because {outcome.unexamined}"] if outcome.unexamined else []
+    verdict = map(str, outcome.findings) if outcome.findings else [*caveats, "no finding"]
+    return "\n".join([*outcome.log, "", f"trace {outcome.trace}", *verdict, ""])
+
+
+def write_failure(folder: Path, drawn: History, small: History, outcome: Outcome) -> str:
+    """Store a history as it was ``drawn`` and reduced, and return the command that replays it."""
+    folder.mkdir(parents=True, exist_ok=True)
+    for name, text in (
+        ("drawn.json", dumps(drawn)),
+        ("case.json", dumps(small)),
+        ("story.txt", story(outcome)),
+    ):
+        (folder / name).write_text(text, encoding="utf-8")
+    return f"fthsdp fuzz --replay {shlex.quote(str(folder / 'case.json'))}"
+
+
+def _without_each(items: tuple[T, ...]) -> Iterator[tuple[T, ...]]:
+    return (items[:index] + items[index + 1 :] for index in reversed(range(len(items))))
+
+
+def _variants(history: History) -> Iterator[History]:
+    launches = history.launches
+    for fewer in filter(None, _without_each(launches)):
+        yield replace(history, launches=fewer)
+    for index, launch in enumerate(launches):
+        for simpler in _simpler(launch):
+            yield replace(history, launches=(*launches[:index], simpler, *launches[index + 1 :]))
+    # Some settings are refused without others.
+    for group in (
+        ("chain_limit", "catch_up"),
+        ("checkpoint_every", "milestone_every"),
+        *zip(history.settings),
+    ):
+        if group not in (("catch_up",), ("checkpoint_every",)):
+            yield replace(history, settings={k: v for k, v in history.settings.items() if k not in group})
+    yield replace(history, save_s=0.0)
+    targets = [injection.fault.target() for launch in launches for injection in launch.faults]
+    if not any(target.name == "rank" and target.value[1] for target in targets):
+        yield replace(history, launches=tuple(replace(launch, ranks=1, hosts=1) for launch in launches))
+    if not any(target.replica or target.name == "groups" for target in targets):
+        alone = tuple(replace(launch, replicas=1, elastic=False) for launch in launches)
+        yield replace(history, launches=alone) if "min_replicas" not in history.settings else history
+
+
+def _simpler(launch: Launch) -> Iterator[Launch]:
+    for faults in _without_each(launch.faults):
+        yield replace(launch, faults=faults)
+    for changes in _without_each(launch.changes):
+        yield replace(launch, changes=changes)
+    yield replace(launch, spares=0, elastic=False)
+    yield replace(launch, faults=tuple(replace(injection, calls=0) for injection in launch.faults))

@@ -1,0 +1,28 @@
+"""The few files of /proc that a virtual process sees. All others, and those of /sys, are missing."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+from typing import Final
+
+from .kernel import failure, kernel
+
+ROOTS: Final = ("/proc/", "/sys/")
+
+
+def listing() -> list[str]:
+    host = kernel.process.host
+    return [str(pid) for pid, one in kernel.processes.items() if one.host is host and one.status is None]
+
+
+def read(path: str) -> bytes:
+    """Return the content of the file ``path``. Raises FileNotFoundError."""
+    if path == "/proc/sys/kernel/random/boot_id":
+        return b"simulated"  # all hosts have one clock
+    if (found := re.fullmatch(r"/proc/(\d+)/stat", path)) and int(found[1]) in kernel.processes:
+        process = kernel.processes[int(found[1])]
+        ticks = int(process.cpu_s * os.sysconf("SC_CLK_TCK"))
+        return f"{process.pid} (python) S {'0 ' * 10}{ticks}{' 0' * 38}".encode()
+    raise failure(errno.ENOENT, path)

@@ -1,0 +1,169 @@
+"""Gives each virtual process its own state of torch, and stands in for gloo, whose sockets are native."""
+
+from __future__ import annotations
+
+import os
+import pickle
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import numpy as np
+import torch
+import torch._dynamo  # optimizers import it at their first use
+import torch.distributed as dist
+import torch.distributed.checkpoint
+from torch.distributed import c10d_logger, distributed_c10d
+from torch.nn.utils import clip_grad
+
+from .kernel import Process, Task, kernel
+from .memory import memory
+from .network import network
+
+PEER_IS_GONE: Final = "gloo: connection closed by peer (injected)"
+TIMEOUT_S: Final = 1800.0  # gloo's default
+LOOK_S: Final = 1.0  # at the network, while a partition holds a collective up
+REDUCTIONS: Final = ((dist.ReduceOp.SUM, np.sum), (dist.ReduceOp.MAX, np.max), (dist.ReduceOp.MIN, np.min))
+
+
+class _TorchState:
+    """Exchanges the gradient mode, which each thread has, and the generator, which each process has."""
+
+    def __init__(self) -> None:
+        self._generators: dict[Process, torch.Tensor] = {}
+        self._owner: Process | None = None
+        self._without_gradients: set[Task] = set()
+
+    def load(self, task: Task) -> None:
+        if not torch.is_grad_enabled():
+            self._without_gradients.add(kernel.task)
+            torch.set_grad_enabled(True)
+        if task in self._without_gradients:
+            self._without_gradients.remove(task)
+            torch.set_grad_enabled(False)
+        process = task.process
+        if process is not self._owner and task is process.main and b"RANK" in process.environment:
+            if self._owner is not None:
+                self._generators[self._owner] = torch.get_rng_state()
+            if process in self._generators:
+                torch.set_rng_state(self._generators[process])
+            self._owner = process
+
+
+@dataclass
+class _World:
+    """The ranks that have met at one address, and the values that they have given to each collective."""
+
+    members: dict[int, Process] = field(default_factory=dict)
+    calls: Counter[tuple[int, object]] = field(default_factory=Counter)  # by rank and group
+    values: dict[tuple[object, int], dict[int, bytes]] = field(default_factory=dict)
+    waiters: list[Task] = field(default_factory=list)
+
+    def wake(self) -> None:
+        for task in self.waiters:
+            task.wake()
+
+
+_worlds: Final[dict[tuple[str, ...], _World]] = {}
+
+
+def _rank(group: object = None) -> int:
+    return int(os.environ.get("RANK", "0"))
+
+
+def _size(group: object = None) -> int:
+    return int(os.environ.get("WORLD_SIZE", "1"))
+
+
+def _world() -> _World:
+    meeting = tuple(os.environ.get(name, "") for name in ("MASTER_ADDR", "MASTER_PORT", "FTHSDP_LIFE"))
+    world = _worlds.get(meeting) or _worlds.setdefault(meeting, _World())
+    if _rank() not in world.members:
+        world.members[_rank()] = kernel.process
+        kernel.process.on_exit.append(world.wake)
+    return world
+
+
+def _gathered(own: object, group: object) -> list[Any]:
+    """Return the value of every rank. Raises RuntimeError if one has ended, or after the timeout."""
+    world, rank, size, host = _world(), _rank(), _size(), kernel.process.host
+    world.calls[rank, group] += 1
+    values = world.values.setdefault((group, world.calls[rank, group]), {})
+    values[rank] = pickle.dumps(own)
+    world.wake()
+
+    def reachable() -> list[Process]:
+        return [member for member in world.members.values() if network.connects(host, member.host)]
+
+    deadline_s = kernel.now + TIMEOUT_S
+    while not len(values) == len(reachable()) == size:
+        if kernel.now > deadline_s or any(member.status is not None for member in reachable()):
+            raise RuntimeError(PEER_IS_GONE)
+        world.waiters.append(task := kernel.task)
+        kernel.block(kernel.now + LOOK_S)
+        world.waiters.remove(task)
+    return [pickle.loads(values[each]) for each in range(size)]
+
+
+def _new_group(*ranks: object, **options: object) -> str:
+    world = _world()
+    world.calls[_rank(), "new"] += 1
+    return f"group {world.calls[_rank(), 'new']}"
+
+
+def _all_reduce(tensor: torch.Tensor, op: object = dist.ReduceOp.SUM, group: object = None) -> None:
+    array = tensor.detach().numpy()
+    reduce: Any = next(reduce for known, reduce in REDUCTIONS if op == known)
+    array[...] = reduce(_gathered(array, group), axis=0)
+
+
+def _broadcast(tensor: torch.Tensor, src: int = 0, group: object = None, group_src: int = 0) -> None:
+    array = tensor.detach().numpy()
+    array[...] = _gathered(array, group)[src or group_src]
+
+
+def _all_gather_object(object_list: list[Any], obj: object, group: object = None) -> None:
+    object_list[:] = _gathered(obj, group)
+
+
+def _gather_object(obj: object, object_gather_list: list[Any] | None, dst: int, group: object) -> None:
+    _all_gather_object(object_gather_list or [], obj, group)
+
+
+def _broadcast_objects(object_list: list[Any], src: int = 0, group: object = None) -> None:
+    object_list[:] = _gathered(object_list, group)[src]
+
+
+def _scatter_objects(
+    scatter_object_output_list: list[Any], scatter_object_input_list: object, src: int, group: object
+) -> None:
+    scatter_object_output_list[0] = _gathered(scatter_object_input_list, group)[src][_rank()]
+
+
+def install() -> None:
+    """Replace the collectives. A process with a WORLD_SIZE above 1 has its process group from the start."""
+    vars(dist).update(
+        is_initialized=lambda: _size() > 1,
+        get_rank=_rank,
+        get_world_size=_size,
+        get_global_rank=lambda group, rank: rank,
+        new_group=_new_group,
+        barrier=lambda group=None: _gathered(None, group),
+        all_reduce=_all_reduce,
+        broadcast=_broadcast,
+        all_gather_object=_all_gather_object,
+        gather_object=_gather_object,
+        broadcast_object_list=_broadcast_objects,
+        scatter_object_list=_scatter_objects,
+    )
+    vars(distributed_c10d).update(_get_object_coll_device=lambda group=None: "cpu")
+    vars(c10d_logger).update(_get_msg_dict=lambda *arguments, **named: {})
+    # The Trainer's guards replace these while the loop's body runs.
+    memory.add(
+        (torch.autograd, "backward"),
+        (clip_grad, "_clip_grads_with_norm_"),
+        (torch.nn.utils, "clip_grads_with_norm_"),
+    )
+    torch.manual_seed(0)
+    np.random.seed(0)
+    kernel.on_switch.append(_TorchState().load)

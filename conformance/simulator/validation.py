@@ -1,0 +1,57 @@
+"""Reads a history that a person may have edited, and refuses what the simulator would misjudge."""
+
+from __future__ import annotations
+
+import codecs
+
+import msgspec
+
+from faultinject import JobShape, ScheduleError, kind_of
+from faultinject.check import check_fault
+from ftruntime.formats import refusal_of_json
+from ftruntime.protocol.config import load
+from ftruntime.protocol.errors import ConfigError
+
+from .draw import kinds_for
+from .history import FORMAT, History, Launch
+
+
+def loads(content: bytes) -> History:
+    """Return the history in the JSON ``content``. Raises ConfigError."""
+    content = content.removeprefix(codecs.BOM_UTF8)
+    if why := refusal_of_json(content, FORMAT):
+        raise ConfigError(why)
+    try:
+        history = msgspec.json.decode(content, type=History)
+        for number, launch in enumerate(history.launches):
+            _check_launch(history, launch, f"launches[{number}]")
+    except (msgspec.DecodeError, UnicodeDecodeError, ScheduleError) as error:
+        raise ConfigError(str(error)) from None
+    if "timeouts" in history.settings:
+        raise ConfigError(
+            "settings has timeouts, but a history is judged by the default ones: leave them out"
+        )
+    return history
+
+
+def _check_launch(history: History, launch: Launch, name: str) -> None:
+    first = history.launches[0]
+    load({**history.settings, "replicas": launch.replicas, "ranks_per_replica": launch.ranks})
+    if launch.ranks % launch.hosts:
+        raise ConfigError(f"{name} has {launch.ranks} ranks on {launch.hosts} hosts: make that a divisor")
+    if launch.way == "alone" and launch.replicas > 1:
+        raise ConfigError(f"{name} has {launch.replicas} replicas without a launcher: write 1")
+    if history.script == "driver":
+        if launch.way == "alone" or (launch.replicas, launch.ranks) != (first.replicas, first.ranks):
+            raise ConfigError(f'{name} has no launcher, or another size: that needs "script": "trainer"')
+    kinds = kinds_for(history.script, launch.way)
+    shape = JobShape(replicas=launch.replicas, ranks_per_replica=launch.ranks)
+    for index, injection in enumerate(launch.faults):
+        fault, where = injection.fault, f"{name}.faults[{index}]"
+        check_fault(fault, where, shape)  # type: ignore[arg-type]
+        if kind_of(fault) not in kinds:
+            raise ConfigError(
+                f"{where}: {kind_of(fault)} is not simulated here; write one of {', '.join(kinds)}"
+            )
+        if fault.phase:
+            raise ConfigError(f"{where} begins in a phase: give it a point or a time instead")

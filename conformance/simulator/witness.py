@@ -1,0 +1,183 @@
+"""Follows one job by what its scripts hold and what its disk shows, and not by the runtime's journals."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+
+from . import plain_loops
+from .cluster import Rank
+from .excuses import Excuses
+from .history import History
+from .plain_loops import Weights
+from .system.console import console
+from .system.disk import Folder, disk
+from .system.kernel import kernel
+
+STREAM_SAMPLES: Final = 100_000  # the driver script numbers a sample by its stream and its place there
+TOLERANCE: Final = 1e-4
+LAST_SAVE_S: Final = 22.0  # FTHSDP_NOTICE_SECONDS, less the time for messages
+CHECKPOINT: Final = re.compile(r"(.*/step-(\d+)-[\w-]+)(/rank-\d+\.shard)?")
+
+Report = Callable[[str, str], object]  # takes the label and the detail of a finding
+
+
+@dataclass(eq=False)
+class State:
+    """Weights that a script has held, with the plain loop's, and the samples of each step before."""
+
+    expected: Weights
+    batches: tuple[tuple[int, ...], ...] = ()
+
+    @property
+    def step(self) -> int:
+        return len(self.batches)
+
+    @property
+    def samples(self) -> set[int]:
+        return {sample for batch in self.batches for sample in batch}
+
+
+@dataclass(eq=False)
+class Save:
+    """A checkpoint that was written whole. It ``counts`` until a rollback or a fault takes it away."""
+
+    path: str
+    step: int
+    ranks: int
+    whole_s: float
+    counts: bool = True
+
+    @property
+    def exists(self) -> bool:
+        return sum(path.endswith((".shard", ".distcp")) for path, _ in disk.walk(self.path)) >= self.ranks
+
+
+class Witness:
+    """Judges the states and the rollbacks of one experiment.
+
+    newest:      the newest state since the last rollback, which the job reached at ``progress_s``
+    ordered:     the steps to which an operator has sent the job back
+    skipped:     the samples that an operator has told it to skip
+    """
+
+    def __init__(self, history: History, experiment: int, excuses: Excuses, report: Report) -> None:
+        self._history = history
+        self._excuses = excuses
+        self._report = report
+        self._after: Callable[[Weights, Sequence[int]], Weights]
+        if history.script == "driver":
+            self._after = plain_loops.shard_after
+            self._states = {(0, w.tobytes()): State(w) for w in map(plain_loops.first_shard, range(4))}
+        else:
+            self._after = plain_loops.model_after
+            first = plain_loops.first_model(history.samples, experiment)
+            self._states = {(0, first[: len(first) // 2].tobytes()): State(first)}
+        self.newest = next(iter(self._states.values()))
+        self.progress_s = kernel.now
+        self.saves: list[Save] = []
+        self.ordered: list[int] = []
+        self.skipped: set[int] = set()
+        self.rollbacks: list[tuple[float, int]] = []  # when, and to which step
+        self._ranks: list[Rank] = []
+
+    @property
+    def saved_step(self) -> int:
+        return max((save.step for save in self.saves if save.counts), default=0)
+
+    def started(self, rank: Rank) -> None:
+        rank.step = self.newest.step
+        self._ranks.append(rank)
+
+    def take_back(self, step: int) -> None:
+        """Note that one order to go back to ``step`` is refused or carried out."""
+        if step in self.ordered:
+            self.ordered.remove(step)
+
+    def holds(self, rank: Rank, step: int, weights: Weights) -> State | None:
+        """Judge the weights with which a script begins ``step``, or leaves its loop."""
+        if (state := self._states.get((step, weights.tobytes()))) is None:
+            self._report("weights", f"{rank.process.name} has weights that this job never had at step {step}")
+            return None
+        if step < rank.step:
+            self._rolled_back(rank, state)
+        rank.step, rank.step_at_s, rank.has_trained = step, kernel.now, True
+        return state
+
+    def updated(self, rank: Rank, step: int, before: Weights, samples: Sequence[int], after: Weights) -> None:
+        """Compare an update with that of the plain loop, and count its samples."""
+        if (base := self._states.get((step - 1, before.tobytes()))) is None:
+            self._report("weights", f"{rank.process.name} updates weights that this job never had")
+            return
+        if (state := self._states.get((step, after.tobytes()))) is None:
+            state = State(self._after(base.expected, samples), (*base.batches, tuple(samples)))
+            self._states[step, after.tobytes()] = state
+            if not np.abs(after - state.expected[: len(after)]).max() < TOLERANCE:
+                self._report("weights", f"step {state.step} of {rank.process.name} is not the plain loop's")
+            if len(state.samples) != len(base.samples) + len(samples):
+                self._report(
+                    "samples", f"step {state.step} trains {sorted(samples)}, some for the second time"
+                )
+        if skipped := self.skipped.intersection(samples):
+            self._report("samples", f"step {state.step} trains {sorted(skipped)}, which were skipped")
+        if state.step > self.newest.step:
+            console.add(rank.process.name, f"[reaches step {state.step}]")
+            self.newest = state
+        self.progress_s = kernel.now
+
+    def missing_samples(self, state: State, is_end_of_data: bool) -> list[int]:
+        """Return the samples that ``state`` has passed and not trained, although nobody skipped them."""
+        passed = state.samples | self.skipped
+        if self._history.script == "driver":
+            return sorted({sample - 1 for sample in state.samples if sample % STREAM_SAMPLES} - passed)
+        return sorted(set(range(self._history.samples)) - passed) if is_end_of_data else []
+
+    def renamed(self, path: str, ranks: int) -> None:
+        """Note a checkpoint if the new name ``path`` makes it whole."""
+        if (found := CHECKPOINT.fullmatch(path)) is None:
+            return
+        save = Save(found[1], int(found[2]), ranks if found[3] else 1, kernel.now)
+        folder = disk.find(save.path)
+        if isinstance(folder, Folder) and save.exists:
+            console.add(kernel.process.name, f"[has written {save.path}]")
+            writer = next(rank for rank in self._ranks if rank.process is kernel.process)
+            begun_s = (
+                min(folder.created_s, writer.step_at_s) - self._history.save_s
+            )  # it may have been queued
+            save.counts = not any(at_s > begun_s and step < save.step for at_s, step in self.rollbacks)
+            self.saves.append(save)
+
+    def _rolled_back(self, rank: Rank, state: State) -> None:
+        went = f"{rank.process.name} continues from step {state.step}"
+        console.add(rank.process.name, f"[continues from step {state.step}, after {rank.step}]")
+        cut_off = [save for save in self.saves if save.counts and save.step > state.step]
+        if not any(step <= state.step for step in self.ordered):
+            # A save that has ended since this rank was last heard may have come after the decision.
+            if lost := [save for save in cut_off if save.whole_s < rank.step_at_s and not _is_given_up(save)]:
+                self._report("lost save", f"{went}, although {lost[-1].path} was written whole")
+            elif not (cut_off or self._may_lose_steps()):
+                self._report("lost steps", f"{went}, although a replica could keep or save step {rank.step}")
+        self.take_back(state.step)
+        for save in cut_off:
+            save.counts = False
+        for other in self._ranks:
+            other.step = min(other.step, state.step)
+        self.newest = state
+        self.rollbacks.append((kernel.now, state.step))
+
+    def _may_lose_steps(self) -> bool:
+        excuses, history = self._excuses, self._history
+        # The step and a save may have just begun when the last save is asked for.
+        needed_s = excuses.storage_away_s + 2 * history.save_s + history.step_s
+        return excuses.lost_steps or (excuses.must_save and needed_s > LAST_SAVE_S)
+
+
+def _is_given_up(save: Save) -> bool:
+    """Return whether ``save`` was made after an error, and a warning has said that the job fails from it."""
+    name = save.path.rpartition("/")[2]
+    said = (line.text for line in console.lines if name in line.text)
+    return name.endswith("-candidate") and any("again" in text for text in said)
