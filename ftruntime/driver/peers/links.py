@@ -30,6 +30,7 @@ class RangeOffer(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 BULK_TURN: Final = 1 << 20  # bytes: a chunk of the ring waits for no more than these, out or in
+LAST_MESSAGE_S: Final = 10.0
 BULK = frozenset({m.Tap, m.TapEnd, m.RangeData, m.NotHere})
 decode_messages = decoder(
     m.Begin,
@@ -108,7 +109,7 @@ class Links:
         self.lives = KnownLives()
         self.card = b""
         self._callbacks = {
-            "ring": LinkCallbacks(lost, reconnected, settled, self.lives),
+            "ring": LinkCallbacks(self._unreachable, reconnected, settled, self.lives),
             "bulk": LinkCallbacks(lost, _ignore_reconnection, settled, self.lives),
         }
         self._endpoints: dict[Address, RankEndpoint] = {}
@@ -190,6 +191,15 @@ class Links:
             if address in self._endpoints:
                 self._aim(link, self._endpoints[address])
         return link
+
+    def _unreachable(self, peer: Address, incarnation: Incarnation, reason: str) -> None:
+        """Report the loss of an outgoing connection. If a rank of this replica has ended, its last message
+        may still be on its way, and may say that the job is over. ``_left`` reports the loss after that."""
+        senders = ((who.replica, who.position) for _, who in self._incoming.values())
+        if peer[0] == self._who().replica and peer in senders:
+            self._loop.after(LAST_MESSAGE_S, lambda: self._lost(peer, incarnation, reason))
+        else:
+            self._lost(peer, incarnation, reason)
 
     def _aim(self, link: Link, endpoint: RankEndpoint) -> None:
         if not link.mate or endpoint.life == self._who().life:
