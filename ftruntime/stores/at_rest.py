@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from ftruntime.log.clock_names import record_clock
 from ftruntime.observe import Report
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.store import Cas, View
@@ -88,7 +89,8 @@ def change_head(folder: Path, change: Callable[[Head | None], Head]) -> Head:
         head = store.register.head
         changed = change(head)
         assert head is not None, "``change`` refuses an empty store"
-        store.execute(Cas(*head.order, changed), 0.0)
+        record_clock(folder / LOG, "store")
+        store.execute(Cas(*head.order, changed), time.monotonic())
         store.commit()
     return changed
 
