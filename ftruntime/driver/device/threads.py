@@ -31,7 +31,10 @@ class BackgroundThread:
         self._executor = InlineExecutor() if inline else thread_pool(1, name)
 
     def __call__(self, task: Callable[[], Any]) -> Future[Any]:
-        future = self._executor.submit(task)
+        try:
+            future = self._executor.submit(task)
+        except RuntimeError:  # the script has ended, and an error here would replace its exit status
+            future = InlineExecutor().submit(task)
         future.add_done_callback(self._report_error)
         return future
 
