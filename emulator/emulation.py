@@ -170,6 +170,11 @@ class Emulation:
         return self.the_hub.step_reached
 
     @property
+    def given_up(self) -> str:
+        """Why the launcher has given the job up, or ""."""
+        return self.the_hub.launcher.given_up
+
+    @property
     def rounds(self) -> int:
         """The number of the last round that was opened."""
         return self.the_hub.rounds

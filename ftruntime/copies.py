@@ -83,7 +83,7 @@ class FirstStep:
             return
         found = f"the script steps {type(optimizer).__name__} without having joined the job"
         stock_loops = [module for module in callers() if module in STOCK_LOOPS]
-        joiners = set() if stock_loops else _joiners_in_script()
+        joiners = set() if stock_loops else joiners_in_script()
         if not joiners:
             remedy = next(REMEDIES[module] for module in (*stock_loops, *REMEDIES) if module in sys.modules)
             if not stock_loops and WRAPPERS.intersection(callers()):
@@ -115,7 +115,7 @@ def callers() -> Iterator[str]:
         yield frame.f_globals.get("__name__", "")
 
 
-def _joiners_in_script() -> set[str]:
+def joiners_in_script() -> set[str]:
     """Return the names in ``JOINERS``, such as ``Trainer``, that suggest that the script will join the job.
 
     In the main module, a name counts only if it is used. In the script's other modules, an import is enough.

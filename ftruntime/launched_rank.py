@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import json
+import os
 import time
 from pathlib import Path
 from typing import Final
 
 from .after_import import when_imported
 from .copies import refuse_copies
-from .step_count import step_counter
+from .resume_check import ResumeCheck
+from .step_count import EARLIER, Earlier, step_counter
 
 GLOO_THREAD: Final = "(pt_gloo_runloop)"
 GLOO_LOOKS: Final = 500
@@ -23,6 +26,9 @@ GLOO_LOOK_S: Final = 0.004
 def prepare_rank() -> None:
     refuse_copies()
     atexit.register(_let_gloo_finish)  # the first to be registered runs last
+    step_counter.open()
+    if earlier := os.environ.pop(EARLIER, ""):
+        ResumeCheck(Earlier(*json.loads(earlier)), step_counter).start()
     when_imported("torch", _watch_start)
 
 

@@ -12,37 +12,69 @@ import functools
 import os
 import struct
 import sys
+import threading
 import time
 import weakref
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from .copies import callers, watch_until_joined
 
 VARIABLE: Final = "FTHSDP_STEP_COUNT"
-SLOT: Final = struct.Struct("qq?")
-SAVE_BYTES_PER_S: Final = 100_000  # a rank that writes more is saving; one that writes less may only log
+EARLIER: Final = "FTHSDP_EARLIER_WORK"
+SLOT: Final = struct.Struct("qqqdd???")
+CLOCK_REALTIME_COARSE: Final = 5
 STATE_MAKER: Final = "torch.distributed.checkpoint.state_dict"  # steps on zeros before it loads a state
 
 
 class StepCount(NamedTuple):
     """Says how far a script without a Trainer has come since its start.
 
-    step:     the number of its last optimizer step, or 0 before the first
-    signs:    grows with each step, while the script saves, and during forward and backward passes. These also
-              count before the first step, since a script may update its weights without torch.optim
-    resumed:  the optimizer was restored with its own count, so ``step`` includes those of earlier starts
+    step:         the number of its last optimizer step, or 0 before the first
+    signs:        grows with each step, and during forward and backward passes. These also count before the
+                  first step, since a script may update its weights without torch.optim
+    began:        the optimizer's own count before its first step, which ``step`` includes
+    began_at:     the Unix time of that step
+    loaded_at:    when the checkpoint with its weights was written, if its optimizer has no count
+    has_saved:    it has taken the optimizer's state since its first step
+    starts_over:  it was stopped because it did not resume (``resume_check.py``)
+    has_trainer:  it has made a Trainer after all
     """
 
     step: int = 0
     signs: int = 0
-    resumed: bool = False
+    began: int = 0
+    began_at: float = 0.0
+    loaded_at: float = 0.0
+    has_saved: bool = False
+    starts_over: bool = False
+    has_trainer: bool = False
+
+
+class Earlier(NamedTuple):
+    """Tells a restarted script what it has done earlier in this launch.
+
+    since:        the Unix time of its first step if it ``has_stepped``, or else that of the launch
+    must_resume:  it is stopped unless it continues that work
+    """
+
+    since: float
+    has_stepped: bool
+    began: int
+    has_saved: bool
+    must_resume: bool
 
 
 def merged(counts: Iterable[StepCount]) -> StepCount:
-    steps, signs, resumed = zip(StepCount(), *counts, strict=True)
-    return StepCount(max(steps), sum(signs), any(resumed))
+    ranks = [StepCount(), *counts]
+    highest = StepCount._make(map(max, zip(*ranks, strict=True)))
+    began_at = min((rank.began_at for rank in ranks if rank.began_at), default=0.0)
+    return highest._replace(signs=sum(rank.signs for rank in ranks), began_at=began_at)
+
+
+def file_time() -> float:
+    """Return the Unix time by the clock that stamps files, which lags ``time.time`` by milliseconds."""
+    return time.clock_gettime(CLOCK_REALTIME_COARSE)
 
 
 @functools.cache
@@ -69,12 +101,17 @@ class StepCounter:
         self._steps = weakref.WeakKeyDictionary[Any, int]()  # of each optimizer
         self._is_counting = False
         self._has_compiled_step = False
-        self._written = 0, 0.0  # bytes, and when
+        self._slot: tuple[int, int] | None = None  # a descriptor and an offset
+        self._lock = threading.RLock()
 
-    def start(self) -> None:
+    def open(self) -> None:
         path, _, position = os.environ.get(VARIABLE, "").partition(":")
         with contextlib.suppress(OSError):  # there is none in a job of several replicas
-            self._file, self._offset = os.open(path, os.O_WRONLY), int(position) * SLOT.size
+            self._slot = os.open(path, os.O_WRONLY), int(position) * SLOT.size
+
+    def start(self) -> None:
+        """Begin to count. Call it after ``open``, once torch is imported."""
+        if self._slot is not None:
             self._is_compiling = sys.modules["torch"].compiler.is_compiling
             self._hook = sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(self._stepped)
             watch_until_joined(self)
@@ -84,46 +121,46 @@ class StepCounter:
         self._hook.remove()
         self._is_counting = False
         self._has_compiled_step = False
-        self._write(StepCount())
+        self.note(step=0, signs=0, has_trainer=True)
 
     def look(self, evaluates: bool) -> None:
         """Note the signs of life between two steps. Another thread calls this about once a second."""
-        step, signs, _ = self.count
         if self._has_compiled_step:
             self._has_compiled_step = False
-            self._write(StepCount(step + 1, signs + 1))
-        elif self._is_counting and ((step and self._saves()) or evaluates):
-            self._write(self.count._replace(signs=signs + 1))
+            self.note(step=max(self.count.step, self.count.began) + 1, signs=self.count.signs + 1)
+        elif self._is_counting and evaluates:
+            self.note(signs=self.count.signs + 1)
 
     def _stepped(self, optimizer: Any, args: object, kwargs: object) -> None:
         if self._is_compiling():  # a counter in traced code would be compiled anew at each step
             self._has_compiled_step = True
             return
-        resumed = self.count.resumed
         if optimizer not in self._steps:
             if STATE_MAKER in callers():
                 return
-            self._steps[optimizer] = max(0, _own_count(optimizer) - 1)
-            resumed |= self._steps[optimizer] > 0
+            self._steps[optimizer] = max(0, (own_count(optimizer) or 0) - 1)
+            with contextlib.suppress(AttributeError):  # a wrapper need not call Optimizer.__init__
+                optimizer.register_state_dict_pre_hook(lambda _: self.note(has_saved=True))
+            if not self.count.began_at:
+                self.note(began=self._steps[optimizer], began_at=file_time())
         self._steps[optimizer] += 1
-        self._write(StepCount(self._steps[optimizer], self.count.signs + 1, resumed))
+        self.note(step=self._steps[optimizer], signs=self.count.signs + 1)
 
-    def _saves(self) -> bool:
-        before, then = self._written
-        with contextlib.suppress(OSError, IndexError):
-            self._written = int(Path("/proc/self/io").read_text().split()[3]), time.monotonic()
-        return self._written[0] - before > SAVE_BYTES_PER_S * (self._written[1] - then)
-
-    def _write(self, count: StepCount) -> None:
-        self.count = count
-        os.pwrite(self._file, SLOT.pack(*count), self._offset)
+    def note(self, **fields: Any) -> None:
+        """Change ``fields`` of the count, and show it to the launcher."""
+        with self._lock:
+            self.count = self.count._replace(**fields)
+        if self._slot is not None:
+            os.pwrite(self._slot[0], SLOT.pack(*self.count), self._slot[1])
 
 
-def _own_count(optimizer: Any) -> int:
-    """Return the number of steps that the optimizer's state records, as Adam's does, or else 0."""
+def own_count(optimizer: Any) -> int | None:
+    """Return the number of steps that the optimizer records, as Adam does, or None if it records none."""
     with contextlib.suppress(Exception):  # the state is the script's, and may hold anything
         return int(next(iter(optimizer.state.values()))["step"])
-    return 0
+    with contextlib.suppress(Exception):  # the fused optimizers of Apex and Transformer Engine
+        return int(optimizer.param_groups[0]["step"])
+    return None
 
 
 step_counter: Final = StepCounter()

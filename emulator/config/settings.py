@@ -96,6 +96,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     clock:              "virtual", or "wall": workers are hosts that can be killed, each with whole replicas
     speed:              virtual seconds per second of wall-clock time
     revision:           the version of the protocol's rules; a run stored by an earlier release keeps its own
+    restart_rules:      2: the launcher gives up a job that gets no further; 1: it never does
     overrides:          any other key of JobConfig, nested as there; they win over the fields above
     """
 
@@ -156,6 +157,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     clock: Literal["virtual", "wall"] = "virtual"
     speed: float = 1.0
     revision: Literal[1, 2, 3] = JOB.revision
+    restart_rules: Literal[1, 2] = 2
     overrides: dict[str, Any] = {}
 
     def __post_init__(self) -> None:

@@ -21,7 +21,9 @@ from ftruntime.protocol.errors import ConfigError
 
 from .settings import RunSettings, merge
 
-SCHEMA = 3  # before 3, the ring followed the replicas' numbers, and every replica read a checkpoint
+# Before 3, the ring followed the replicas' numbers, and every replica read a checkpoint. Before 4, no job was
+# given up.
+SCHEMA = 4
 SCHEMA_KEY = "run_schema"  # in the file that a run directory keeps
 MOST_BYTES = 1 << 20
 TABLES: dict[str, type[msgspec.Struct]] = {"ftar": Ftar, "catch_up": CatchUp, "timeouts": Timeouts}
@@ -118,6 +120,8 @@ def _sorted_out(raw: dict[str, Any]) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     if schema < 3:
         fields = {"revision": 1 if schema == FIRST else 2, "ring_by_place": False}
+    if schema < 4:
+        fields["restart_rules"] = 1
     overrides: dict[str, Any] = {}
     nested = _table("overrides", raw.pop("overrides", {}))
     for key, value in [*nested.items(), *raw.items()]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from faultinject import vocabulary as v
+from faultinject.spares import BREAK_HOSTS
 
 from ..job.process import Process
 from ..job.process_faults import wrong_clock
@@ -12,6 +13,9 @@ from .injector import Effects, Injector
 
 
 def crash(i: Injector, fault: v.Crash, now: float) -> None:
+    if i.runs_hub and (fault.host is not None or fault.cause in BREAK_HOSTS):
+        for replica in sorted(fault.target().replicas(i.job.shape)):
+            i.hub.launcher.preempt(replica)
     for process in i.targets(fault):
         i.job.hosts.crashed(process, fault.cause or "crash", now)
 

@@ -95,6 +95,7 @@ class Hub:
         self.rounds = entry[4]
         if head is not None:
             self.step_reached = head.end.step
+            self.launcher.see(head, entry[1])
         self._look_at_checkpoints(entry[1])
         if closed is not None and closed["outcome"] == "committed" and head is not None:
             self.steps_committed += 1
@@ -210,8 +211,12 @@ class Hub:
         """Record that no replica runs or will run again. This ends the run if replicas are configured to stop
         by themselves at the last step (``agreed_end``)."""
         if self.settings.agreed_end:
-            self.over = min(self.over, now + 2 * COMMAND_S)
-            self.kernel.end_by(self.over)
+            self.give_up(now)
+
+    def give_up(self, now: float) -> None:
+        """End the run, whichever step it has reached."""
+        self.over = min(self.over, now + 2 * COMMAND_S)
+        self.kernel.end_by(self.over)
 
     def life_ended(self, life: Life, now: float) -> None:
         """End the faults that last only as long as the replica incarnation ``life``."""

@@ -1,7 +1,8 @@
 """Emulated launchers, one per replica. They start processes and detect deaths. After a death they end the
 rest of the replica, expire its lease, and restart it after a modelled delay.
 
-Whether and when a replica is restarted is decided by the real launcher's ``Supervisor``.
+Whether and when a replica is restarted, and whether the job is given up, is decided by the real launcher's
+``Supervisor``. With ``restart_rules`` 1 it hears only of starts and ends, as in the runs of earlier releases.
 """
 
 from __future__ import annotations
@@ -10,11 +11,12 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 import faultinject
-from ftruntime.launch.rules.supervisor import Backoff, Ended, LifeEnd, ProcessState, Supervisor
+from ftruntime.launch.rules.life_end import Cause, Ended, LifeEnd
+from ftruntime.launch.rules.supervisor import Backoff, Limits, ProcessState, Supervisor
 from ftruntime.log.eventlog import Entry
 from ftruntime.protocol import store as s
 from ftruntime.protocol.config import JobConfig
-from ftruntime.protocol.head import Status
+from ftruntime.protocol.head import Head, Status
 from ftruntime.protocol.ids import Address, Incarnation, MemberId, Position, Replica
 
 from ..cluster.consensus_store import EmulatedStore
@@ -45,6 +47,7 @@ class HubOfLaunchers(Protocol):
     def reached(self) -> Callable[[str, Address, float], None]: ...
     def down(self, replica: Replica, now: float) -> None: ...
     def all_down(self, now: float) -> None: ...
+    def give_up(self, now: float) -> None: ...
     def life_ended(self, life: Life, now: float) -> None: ...
 
 
@@ -53,6 +56,7 @@ class Launcher:
 
     lives:   how often each replica was started
     states:  "up", "catching up", "restarting" or "down" for each replica
+    given_up:  why the job cannot go on, once a replica is out of retries
     """
 
     def __init__(self, hub: HubOfLaunchers, first_warm_up_s: float) -> None:
@@ -63,7 +67,9 @@ class Launcher:
         self._living: set[Life] = set()  # that were started, and of which not all processes are gone yet
         self._registered: dict[Life, Incarnation] = {}
         self._ending: dict[Life, tuple[str, bool]] = {}  # why, and whether it is to start again
-        self.supervisor = Supervisor(range(replicas), BACKOFF)
+        self.supervisor = Supervisor(range(replicas), BACKOFF, Limits())
+        self._tells_all = hub.settings.restart_rules > 1
+        self.given_up = ""
         self._delay = [0.0] * replicas
         self._start_up_s = [0.0] * replicas  # what the latest restart takes without any delay
         self._away_until = [0.0] * replicas  # until when each launcher is down
@@ -81,6 +87,15 @@ class Launcher:
 
     def hear(self, report: HubMessage, now: float) -> None:
         HEAR[type(report)](self, report, now)
+
+    def see(self, head: Head, now: float) -> None:
+        for replica in self.supervisor.see_head(head, now) if self._tells_all else ():
+            self._restart_later(replica, now)
+
+    def preempt(self, replica: Replica) -> None:
+        """Record that the present life is asked to leave or loses a host, so that its end costs no retry."""
+        if self._tells_all:
+            self.supervisor.announced(replica, Cause.PREEMPTED)
 
     # -- starting ----------------------------------------------------------------------------------
 
@@ -108,7 +123,7 @@ class Launcher:
         """Record that the leader of ``life`` has registered with the store as ``incarnation``."""
         self._registered[life] = incarnation
         if self._present(life):
-            self.supervisor.registered(life[0])
+            self.supervisor.registered(life[0], incarnation)
 
     def delay(self, replica: Replica, seconds: float) -> None:
         """Make the replica's next restart begin ``seconds`` later."""
@@ -215,7 +230,15 @@ class Launcher:
         if self.supervisor[replica].state is not ProcessState.RUNNING:
             return end.reason
         self.supervisor.failed(replica, end, now)
-        return self.supervisor.gone(replica).reason
+        verdict = self.supervisor.gone(replica)
+        # An emulated operator takes replicas away and brings them back, and the job waits for that.
+        retired = sum(self.supervisor[other].retired for other in range(len(self.lives)))
+        needed = self._hub.config.min_replicas - retired
+        if self._tells_all and (why := self.supervisor.cannot_go_on(needed, now)):
+            self.given_up = f"{why}; replica {replica}: {verdict.reason}"
+            self.supervisor.end_job()
+            self._hub.give_up(now)
+        return verdict.reason
 
     def _lost_gpu(self, replica: Replica) -> bool:
         """Whether a GPU has broken since the replica last started. This base class always says no."""
@@ -229,6 +252,7 @@ class Launcher:
 
     def host_lost(self, replica: Replica, now: float) -> None:
         """Treat all processes of the replica as dead and gone, because the machine that ran them is lost."""
+        self.preempt(replica)
         self._died(Died((replica, self.lives[replica] - 1), 0), now)
         for life in [life for life in self._ending if life[0] == replica]:
             self.ended(life, now)
@@ -252,6 +276,7 @@ class Launcher:
 
     def detach(self, replica: Replica, now: float) -> None:
         """Treat the processes as dead without ending them: they may return as zombies."""
+        self.preempt(replica)
         self._fail(replica, LifeEnd("it is presumed dead", Ended.HUNG), now)
         self._hub.down(replica, now)
         self._restart_later(replica, now)

@@ -76,6 +76,7 @@ class OperatedLauncher(Launcher):
     def ask_to_leave(self, replica: Replica, now: float, sigterm: bool = False) -> None:
         """Ask the replica to leave between two steps, and end it if it does not do so in time."""
         life = (replica, self.lives[replica] - 1)
+        self.preempt(replica)
         self._hub.kernel.at(now + LEAVES_WITHIN_S, self._make_leave, life)
         self._hub.command(AskToLeave(life, sigterm), now)
 
@@ -106,6 +107,7 @@ class OperatedLauncher(Launcher):
         if not self.runs(replica) or replica in self._misconfigured:
             return False
         self._misconfigured[replica] = program
+        self.preempt(replica)
         self.end(replica, "the operator restarts it with another configuration", now)
         return True
 
@@ -116,6 +118,7 @@ class OperatedLauncher(Launcher):
             self._refused.discard(replica)
             self.take_back(replica, now)
         elif self.runs(replica):  # it could not register so far
+            self.preempt(replica)
             self.end(replica, "the operator restarts it with the right configuration", now)
 
     def _for_good(self, replica: Replica) -> None:

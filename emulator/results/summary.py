@@ -34,6 +34,7 @@ class Counts(Protocol):
     messages: int
     faults_injected: Sequence[AnyFault]
     folded: dict[str, Any] | None
+    given_up: str
 
 
 class Measured(msgspec.Struct, frozen=True):
@@ -64,6 +65,7 @@ def summary(
                              faults whose targets were run individually
     step_reached:            the step of the job's state; ``steps_committed`` also counts rolled-back steps
     complete:                whether the job reached the step that was asked for
+    given_up:                why the launcher has ended it before that, or ""
     trace_sums:              replica (or "job") -> [log entries, sum of their hashes]: shows where runs differ
     """
     faults = counts.faults_injected
@@ -96,6 +98,7 @@ def summary(
         "trace_hash": measured.trace_hash,
         "trace_sums": {track(r): [n, f"{total:016x}"] for r, (n, total) in measured.trace_sums.items()},
         "complete": counts.step_reached >= settings.steps,
+        "given_up": counts.given_up,
         "interrupted": measured.interrupted,
         "error": measured.error,
     }

@@ -92,6 +92,7 @@ def _draw_job(r: Random) -> dict[str, Any]:
         "buildings": r.choice((12, 12, 2, 1)),
         "ring_by_place": True,
         "revision": JobConfig().revision,
+        "restart_rules": 2,
         "seed": r.randrange(1000),
         "step_seconds": r.choice((20.0, 40.0, 40.0)),  # fewer and longer steps are as many virtual hours
         "jitter": r.choice((0.0, 0.0, 0.05, 0.2)),

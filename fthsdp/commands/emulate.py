@@ -258,6 +258,8 @@ def _hints(found: dict[str, Any], settings: RunSettings) -> Iterator[str]:
     if not found["complete"]:
         at = f"step {found['step_reached']} of {settings.steps}"
         line = f"stopped at {at} after {virtual:,.0f} virtual seconds"
+        if found["given_up"]:
+            line += f"; the job cannot go on: {found['given_up']}"
         stopped = virtual >= 0.999 * settings.stop_seconds
         yield line + (
             f"; raise --max-virtual-hours (now {settings.stop_seconds / 3600:g})" if stopped else ""

@@ -62,6 +62,7 @@ def settings_of(job: PlannedJob, seed: int) -> RunSettings:
         uplink_gbps=job.cluster.uplink_gbps,
         restart_seconds=away_seconds(job),
         restart_backoff=False,  # The real launcher's is a second, and a measured restart includes it.
+        restart_rules=1,  # A job that is given up would be submitted again.
         delays_overlap=True,
         restart_ranks=job.ranks_per_replica,
         state_gib=state,

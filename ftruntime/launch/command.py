@@ -22,6 +22,7 @@ from .nodes.node import Node
 from .ranks.local_ranks import StartRank, check_script
 from .ranks.parent_death import bound
 from .ranks.signals import on_notice
+from .rules.supervisor import TRIES
 from .torchrun_options import Translation, translate
 
 SETTINGS = {"show_default": True, "help_option_names": ["-h", "--help"]}
@@ -122,13 +123,12 @@ class LaunchCommand(click.Command):
 @click.option(
     "--tries",
     type=click.IntRange(0),
-    default=Options.tries,
-    help="Retry limit: failures of a replica or the store at its start, or without progress. 0: none.",
+    help=f"Retry limit for failures at the start, or without progress. By default {TRIES}; 0: none.",
 )
 @click.option(
     "--max-restarts",
     type=click.IntRange(0),
-    help="Restart a replica at most this often in all, not counting preemptions. By default without limit.",
+    help="Restart a replica at most this often in all, preemptions included. By default without limit.",
 )
 @click.option(
     "--ranks-per-node",

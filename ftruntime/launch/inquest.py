@@ -55,12 +55,13 @@ class Inquest:
             self._gpu_loss.lose(replica, position, self._error(replica, position) or describe_exit(status))
         return lost
 
-    def life_end(self, replica: Replica, failed: Statuses, lost: Statuses) -> LifeEnd:
+    def life_end(self, replica: Replica, failed: Statuses, lost: Statuses, is_plain: bool) -> LifeEnd:
         """Summarise why a replica failed, from the exit of one of its ``failed`` ranks. Prefer a rank that
         has ``lost`` its GPU, then one that crashed, then one that asked to be restarted."""
         position, status = min((lost or failed).items(), key=lambda found: found[1] == AGAIN)
         error = self._error(replica, position)
-        reason = f"rank {rank_of(position)} {describe_exit(status)}"
+        how = f"exited with {status}" if is_plain and status > 0 else describe_exit(status)
+        reason = f"rank {rank_of(position)} {how}"
         if error and (
             status not in SILENT_SIGNALS or is_gpu_error(error) or self._hosts.is_reclaimed(replica)
         ):
@@ -79,6 +80,8 @@ class Inquest:
             lost_gpu=bool(lost),
             node=self._hosts.node_of(replica, position),
             gpu_error=is_gpu_error(error) or (record is not None and record.kind == BROKEN_GPU),
+            lost_host=self._hosts.is_reclaimed(replica),
+            terminated=-signal.SIGTERM in failed.values(),
         )
 
     def charge(

@@ -8,9 +8,11 @@ import math
 import os
 import secrets
 import shlex
+import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -21,7 +23,7 @@ from ftruntime.checkpoints.deadline import request
 from ftruntime.checkpoints.inventory import checkpoints_of, choose_checkpoints, job_id_of
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.driver.journal import LAUNCHER, Journal
-from ftruntime.limits import log_bytes, notice_seconds
+from ftruntime.limits import hang_seconds, log_bytes, notice_seconds
 from ftruntime.log.noted_config import CONFIG, has_config, noted_config
 from ftruntime.observe import inform, log_as, reworded, say, say_error
 from ftruntime.observe.disk import full_disk
@@ -29,6 +31,7 @@ from ftruntime.observe.sample_log import describe_samples, log_failed_step
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.going_back import describe_saved, saved_step
 from ftruntime.protocol.ids import Position, Replica
+from ftruntime.step_count import Earlier
 from ftruntime.stores import Where, where
 from ftruntime.stores.claim import Claim
 from ftruntime.stores.query import Connect, Unreachable, kept_token, look
@@ -48,9 +51,11 @@ from .ranks.processes import Process, ThisMachine, raise_file_limit
 from .ranks.signals import on_notice
 from .ranks.warm_ranks import WarmRanks
 from .rules.gpu_loss import GpuLoss, LocalGpus
+from .rules.supervisor import Limits
 from .store import SupervisedStore
 
 MARGIN_S: Final = 2.0  # after the ranks' own time limit for a notice
+REVIEW_S: Final = 1.0  # interval between checks whether the job can go on
 
 
 @dataclass(frozen=True)
@@ -67,7 +72,7 @@ class Options:
     store_port: int = 0
     history: bool = False
     rest: float | None = None
-    tries: int = 5
+    tries: int | None = None
     ranks_per_node: int = 0
     interface: str = ""
     port: int = 29650
@@ -116,6 +121,10 @@ class LaunchedJob:
         self._ranks = LocalRanks(options.command, self._token, self._address, self._errors, self._warm.start)
         self._pool = self._listen_for_nodes(key, resumes) if options.ranks_per_node else None
         self._launcher = self._create_launcher(store, key)
+        self._supervisor = self._launcher.supervisor
+        self._launched_at = time.time()
+        self._needed = options.min_replicas or 1  # replicas, until the script has said how many
+        self._loop.after(REVIEW_S, self._review)
         if self._pool is not None:
             self._pool.commits = self._launcher.commits
         self._launcher.on_first_join = self._say_min_replicas
@@ -148,7 +157,6 @@ class LaunchedJob:
             rest_s=options.rest,
             journal=journal,
             changed=self._changed,
-            tries=options.tries,
             error=ranks.last_error,
             hosts=pool or self._machine,
             gpu_loss=GpuLoss(folder, pool or LocalGpus(options.ranks)) if self._spec.shrinks else None,
@@ -156,7 +164,7 @@ class LaunchedJob:
             prepare=self._prepare,
             start_note=ranks.take_start_note,
             steps=ranks.steps,
-            max_restarts=options.max_restarts,
+            limits=_limits(options),
         )
 
     def _open_folder(self) -> str:
@@ -178,10 +186,9 @@ class LaunchedJob:
 
     def _say_min_replicas(self) -> None:
         """Print the script's ``min_replicas``, which ranks write to the job's folder before they register."""
+        self._needed = _min_replicas(self._options.folder)
         if self._options.replicas > 1:
-            inform(
-                f"min_replicas is {_min_replicas(self._options.folder)}: with fewer replicas nobody trains"
-            )
+            inform(f"min_replicas is {self._needed}: with fewer replicas nobody trains")
 
     def run(self) -> bool:
         """Supervise the job until it ends or is interrupted. Returns whether every replica trained to the
@@ -195,6 +202,8 @@ class LaunchedJob:
         try:
             self._loop.run()
             self._errors.forward()
+            if self._succeeded() and self._supervisor.script.is_plain:
+                self._machine.families.release()
             saved = self._what_is_saved()
             failures = [*self._offer_skip(), *self._failures()]
             if summary := self._launcher.lost_time.summary():
@@ -217,7 +226,7 @@ class LaunchedJob:
             ):
                 if part is not None:
                     part.close()
-            if self._launcher.progress.has_different_data and self._launcher.head is None:
+            if self._supervisor.progress.has_different_data and self._launcher.head is None:
                 # The job never began, and the mended script must not be held to one replica's old data.
                 (options.folder / "journals" / CONFIG).unlink(missing_ok=True)
             self._claim.close()
@@ -250,7 +259,7 @@ class LaunchedJob:
         return SupervisedStore(
             self._loop,
             self._start_store,
-            self._options.tries,
+            self._supervisor.tries,
             lambda: full_disk(self._options.folder) or self._errors.last("store"),
             self._store_failed,
         )
@@ -271,7 +280,7 @@ class LaunchedJob:
 
     def _store_failed(self, reason: str) -> None:
         say_error(f"the job has failed: its store is {reworded(reason)}")
-        if not self._launcher.noticed:
+        if not self._supervisor.is_ending:
             self._interrupted()
 
     # -- replicas ------------------------------------------------------------------------------
@@ -287,6 +296,7 @@ class LaunchedJob:
                 self._store_port,
                 self._adopt if resumes else None,
                 lambda replica: self._launcher.failed_at(replica),
+                self._earlier,
             )
         except OSError as error:
             raise OSError(f"cannot listen at {at}: {error.strerror}; choose another --port") from None
@@ -296,6 +306,9 @@ class LaunchedJob:
     def _adopt(self, replica: Replica, life: int, ranks: dict[Position, Process]) -> bool:
         return self._launcher.adopt(replica, life, ranks)
 
+    def _earlier(self) -> Earlier | None:
+        return self._supervisor.script.earlier(self._launched_at)
+
     def _spawn(self, replica: Replica, position: Position, life: int) -> Process:
         missing = self._launcher.missing(replica)
         if all(before in missing for before in range(position)):  # each life gets a new TCPStore
@@ -304,7 +317,9 @@ class LaunchedJob:
             self._meetings[replica] = MeetingPoint(self._loop, self._address)
         meeting = self._meetings[replica].endpoint
         failed_at = self._launcher.failed_at(replica)
-        process = self._ranks.start(self._spec, replica, position, life, meeting, missing, failed_at)
+        process = self._ranks.start(
+            self._spec, replica, position, life, meeting, missing, failed_at, earlier=self._earlier()
+        )
         self._machine.families.add(replica, process.pid)
         return process
 
@@ -347,60 +362,50 @@ class LaunchedJob:
             details = ", " + launcher.reason(replica).partition(": ConfigError: ")[0]
         elif state is ProcessState.RUNNING and (missing := launcher.missing(replica)):
             details = f", shrunk to {self._options.ranks - len(missing)} of {self._options.ranks} ranks"
-        if not (launcher.noticed and state is ProcessState.RESTING):  # it will not be restarted
+        if not (self._supervisor.is_ending and state is ProcessState.RESTING):  # it will not be restarted
             log = say if details else inform
             log(f"replica {replica}, restart {launcher.life(replica)}: {STATE_WORDS[state]}{details}")
         if self._pool is not None and state in FINAL:
             self._pool.release(replica)
-        if self._states() <= set(FINAL) or (launcher.noticed and not launcher.busy):
+        if self._states() <= set(FINAL) or (self._supervisor.is_ending and not launcher.busy):
             self._stop()
-        elif has_failed and not launcher.noticed and (why := self._cannot_go_on()):
+        elif has_failed:
+            if state is ProcessState.AWAY:  # a later phase of the script may need another number
+                self._needed = _min_replicas(self._options.folder)
+            self._end_if_stuck()
+
+    def _review(self) -> None:
+        self._loop.after(REVIEW_S, self._review)
+        self._end_if_stuck()
+
+    def _end_if_stuck(self) -> None:
+        if why := self._supervisor.cannot_go_on(self._needed, self._loop.now()):
             say_error(f"the job cannot go on: {why}")
             self._interrupted()
 
-    def _cannot_go_on(self) -> str:
-        """Return why the remaining replicas would wait for ever or fail one by one, or "" if they can
-        train."""
-        states = [self._launcher.state(replica) for replica in range(self._options.replicas)]
-        launcher = self._launcher
-        unjoined = [r for r, state in enumerate(states) if state not in FINAL and not launcher.incarnation(r)]
-        stuck = list(filter(launcher.progress.cannot_start, unjoined))
-        left = len(states) - states.count(ProcessState.AWAY)
-        if left == len(states) and not stuck:
-            return ""
-        needed = _min_replicas(self._options.folder)
-        finished = ProcessState.DONE in states or (
-            self._launcher.head is not None and self._launcher.head.finished
-        )
-        if left < needed and not finished:
-            return f"min_replicas is {needed}, and {left} are left"
-        if left - len(stuck) < needed and not finished:
-            return f"replica {stuck[0]} has long failed at every start: {launcher.reason(stuck[0])}"
-        return launcher.progress.fatal
-
     # -- the end -------------------------------------------------------------------------------
 
-    def _signalled(self, insists: bool) -> None:
+    def _signalled(self, insists: bool, number: int) -> None:
         self._was_signalled = True
-        if insists or not self._launcher.noticed:
-            self._interrupted()
+        if insists or not self._supervisor.is_ending:
+            self._interrupted(number)
 
-    def _interrupted(self) -> None:
+    def _interrupted(self, number: int = signal.SIGTERM) -> None:
         self._was_interrupted |= self._states() != {ProcessState.DONE}
-        if self._launcher.noticed or not (self._launcher.busy and self._notice_s):
+        if self._supervisor.is_ending or not (self._launcher.busy and self._notice_s):
             self._stop()
             return
+        self._launcher.give_notice(number)
         what = (
-            "the script gets SIGTERM and must end"
-            if self._launcher.is_plain
+            f"the script gets {signal.Signals(number).name} and must end"
+            if self._supervisor.script.is_plain
             else "the job saves its state and ends"
         )
         inform(f"{what}, within {self._notice_s:g} s; interrupt again to end it now")
-        self._launcher.give_notice()
         self._loop.after(self._notice_s + MARGIN_S, self._stop)
 
     def _stop(self) -> None:
-        self._launcher.noticed = True
+        self._supervisor.end_job()
         if self._pool is None:
             self._loop.stop()
         else:
@@ -419,7 +424,7 @@ class LaunchedJob:
     def _offer_skip(self) -> list[str]:
         """Record the samples on which the job has failed as those of its next step, and return a line with
         the command that skips them."""
-        head, progress = self._launcher.head, self._launcher.progress
+        head, progress = self._launcher.head, self._supervisor.progress
         if head is None or head.finished or not (progress.samples and self._given_up()):
             return []
         folder, step = self._options.folder, progress.highest + 1
@@ -432,7 +437,7 @@ class LaunchedJob:
     def _what_is_saved(self) -> list[str]:
         """Return a line that tells the user which step is saved, or [] if the job has no head. Also set
         ``loses_steps`` if the job should have saved its newest step and has not."""
-        if self._launcher.is_plain:
+        if self._supervisor.script.is_plain:
             self._read_head()  # gives the store time to keep the last reports, before it is killed
             return []
         head = None if self._never_joined() else self._read_head() or self._launcher.head
@@ -469,6 +474,11 @@ def _reach_checkpoints(options: Options) -> Path:
         return request(choose)
     except TimeoutError as error:
         raise ConfigError(f"checkpoints cannot be kept in {place}: {error}; check its mount") from None
+
+
+def _limits(options: Options) -> Limits:
+    hang_s = hang_seconds()
+    return Limits(options.tries, options.max_restarts, hang_s, notice_seconds(), hosts_s=hang_s)
 
 
 def _job_spec(options: Options, store: Where, begin_with: str, checkpoints: Path) -> JobSpec:

@@ -19,7 +19,7 @@ from pathlib import Path
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver.journal import Journal
 from ftruntime.driver.process import AGAIN, FOR_GOOD
-from ftruntime.failure_record import BROKEN_GPU, FailureRecord
+from ftruntime.failure_record import FailureRecord
 from ftruntime.limits import hang_seconds, notice_seconds
 from ftruntime.observe import Failure, Report, inform, reworded, say
 from ftruntime.observe.holdup import Activity
@@ -31,18 +31,17 @@ from ftruntime.protocol.leaving import GROWS
 from ftruntime.stalled_disk import RUN_FOLDER
 from ftruntime.step_count import StepCount
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
-from ftruntime.wire import Loop, PeerIdentity, Timer
+from ftruntime.wire import Loop, PeerIdentity
 
 from .inquest import Inquest
 from .lost_time import LostTime
 from .orders.earlier_stop import EarlierStop
 from .orders.leader_requests import tell_leader
 from .ranks.processes import KILL_S, Hosts, Process, ThisMachine, kill_all
-from .rules.blame import describe_exit
+from .rules.blame import describe_exit, explained
 from .rules.gpu_loss import GpuLoss
-from .rules.job_progress import JobProgress, OpenFailure
-from .rules.join_deadline import LOOKS, JoinDeadlines
-from .rules.supervisor import ALIVE, Backoff, Ended, LifeEnd, Supervisor, Verdict
+from .rules.life_end import Cause, Ended, LifeEnd
+from .rules.supervisor import ALIVE, Backoff, Blame, Limits, Supervisor, Verdict
 from .rules.supervisor import FINAL as FINAL
 from .rules.supervisor import ProcessState as ProcessState
 
@@ -76,14 +75,8 @@ class _Replica:
         self.leader: RankEndpoint | None = None
         self.waiting = ""  # why it cannot start
         self.is_optional = False  # it waits for hosts that the job can do without
-        self.leaves = False  # the present life has announced that it will leave
         self.failed_at = 0.0  # Unix time of the newest failure
         self.warn_at = 0.0  # when that is reported next
-        self.hang_timer: Timer | None = None  # runs while it has no lease
-        self.open_failure: OpenFailure | None = None  # of the life that is ending
-        self.has_left_loop = False
-        self.steps = StepCount()  # of its newest life, if that has no Trainer
-        self.idle_looks = 0  # in a row, since the script has left its loop
         self.failures: deque[Failure] = deque(maxlen=8)
 
     @property
@@ -108,6 +101,7 @@ class Launcher:
     failure, start_note:  return a rank's failure record, and its note on a slow start (``blame.RankEnd``)
     steps:    returns the optimizer steps of a replica's newest life, if that has no Trainer
     max_restarts:  a replica is given up at the next failure after so many
+    limits:   all limits of the restart policy, in place of ``tries`` and ``max_restarts``
     """
 
     def __init__(
@@ -133,6 +127,7 @@ class Launcher:
         start_note: Callable[[Replica, Position], Activity | None] = lambda replica, position: None,
         steps: Callable[[Replica], StepCount] = lambda replica: StepCount(),
         max_restarts: int | None = None,
+        limits: Limits | None = None,
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._loop = loop
@@ -143,26 +138,22 @@ class Launcher:
         self._changed = changed
         self._hosts = hosts or ThisMachine(loop)
         self._inquest = Inquest(self._hosts, gpu_loss, error, failure, start_note)
-        self._hang_s = hang_seconds()
-        self._deadlines = JoinDeadlines(self._hang_s)
         self._gpu_loss = gpu_loss
         self._tell = partial(tell_leader, loop, token, job)
         self._prepare = prepare
         self._steps = steps
-        self.is_plain = False  # the script trains without a Trainer
-        self._has_trainer = self._has_given_notice = False
+        self._has_given_notice = False
         delay_s = REST_S if rest_s is None else rest_s
         backoff = Backoff(delay_s, delay_s, longest_s, first_is_free=rest_s is None)
-        self._supervisor = Supervisor(replicas, backoff, tries)
-        self._replicas = {r: _Replica(r, self._lives_before(r), self._supervisor) for r in replicas}
+        limits = limits or Limits(tries, max_restarts, hang_seconds(), notice_seconds())
+        self.supervisor = Supervisor(replicas, backoff, limits)
+        self._replicas = {r: _Replica(r, self._lives_before(r), self.supervisor) for r in replicas}
         self._calls = 0
         self.head: Head | None = None
-        self.progress = JobProgress(tries, self._hang_s, max_restarts)
         self.lost_time = LostTime(folder, loop.now())
-        self._blames: list[tuple[OpenFailure, str, Callable[[], None]]] = []  # with node and withdrawal
+        self._withdrawals: dict[Blame, Callable[[], None]] = {}
         self.on_first_join: Callable[[], object] | None = None  # called when the first replica has a lease
         self.min_replicas = len(replicas)  # while so many have hosts, it is no problem that others lack them
-        self.noticed = False  # once set, no replica is started any more
         self.earlier_stop: EarlierStop = EarlierStop(loop, self._ask, lambda: self._client.reason)
         callbacks = StoreCallbacks(self.earlier_stop.answered, self._watched, self._found_leaders)
         self._client = connect(loop, store, token, PeerIdentity("launcher", job), callbacks)
@@ -171,8 +162,8 @@ class Launcher:
         loop.soon(self._start_all)
         loop.after(ACCOUNT_S, self._store_lost_time)
         loop.after(REPORT_S, self._refresh_reports)
-        if self._hang_s < math.inf:
-            loop.after(self._deadlines.interval_s, self._end_late_lives)
+        if self.supervisor.look_s < math.inf:
+            loop.after(self.supervisor.look_s, self._end_hung_lives)
         if gpu_loss is not None:
             loop.after(GROW_S, partial(self._grow, gpu_loss))
 
@@ -185,10 +176,10 @@ class Launcher:
         return self._replicas[number].life
 
     def missing(self, number: Replica) -> tuple[Position, ...]:
-        return self._supervisor[number].missing
+        return self.supervisor[number].missing
 
     def growing(self, number: Replica) -> bool:
-        return self._supervisor[number].growing
+        return self.supervisor[number].growing
 
     def failed_at(self, number: Replica) -> float:
         """Return the Unix time of the replica's last failure, or 0 if it has not failed."""
@@ -248,7 +239,7 @@ class Launcher:
         self._hosts.sweep(replica.number, lambda: self._prepare(partial(self._start_prepared, replica)))
 
     def _start_prepared(self, replica: _Replica) -> None:
-        if replica.state is not ProcessState.RESTING or self.noticed:
+        if not self.supervisor.may_start(replica.number):
             return
         number = replica.number
         if replica.is_optional and any(other.state is ProcessState.DONE for other in self._replicas.values()):
@@ -259,12 +250,14 @@ class Launcher:
         if (loss := self._gpu_loss) is not None:
             is_first = replica.status.started_s is None
             may_pad = not replica.status.shrunk_failures
-            missing = loss.missing(number, is_first, self._supervisor.shrink_refusal(number), may_pad)
+            missing = loss.missing(number, is_first, self.supervisor.shrink_refusal(number), may_pad)
             lost = loss.lost
         replica.waiting = self._hosts.reserve(number, missing, lost)
         problem = None
         try:
-            if not replica.waiting:
+            if replica.waiting:
+                self.supervisor.lacks_hosts(number, self._loop.now())
+            else:
                 self._count(replica)
         except TimeoutError as stall:  # no failure of the replica, which would be given up after a few
             replica.waiting = f"waits for {self._folder}: {stall}"
@@ -278,8 +271,7 @@ class Launcher:
     def _begin_life(self, replica: _Replica, missing: tuple[Position, ...], problem: OSError | None) -> None:
         """Start the processes on the hosts that have just been reserved, unless there is a ``problem``."""
         number = replica.number
-        self._supervisor.started(number, self._loop.now(), missing)
-        self._deadlines.started(number)
+        self.supervisor.started(number, self._loop.now(), missing)
         replica.is_optional = False
         try:
             for position in [] if problem else sorted(set(range(self._ranks)) - set(missing)):
@@ -293,8 +285,8 @@ class Launcher:
             self._ended(replica)
 
     def _wait_for_hosts(self, replica: _Replica) -> None:
-        self._supervisor.placed(replica.number)
-        if (verdict := self._supervisor.stop_waiting(replica.number)) is not None:
+        self.supervisor.placed(replica.number)
+        if (verdict := self.supervisor.stop_waiting(replica.number)) is not None:
             replica.waiting = ""
             self._note_failure(replica, verdict)
             self._state_changed(replica)
@@ -315,11 +307,10 @@ class Launcher:
         replica = self._replicas.get(number)
         if replica is None:
             return f"the job has no replica {number}"
-        if self.noticed:
+        if self.supervisor.is_ending:
             return "the job is ending"
-        if not self._supervisor.revive(number):
+        if not self.supervisor.revive(number):
             return f"replica {number} is {STATE_WORDS[replica.state]}, and needs no reviving"
-        self.progress.forget(number)
         replica.life += 1
         self._state_changed(replica)
         self._start(replica)
@@ -335,7 +326,7 @@ class Launcher:
         replica.life = life
         replica.waiting = ""
         missing = tuple(position for position in range(self._ranks) if position not in processes)
-        self._supervisor.started(number, self._loop.now(), missing)
+        self.supervisor.started(number, self._loop.now(), missing)
         for position, process in processes.items():
             self._watch(replica, position, process)
         self._state_changed(replica)
@@ -349,11 +340,11 @@ class Launcher:
     def _grow(self, loss: GpuLoss) -> None:
         """Tell a replica that runs on fewer GPUs to restart, if more are available now."""
         self._loop.after(GROW_S, partial(self._grow, loss))
-        supervisor = self._supervisor
+        supervisor = self.supervisor
         for number, replica in self._replicas.items():
             leader = replica.leader
             if (
-                self.noticed
+                self.supervisor.is_ending
                 or leader is None
                 or leader.life != replica.life
                 or not supervisor.may_grow(number)
@@ -366,7 +357,7 @@ class Launcher:
 
     def _told_to_grow(self, number: Replica, refusal: str) -> None:
         if refusal:
-            self._supervisor.set_growing(number, False)
+            self.supervisor.set_growing(number, False)
 
     # -- ending --------------------------------------------------------------------------------
 
@@ -397,11 +388,10 @@ class Launcher:
             replica.failed = failed
             self._fail(replica, self._diagnose(replica))
         if all(process.poll() is not None for process in replica.processes.values()):
-            self._count_steps(replica)
-            is_cut_short = self._hosts.is_reclaimed(replica.number) and not self.noticed
-            if replica.steps.step and is_cut_short and replica.state is ProcessState.RUNNING:
-                # A script that saves at SIGTERM may exit with 0, although it has not trained to the end.
-                self._fail(replica, LifeEnd("it has left a host that was given notice", Ended.LEFT))
+            self._report_progress(replica)
+            end = self.supervisor.succeeded(self._hosts.is_reclaimed(replica.number))
+            if end is not None and replica.state is ProcessState.RUNNING:
+                self._fail(replica, end)
             self._leave(replica)
 
     def _diagnose(self, replica: _Replica) -> LifeEnd:
@@ -412,89 +402,54 @@ class Launcher:
             if status not in (AGAIN, FOR_GOOD):
                 self._log("crash", number, incarnation, position, describe_exit(status))
         # After a notice no GPU counts as lost, because a scheduler then kills healthy ranks.
-        lost = {} if self.noticed else self._inquest.record_lost_gpus(number, replica.failed)
-        end = self._inquest.life_end(number, replica.failed, lost)
-        if self.noticed and end.how is Ended.KILLED:  # a rank that is still starting dies of the SIGTERM
-            end = end._replace(how=Ended.LEFT)
-        if end.how is Ended.PHASE_OVER:
-            replica.leaves = True
+        lost = {} if self.supervisor.is_ending else self._inquest.record_lost_gpus(number, replica.failed)
+        self._report_progress(replica)
+        end = self._inquest.life_end(number, replica.failed, lost, self.supervisor.script.is_plain)
         if replica.status.growing and not lost and AGAIN in replica.failed.values():
             return end._replace(reason=GROWS)
         return end
 
     def _fail(self, replica: _Replica, end: LifeEnd) -> None:
-        """Report the replica's failure to the supervisor, and kill its remaining processes. ``_leave`` runs
+        """Report the replica's failure to the supervisor, and end its remaining processes. ``_leave`` runs
         once they have all exited."""
-        for number in self._replicas:  # the verdict also depends on whether the others have joined
-            if self.incarnation(number):
-                self._supervisor.registered(number)
-        self._count_steps(replica)
+        for other in self._replicas.values():  # the verdict also depends on whether the others have joined
+            self._report_progress(other)
         replica.failed_at = time.time()
-        self._deadlines.ended(replica.number)
         self.lost_time.stalls.fault(self._loop.now())
-        member = MemberId(replica.number, self.incarnation(replica.number))
-        self.progress.ended(member, end.record)
-        if self._may_be_the_jobs_fault(replica, end):
-            end = end._replace(out_of_tries=self._count_failure(member, replica.steps, end))
-            replica.open_failure = self.progress.open[-1]
-        verdict = self._supervisor.failed(replica.number, end, self._loop.now())
+        verdict = self.supervisor.failed(replica.number, end, self._loop.now())
         if verdict.bad_node:
             self._hosts.exclude(
                 verdict.bad_node, f"replica {replica.number} keeps failing there: {end.reason}"
             )
-        for process in replica.processes.values():
-            process.kill()
-        life = replica.life
-        self._loop.after(KILL_S, lambda: self._check_killed(replica, life))
+        if not verdict.grace_s:
+            self._kill(replica, replica.life)
+            return
+        if not self._has_given_notice:
+            self._hosts.interrupt(replica.number, signal.SIGTERM)
+        self._loop.after(verdict.grace_s, partial(self._kill, replica, replica.life))
 
-    def _count_failure(self, member: MemberId, steps: StepCount, end: LifeEnd) -> str:
-        """Count a failure that may be the job's fault. Return why the replica is given up, or ""."""
-        now = self._loop.now()
-        if steps.step:
-            why = self.progress.failed_alone(steps, end.how is Ended.HUNG, end.reason, now)
-        else:
-            among = sum(not other.waiting for other in self._replicas.values())
-            why = self.progress.failed(member, end.reason, end.record, now, among)
-        return self.progress.count_restart(member, end.reason) or why
+    def _kill(self, replica: _Replica, life: int) -> None:
+        if replica.life == life:
+            for process in replica.processes.values():
+                process.kill()
+            self._loop.after(KILL_S, lambda: self._check_killed(replica, life))
 
-    def _count_steps(self, replica: _Replica) -> None:
-        """Take in the optimizer steps of the replica's present life, unless the script has made a Trainer."""
-        number = replica.number
+    def _report_progress(self, replica: _Replica) -> None:
+        """Tell the supervisor that a running replica has joined the job, or else how far its script is."""
         if replica.state is not ProcessState.RUNNING:
             return
-        self._has_trainer |= bool(self.incarnation(number))
-        replica.steps = StepCount() if self._has_trainer else self._steps(number)
-        self.is_plain = not self._has_trainer and (self.is_plain or bool(replica.steps.step))
-        if replica.steps.step:
-            if self.head is None:
-                self.progress.highest = replica.steps.step
-            self._supervisor.stepped(number)
-        if replica.steps.signs:
-            self._deadlines.see(number, replica.steps)
+        if incarnation := self.incarnation(replica.number):
+            self.supervisor.registered(replica.number, incarnation)
+        else:
+            self.supervisor.see_steps(replica.number, self._steps(replica.number))
 
-    def _may_be_the_jobs_fault(self, replica: _Replica, end: LifeEnd) -> bool:
-        """Return False for preemptions, planned restarts and replaced hardware, which must not end a job."""
-        if self.noticed or replica.leaves or -signal.SIGTERM in replica.failed.values():
-            return False
-        is_broken = end.record is not None and end.record.kind == BROKEN_GPU
-        if end.lost_gpu or (is_broken and end.node) or self._hosts.is_reclaimed(replica.number):
-            return False
-        is_unready = replica.status.missing or (end.how is Ended.LEFT and end.record is None)
-        return bool(self.incarnation(replica.number)) or not is_unready
-
-    def _review_blames(self, has_passed: Step | None = None) -> None:
-        """Stop blaming a host for a failure that most replicas share, or if the job ``has_passed`` that step
-        on the same host."""
-        blames, self._blames = self._blames, []
-        for failure, node, withdraw in blames:
-            members = self.head.end.contributors if self.head and failure.step == has_passed else ()
-            later = (
-                one.replica for one in members if one.replica in self._replicas and self.commits(one.replica)
-            )
-            if failure.is_common or any(node in self._hosts.nodes_of(number) for number in later):
-                withdraw()
-            elif failure in self.progress.open:
-                self._blames.append((failure, node, withdraw))
+    def _withdraw_blames(self, passed: Step | None = None) -> None:
+        """Stop blaming the hosts that the supervisor acquits, now that the job has ``passed`` a step."""
+        if self._withdrawals:
+            nodes = {node for n in filter(self.commits, self._replicas) for node in self._hosts.nodes_of(n)}
+            for blame in self.supervisor.acquit(passed, nodes):
+                self._withdrawals[blame]()
+            self._withdrawals = {blame: self._withdrawals[blame] for blame in self.supervisor.blames}
 
     def _check_killed(self, replica: _Replica, life: int) -> None:
         """Poll killed processes whose exit was not reported. Such a process may hang in the kernel, or there
@@ -510,29 +465,29 @@ class Launcher:
     def _leave(self, replica: _Replica) -> None:
         """End the lease of a replica whose processes are all gone, and restart it if it is to come back."""
         number = replica.number
-        verdict = self._supervisor.gone(number)
+        verdict = self.supervisor.gone(number)
         # A leave that was announced, as after a notice, to grow or for the next phase, is no failure.
-        has_left = replica.leaves and set(replica.failed.values()) == {AGAIN}
+        life = replica.status.life
+        is_announced = life.announced is not None or life.cause is Cause.PLANNED
+        has_left = is_announced and set(replica.failed.values()) == {AGAIN}
         if verdict.state is not ProcessState.DONE and replica.processes and not has_left:
             verdict = self._charge(replica, verdict)
         restarts = verdict.state is ProcessState.RESTING
-        self._deadlines.ended(number)
-        self._hosts.sweep(number, lambda: None)  # frees the GPUs even if no further life follows
+        if verdict.state is not ProcessState.DONE or not self.supervisor.script.is_plain:
+            self._hosts.sweep(number, lambda: None)  # frees the GPUs even if no further life follows
         incarnation = self.incarnation(number)
         if incarnation:
             self._ask(s.Expire(MemberId(number, incarnation)))
         self._log("exit", number, incarnation, verdict.reason, restarts)
         self._note_failure(replica, verdict, LEFT if has_left else "")
-        replica.leaves = replica.has_left_loop = False
-        replica.open_failure = None
-        self._review_blames()
+        self._withdraw_blames()
         replica.processes.clear()
         replica.running.clear()
         replica.failed = {}
         replica.warn_at = 0.0
         if restarts:
             replica.life += 1
-            rest_s = self._supervisor.next_rest_s(number, self._loop.now())
+            rest_s = self.supervisor.next_rest_s(number, self._loop.now())
             self._loop.after(rest_s, lambda: self._start(replica))
         self._state_changed(replica)
 
@@ -541,30 +496,23 @@ class Launcher:
         ``verdict``, with a more precise reason if the diagnosis found one."""
         number = replica.number
         incarnation = self.incarnation(number)
-        found = self._inquest.charge(
-            number, replica.processes, replica.failed, bool(incarnation), stepped=bool(replica.steps.step)
-        )
-        if not self.noticed:  # after a notice, a scheduler kills healthy ranks
+        stepped = self.supervisor.script.count.step > 0
+        found = self._inquest.charge(number, replica.processes, replica.failed, bool(incarnation), stepped)
+        if self.supervisor.may_blame(number):
             withdrawals = self._hosts.charge(number, found, found.reason or verdict.reason)
-            if replica.open_failure is not None:
-                self._blames += [(replica.open_failure, *item) for item in withdrawals.items()]
-        was_ended_as_hung = not (replica.failed or self.noticed)
+            for blame in self.supervisor.blamed(number, withdrawals):
+                self._withdrawals[blame] = withdrawals[blame.node]
+        was_ended_as_hung = not (replica.failed or self.supervisor.is_ending)
         if found.cause == "hang" or was_ended_as_hung:
             self._log("hangs", number, incarnation, min(found.positions, default=0))
-        if found.cause == "hang" and found.reason and verdict.state is ProcessState.AWAY and not incarnation:
-            return verdict._replace(reason=f"{verdict.reason}; {found.reason}")
-        if not found.reason or verdict.state is not ProcessState.RESTING:
-            return verdict  # the reason for giving a replica up says more
-        if was_ended_as_hung and not incarnation:
-            return verdict._replace(reason=f"{found.reason}; {verdict.reason}")
-        return verdict._replace(reason=found.reason)
+        return verdict._replace(reason=explained(verdict, found, bool(incarnation), was_ended_as_hung))
 
     def _note_failure(self, replica: _Replica, verdict: Verdict, kind: str = "") -> None:
         if verdict.state is not ProcessState.DONE:
             replica.failures.append(Failure(time.time(), 0, replica.number, reworded(verdict.reason), kind))
 
     def _state_changed(self, replica: _Replica) -> None:
-        if self.is_plain:  # the launcher may end before its next report
+        if self.supervisor.script.is_plain:  # the launcher may end before its next report
             self._publish_job()
         self._publish(replica)
         self._changed(replica.number)
@@ -594,7 +542,7 @@ class Launcher:
         for replica in self._replicas.values() if fresh else ():
             self._publish(replica)
         for replica in self._replicas.values():
-            self._count_steps(replica)
+            self._report_progress(replica)
         if self._client.up:
             self._publish_job()
         spares = self._hosts.spares()
@@ -605,8 +553,8 @@ class Launcher:
     def _publish_job(self) -> None:
         now = self._loop.now()
         totals = self.lost_time.totals(now)
-        phase = "" if not self.is_plain else STOPPED if self._has_given_notice else PLAIN
-        loop = "" if self.head and self.head.finished else short(self.progress.crash_loop(now))
+        phase = "" if not self.supervisor.script.is_plain else STOPPED if self._has_given_notice else PLAIN
+        loop = "" if self.head and self.head.finished else short(self.supervisor.progress.crash_loop(now))
         self._client.publish(
             Report(
                 JOB,
@@ -614,7 +562,7 @@ class Launcher:
                 0,
                 time.time(),
                 phase,
-                self.progress.highest,
+                self.supervisor.progress.highest,
                 lost=totals.lost,
                 waiting=loop,
                 useful_s=totals.useful_s,
@@ -625,13 +573,18 @@ class Launcher:
         self._loop.after(ACCOUNT_S, self._store_lost_time)
         self.lost_time.store(self._loop.now())
 
-    def give_notice(self) -> None:
+    def give_notice(self, number: int = signal.SIGTERM) -> None:
         """Send SIGTERM to all ranks, so that each replica exits, after saving its state if no other has it.
-        ``close`` kills the processes that remain."""
-        self.noticed = self._has_given_notice = True
-        if self.is_plain:
-            self._publish_job()
+        A script without a Trainer gets the signal ``number``. ``close`` kills the processes that remain."""
+        self.supervisor.end_job()
+        self._has_given_notice = True
         for replica in self._replicas.values():
+            self._report_progress(replica)
+            if self.supervisor.script.is_plain:
+                self._publish_job()
+                if replica.state is ProcessState.RUNNING:
+                    self._hosts.interrupt(replica.number, number)
+                continue
             for process in replica.processes.values():
                 if process.poll() is None:
                     process.terminate()
@@ -643,7 +596,7 @@ class Launcher:
 
     def close(self) -> None:
         """Kill all remaining processes, and disconnect from the store."""
-        self._supervisor.closed()
+        self.supervisor.closed()
         self.lost_time.store(self._loop.now())
         kill_all(process for replica in self._replicas.values() for process in replica.processes.values())
         self._client.drain(DRAIN_S)
@@ -659,11 +612,14 @@ class Launcher:
         if isinstance(change, s.HeadChanged):
             before = self.head
             self.head = change.head
-            for number in filter(self.incarnation, self._deadlines.awaited()):
-                self._deadlines.joined(number)
-            self.progress.see(change.head, self._loop.now())
+            for replica in self._replicas.values():
+                self._report_progress(replica)
+            for number in self.supervisor.see_head(change.head, self._loop.now()):
+                self._state_changed(self._replicas[number])
             if before is not None:
-                self._follow_progress(before, change.head)
+                self.lost_time.see(before, change.head, self._loop.now())
+                if change.head.end.step > before.end.step:
+                    self._withdraw_blames(passed=before.end.step)
                 self._follow_orders(before, change.head)
         elif isinstance(change, s.LeaseChanged) and change.member.replica in self._replicas:
             self._lease_changed(self._replicas[change.member.replica], change)
@@ -671,20 +627,10 @@ class Launcher:
             number, incarnation = change.record.member.replica, change.record.member.incarnation
             if number in self._replicas and 0 < incarnation == self.incarnation(number):
                 record = change.record
-                self._replicas[number].leaves |= record.leaving or record.growing
-                self._replicas[number].has_left_loop |= record.done
-
-    def _follow_progress(self, before: Head, head: Head) -> None:
-        self.lost_time.see(before, head, self._loop.now())
-        if head.end.step > before.end.step:
-            for member in head.end.contributors:
-                if member.replica in self._replicas:
-                    self._supervisor.trained(member.replica)
-            self._review_blames(has_passed=before.end.step)
-        for replica in self._replicas.values():
-            if replica.state is ProcessState.RESTING and self.progress.misses_the_end(replica.number):
-                self._supervisor.retire(replica.number)
-                self._state_changed(replica)
+                if record.leaving or record.growing:
+                    self.supervisor.announced(number, Cause.PLANNED if record.growing else Cause.PREEMPTED)
+                if record.done:
+                    self.supervisor.left_loop(number)
 
     def _follow_orders(self, before: Head, head: Head) -> None:
         """Restart the abandoned replicas that an operator names in ``head``, and print a new order to
@@ -711,56 +657,25 @@ class Launcher:
         whole = replica.state is ProcessState.RUNNING and not replica.status.missing
         if self._gpu_loss and change.live and whole:
             self._gpu_loss.whole_life_joined(replica.number)
-        if replica.hang_timer is not None:
-            replica.hang_timer.cancel()
-            replica.hang_timer = None
-        if not change.live and self._hang_s < math.inf:
-            replica.hang_timer = self._loop.after(self._hang_s, partial(self._frozen, replica, replica.life))
+        self.supervisor.leased(replica.number, change.live)
 
-    def _end_late_lives(self) -> None:
-        """Kill the replicas that have missed their deadline for joining the job. Do nothing while the store
-        is unreachable, because only it knows which have joined."""
-        self._loop.after(self._deadlines.interval_s, self._end_late_lives)
-        for replica in self._replicas.values():
-            self._count_steps(replica)
-        for number in self._deadlines.awaited() if self._client.up and not self.noticed else ():
-            if reason := self._deadlines.look(number, self._hosts.computes(number)):
-                self._fail(self._replicas[number], LifeEnd(reason, Ended.HUNG))
-        for replica in self._replicas.values():
-            self._end_if_idle_after_loop(replica)
-
-    def _end_if_idle_after_loop(self, replica: _Replica) -> None:
-        """End a replica whose script has left its loop, and neither works nor exits."""
-        has_finished = self.head is not None and self.head.finished and replica.hang_timer is not None
-        has_joined = replica.state is ProcessState.RUNNING and self.incarnation(replica.number)
-        if not (has_joined and (has_finished or replica.has_left_loop)) or self._hosts.computes(
-            replica.number
-        ):
-            replica.idle_looks = 0
-            return
-        replica.idle_looks += 1
-        # A replica that has left its loop early may first have to save.
-        if (replica.idle_looks - LOOKS) * self._deadlines.interval_s > (
-            0 if has_finished else notice_seconds()
-        ):
-            position = min(replica.running, default=0)
-            reason = (
-                f"rank {position} (process {replica.processes[position].pid}) has left its training loop, "
-                f"and has been idle for {self._hang_s:g} s without exiting (FTHSDP_HANG_SECONDS)"
-            )
-            self._fail(replica, LifeEnd(reason, Ended.HUNG, for_good=has_finished))
-
-    def _frozen(self, replica: _Replica, life: int) -> None:
-        """Kill a replica that has long been without a lease: a process whose threads all hang cannot exit.
-
-        This happens only if another replica has a lease. If none has, the job is over, or this replica may
-        hold the only copy of the state.
-        """
-        running = [other for other in self._replicas.values() if other.state is ProcessState.RUNNING]
-        leased = any(other.hang_timer is None and self.incarnation(other.number) for other in running)
-        if leased and self._client.up and replica.life == life and replica in running:
-            reason = f"it hangs: no lease for {self._hang_s:g} s (FTHSDP_HANG_SECONDS)"
-            self._fail(replica, LifeEnd(reason, Ended.HUNG))
+    def _end_hung_lives(self) -> None:
+        supervisor = self.supervisor
+        self._loop.after(supervisor.look_s, self._end_hung_lives)
+        for number, replica in self._replicas.items():
+            if replica.state is not ProcessState.RUNNING:
+                continue
+            self._report_progress(replica)
+            works = supervisor.may_be_idle(number) and self._hosts.computes(number)
+            if (end := supervisor.look(number, works, self._client.up)) is not None:
+                if (
+                    replica.status.life.idle_looks
+                    and (position := min(replica.running, default=None)) is not None
+                ):
+                    say(f"rank {number}/{position} (process {self.pid(number, position)}) does not exit")
+                self._fail(replica, end)
+            elif works and (stall := supervisor.stall(number)):
+                say(f"replica {number} {stall}; it is not ended, because its processes still work")
 
     def _log(self, kind: str, replica: Replica, incarnation: int, *fields: object) -> None:
         """Write an entry to the journal, unless the life never registered and so has no incarnation."""

@@ -16,7 +16,7 @@ rank, is_last = dist.get_rank(), dist.get_rank() == dist.get_world_size() - 1
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(64, 64))
 optimizer = torch.optim.AdamW(model.parameters())
 step = 0
-if Path("state.pt").exists():
+if Path("state.pt").exists() and what != "starts over" and not (rank and what == "loads at rank 0"):
     step, state = torch.load("state.pt")
     optimizer.load_state_dict(state)
 
@@ -51,11 +51,17 @@ train(step + 10)
 if what == "fails often" and start < 7:
     save()
     raise RuntimeError("bad luck")
+if what == "starts over" or (what == "loads at rank 0" and not start):
+    train(10 if start else 15)
+    save()
+    os.kill(os.getpid(), signal.SIGKILL)
 if what == "fails for ever":
     if not start:
         save()
     train(20)
     raise RuntimeError("bad sample")
+if what in ("hangs", "is preempted"):
+    save()
 if what == "hangs" and is_last and not Path("hung").exists():
     Path("hung").touch()
     stuck()

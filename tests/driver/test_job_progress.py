@@ -114,24 +114,13 @@ def test_a_finished_job_gives_up_a_replica_only_for_failed_starts_in_a_row():
     progress = JobProgress(2, 600)
     progress.see(at(3), 0.0)
     starting = MemberId(0, 0)
-    assert not any(progress.count_restart(starting, "EIO") for _ in range(3)), "it may be an outage"
+    assert not any(progress.failed(starting, "EIO", None, 0.0, 5) for _ in range(3)), "it may be an outage"
     progress.see(replace(at(4), until=4), 1.0)
     assert progress.misses_the_end(0) and not progress.misses_the_end(1)
     progress.ended(MemberId(0, 1), None)
-    assert [bool(progress.count_restart(starting, "EIO")) for _ in range(2)] == [False, True]
+    assert [bool(progress.failed(starting, "EIO", None, 0.0, 5)) for _ in range(2)] == [False, True]
     progress.forget(0)
     assert not progress.misses_the_end(0)
-
-
-@pytest.mark.parametrize("limit", [0, 2])
-def test_max_restarts_counts_also_the_failures_that_the_job_gets_past(limit):
-    progress = JobProgress(0, 600, limit)
-    for step in range(limit + 1):
-        progress.see(at(step + 1), step)
-        assert bool(progress.count_restart(MemberId(0, step + 1), "OOM")) == (step == limit)
-    assert bool(progress.count_restart(MemberId(1, 1), "OOM")) == (limit == 0)
-    why = progress.count_restart(MemberId(0, limit + 2), "OOM")
-    assert why == f"out of retries after --max-restarts {limit}: OOM"
 
 
 def test_different_data_ends_the_job():

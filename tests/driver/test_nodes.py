@@ -11,13 +11,11 @@ from click.testing import CliRunner
 
 from fthsdp.cli import main
 from ftruntime.failure_record import FailureRecord, write_failure
-from ftruntime.launch import Launcher, ProcessState, launcher
+from ftruntime.launch import Launcher, launcher
 from ftruntime.launch.nodes import node, node_pool
 from ftruntime.launch.nodes.node_pool import SILENT_TICKS
 from ftruntime.launch.ranks.local_ranks import JobSpec
-from ftruntime.protocol import store as s
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.ids import MemberId
 from ftruntime.stores import where
 from ftruntime.wire import Endpoint, Loop
 from tests.stores.served import TOKEN
@@ -162,7 +160,7 @@ def test_a_silent_node_is_replaced_and_kills_its_old_ranks_when_it_returns(site)
     assert len(site.started) == 8, "it is kept while its replica commits"
     site.pool.commits = lambda replica: False
     site.expect("aabb", "eedd")
-    assert not site.launcher.progress.open, "a lost host does not count against the job"
+    assert not site.launcher.supervisor.progress.open, "a lost host does not count against the job"
     assert site.ranks_on("c")
     site.unmute("c")
     turn_until(site.loop, lambda: not site.ranks_on("c"))
@@ -219,24 +217,9 @@ def test_a_restarted_launcher_adopts_the_ranks_and_sees_them_fail(site):
     site.expect("eebb", "ccdd")
 
 
-@pytest.mark.real_time
-def test_a_replica_without_a_lease_is_killed_unless_no_other_has_one(site, monkeypatch):
-    made = site.launcher
-    made.incarnation, made._hang_s = lambda replica: 1, 0.01
-    monkeypatch.setattr(type(made._client), "up", property(lambda _: True, lambda *_: None), raising=False)
-    for replica in (0, 1):
-        made._watched(s.LeaseChanged(MemberId(replica, 1), False))
-    site.wait_out_silence()
-    assert (made.life(0), made.life(1)) == (0, 0)
-    for replica, live in ((0, True), (1, False)):
-        made._watched(s.LeaseChanged(MemberId(replica, 1), live))
-    turn_until(site.loop, lambda: made.life(1) == 1)
-    assert made.reason(1).startswith("it hangs: no lease") and made.state(0) is ProcessState.RUNNING
-
-
 def test_the_record_of_a_failed_rank_reaches_the_launcher_through_its_node(site, monkeypatch):
     records = []
-    site.launcher._may_be_the_jobs_fault = lambda replica, end: records.append(end.record)
+    site.launcher.supervisor.progress.ended = lambda member, record: records.append(record)
     _, environment, process = site.started[-1]
     monkeypatch.setenv("FTHSDP_FAILURE_FILE", environment["FTHSDP_FAILURE_FILE"])
     write_failure(record := FailureRecord(7, "KeyError", "KeyError: 'label'", (3, 40)))

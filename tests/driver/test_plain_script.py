@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
+import socket
 import subprocess
+import sys
 from pathlib import Path
 
 import click
@@ -16,7 +19,7 @@ from emulator.workers.ports import free_port
 from fthsdp.commands.status import frame, shown
 from ftruntime import copies, step_count
 from ftruntime.launch.command import launch
-from ftruntime.launch.rules.job_progress import JobProgress
+from ftruntime.launch.ranks.traffic import moved_bytes
 from ftruntime.launch.rules.join_deadline import JoinDeadlines
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe.status_text import alerts
@@ -90,22 +93,6 @@ def test_a_trainer_does_not_take_the_launchers_variables_for_torchruns():
     assert [(life_of(one), under_torchrun(one)) for one in (variables, launched)] == [(5, True), (3, False)]
 
 
-@pytest.mark.parametrize(
-    ("steps", "resumed", "last"),
-    [
-        (range(10, 1000, 10), True, None),
-        ([90, 40, 70, 40, 80], True, 5),
-        ([*range(100, 0, -1)], False, None),
-        ([7] * 20, False, 15),
-    ],
-)
-def test_only_failures_that_the_script_does_not_get_past_end_it(steps, resumed, last):
-    progress = JobProgress(5, 600.0)
-    counts = (StepCount(step, 1, resumed) for step in steps)
-    ends = (n for n, count in enumerate(counts, 1) if progress.failed_alone(count, False, "error", 0.0))
-    assert next(ends, None) == last
-
-
 def test_the_limit_doubles_only_while_hangs_come_at_the_same_step():
     deadlines = JoinDeadlines(600.0)
 
@@ -123,10 +110,11 @@ def test_the_limit_doubles_only_while_hangs_come_at_the_same_step():
 def counter(monkeypatch):
     monkeypatch.setenv(step_count.VARIABLE, step_count.new_slot(3))
     made = step_count.StepCounter()
+    made.open()
     made.start()
     yield made
     copies.stop_watching()
-    assert step_count.read_slot(3) == StepCount()
+    assert step_count.read_slot(3).has_trainer
 
 
 def test_steps_are_counted_on_from_a_restored_optimizer_and_not_while_its_state_is_made(counter):
@@ -138,7 +126,7 @@ def test_steps_are_counted_on_from_a_restored_optimizer_and_not_while_its_state_
     model(torch.ones(1)).sum().backward()
     optimizer.step()
     optimizer.step()
-    assert step_count.read_slot(3) == StepCount(42, 2, resumed=True)
+    assert step_count.read_slot(3)._replace(began_at=0.0) == StepCount(42, 2, began=40)
 
 
 @pytest.mark.slow
@@ -151,6 +139,38 @@ def test_a_compiled_optimizer_shows_life_and_is_compiled_once(counter):
         step()
         counter.look(evaluates=False)
     assert (len(graphs), step_count.read_slot(3).step) == (1, 6)
+
+
+def test_the_bytes_that_a_process_sends_and_receives_are_counted():
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as out,
+    ):
+        out.sendall(bytes(30_000))
+        with server.accept()[0] as into:
+            into.recv(30_000, socket.MSG_WAITALL)
+            into.sendall(b"ok")
+            out.recv(2)
+            counters = moved_bytes([os.getpid()])[os.getpid()]
+            names = [os.readlink(f"/proc/self/fd/{end.fileno()}") for end in (out, into)]
+    assert [counters[name] // 10 for name in names] == [3000, 3000]
+
+
+@pytest.mark.slow
+def test_an_unasked_restart_trains_only_if_it_resumes_and_destroys_nothing(tmp_path):
+    resuming = ("", "sgd", "weights-only", "sgd bfloat16", "safetensors", "dcp", "saves-first", "from-base")
+    others = (
+        *("adam", "sgd", "sgd unseeded", "peeks", "peeks sgd unseeded", "peeks saves-first", "clears", "rm"),
+        *("saves-first", "saves-first renames", "saves-first safetensors", "saves-first dcp", "unsaved"),
+        *("from-base", "from-base weights-only"),
+    )
+    expected = dict.fromkeys(
+        [*(f"loads {more}" for more in resuming), "from-base unsaved", "asked"], "trains"
+    )
+    expected |= dict.fromkeys(others, "stops")
+    command = [sys.executable, "-m", "tests.driver.restarted_scripts", *expected]
+    found = subprocess.check_output(command, cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)})
+    assert json.loads(found) == expected
 
 
 def run(folder, what, *options, script=SCRIPT, **variables):
@@ -183,10 +203,19 @@ def test_a_crash_loop_and_max_restarts_end_the_job(tmp_path, what, options, reas
     assert "restart 2: running" in done.stderr and "restart 3" not in done.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("what", "status"), [("loads at rank 0", 0), ("starts over", 1)])
+def test_all_ranks_of_an_unasked_restart_follow_rank_0(tmp_path, what, status):
+    done = run(tmp_path, what, "--nproc-per-node=2")
+    assert done.returncode == status and "restart 2" not in done.stderr, done.stderr
+    assert ("did not resume" in done.stderr.splitlines()[-1]) == bool(status)
+    assert torch.load(tmp_path / "state.pt")[0] == 15
+
+
 @pytest.mark.real_time
 def test_a_long_evaluation_and_a_slow_save_are_no_hang(tmp_path):
     done = run(tmp_path, "works slowly", FTHSDP_HANG_SECONDS="1")
-    assert done.returncode == 0 and "since step" not in done.stderr, done.stderr
+    assert done.returncode == 0 and "restart 1" not in done.stderr, done.stderr
 
 
 @pytest.mark.real_time
@@ -234,4 +263,4 @@ def test_a_script_that_exits_with_0_at_a_preemption_is_started_again(tmp_path):
         job.fthsdp(*node.args[len(FTHSDP) :])
         node.terminate()
         assert job.exit_status(launcher) == 0, job.output
-    assert (tmp_path / "ended-0").read_text() == "11 1 True"
+    assert (tmp_path / "ended-0").read_text() == "21 1 True"

@@ -7,21 +7,21 @@ import random
 import pytest
 
 from ftruntime.failure_record import FailureRecord
-from ftruntime.launch.rules.supervisor import Backoff, Ended, LifeEnd, ProcessState, Supervisor
+from ftruntime.launch.rules.supervisor import Backoff, Ended, LifeEnd, Limits, ProcessState, Supervisor
 
 BROKEN_GPU = LifeEnd("uncorrectable ECC", Ended.ERROR, node="a", gpu_error=True)
 BAD_SCRIPT = LifeEnd("ImportError", Ended.ERROR, node="a")
 
 
 def supervisor(tries=2):
-    return Supervisor([0, 1], Backoff(1.0, 1.0, 300.0), tries)
+    return Supervisor([0, 1], Backoff(1.0, 1.0, 300.0), Limits(tries))
 
 
 def live(made, replica, end, registered=False, seconds=1.0, missing=()):
     """Run one life that fails, and return the verdict."""
     made.started(replica, 0.0, missing)
     if registered:
-        made.registered(replica)
+        made.registered(replica, 1)
     made.failed(replica, end, seconds)
     return made.gone(replica)
 
@@ -63,7 +63,8 @@ def test_a_replica_that_waits_until_the_end_has_failed_unless_its_gpu_was_broken
 def test_a_gpu_error_that_the_job_does_not_get_past_is_never_blamed_on_the_node():
     made = supervisor()
     made.started(1, 0.0)
-    verdict = live(made, 0, BROKEN_GPU._replace(out_of_tries="given up"), registered=True)
+    end = BROKEN_GPU._replace(record=FailureRecord(3, "RuntimeError", "CUDA error"))
+    verdict = [live(made, 0, end, registered=True) for _ in range(2)][-1]
     assert (verdict.state, verdict.bad_node) == (ProcessState.AWAY, "")
 
 
@@ -110,7 +111,7 @@ def test_a_replica_that_has_worked_once_is_never_given_up_for_failures_without_a
 
 
 def test_by_default_only_a_second_short_life_in_a_row_waits():
-    supervisor = Supervisor([0], Backoff(1.0, 1.0, 300.0, first_is_free=True), 0)
+    supervisor = Supervisor([0], Backoff(1.0, 1.0, 300.0, first_is_free=True), Limits(0))
     rests = []
     for lasted_s in (1.0, 1.0, 1.0, 100.0, 1.0):
         supervisor.started(0, 0.0)
@@ -121,7 +122,28 @@ def test_by_default_only_a_second_short_life_in_a_row_waits():
 
 
 def test_short_phases_of_a_script_are_neither_delayed_nor_given_up():
-    made = Supervisor([0], Backoff(1.0, 1.0, 300.0, first_is_free=True), tries=2)
+    made = Supervisor([0], Backoff(1.0, 1.0, 300.0, first_is_free=True), Limits(2, max_restarts=0))
     for _ in range(12):
         verdict = live(made, 0, LifeEnd("it begins the next phase", Ended.PHASE_OVER), registered=True)
         assert (verdict.state, made.next_rest_s(0, 1.0)) == (ProcessState.RESTING, 0.0)
+
+
+def test_a_replica_without_a_lease_is_ended_unless_no_other_has_one():
+    made = supervisor()
+    for replica in (0, 1):
+        made.started(replica, 0.0)
+        made.registered(replica, 1)
+        made.leased(replica, False)
+    assert not any(made.look(1, False, True) for _ in range(100))
+    made.leased(0, True)
+    assert not any(made.look(1, False, has_store=False) for _ in range(100))
+    assert [bool(made.look(1, False, True)) for _ in range(6)] == [False] * 5 + [True]
+
+
+def test_only_a_job_that_cannot_train_gives_up_waiting_for_hosts():
+    made = supervisor()
+    made.lacks_hosts(1, 0.0)
+    assert not made.cannot_go_on(2, 1e6), "its first hosts may wait in a queue"
+    live(made, 0, LifeEnd("lost", Ended.KILLED, lost_host=True), seconds=1e6)
+    assert [bool(made.cannot_go_on(2, 1e6 + seconds)) for seconds in (599, 601)] == [False, True]
+    assert not made.cannot_go_on(1, 2e6)

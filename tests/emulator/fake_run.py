@@ -24,6 +24,7 @@ class FakeEmulation:
         self.settings, self.log, self.on_span = settings, log, on_span
         self.now, self.steps_committed, self.rounds, self.messages = 0.0, 0, 0, 0
         self.step_reached = 0
+        self.given_up = ""
         self.effective_training_time = 0.0
         self.replica_states = ["up"] * settings.replicas
         self.faults_injected = []

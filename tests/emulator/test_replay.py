@@ -118,7 +118,7 @@ def test_an_interrupted_run_has_no_complete_trace_to_replay(fake):
         (lambda d: (d / "schedule.json").write_text("[]"), "is not a schedule"),
         (lambda d: (d / "settings.json").unlink(), "is not the folder of a run"),
         (lambda d: (d / "settings.json").write_text('{"run_schema": 1, "x": 3}'), "x is no setting"),
-        (lambda d: (d / "settings.json").write_text('{"run_schema": 7}'), "run_schema 7 is newer than 3"),
+        (lambda d: (d / "settings.json").write_text('{"run_schema": 7}'), "run_schema 7 is newer than 4"),
     ],
 )
 def test_a_damaged_folder_prints_one_line_and_exits_with_2(fake, tmp_path, spoil, words):

@@ -155,7 +155,7 @@ def test_an_invalid_setting_is_reported_in_one_line_with_its_value(given, words)
         ('fidelity = "full"', 'fidelity: "full" does not fit: write fingerprint, tensor'),
         ("x = = 3", "is not TOML: Invalid value (at line 1, column 5); mend the syntax"),
         ('{"replicas": ', "is not JSON: Input data was truncated; mend the syntax"),
-        ("run_schema = 4", "run_schema 4 is newer than 3"),
+        ("run_schema = 5", "run_schema 5 is newer than 4"),
         ("overrides = 4", "overrides: 4 is no table"),
     ],
 )

@@ -27,6 +27,7 @@ def _summary(steps=200, invariants=None, faults="none", mtbf_minutes=None, **mea
         now=4321.5,
         steps_committed=200,
         step_reached=200,
+        given_up="",
         rounds=207,
         messages=1_234_567,
         folded=None,

@@ -80,7 +80,8 @@ class Names:
 
 def settings_of(case: Case) -> RunSettings:
     """Return the emulator's settings for ``case``. Raises ConfigError for a job that cannot run."""
-    released = {"ring_by_place": False, "revision": 2}  # what the cases of earlier releases leave out
+    # The cases of earlier releases leave these out.
+    released = {"ring_by_place": False, "revision": 2, "restart_rules": 1}
     return convert({**released, **case.job})
 
 

@@ -10,6 +10,7 @@ import math
 import os
 import re
 import secrets
+import signal
 import socket
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -101,6 +102,9 @@ class Node:
         self._alive: dict[Position, Process] = {}
         self._exits: list[RankExit] = []
         self._steps: Callable[[], StepCount] = StepCount  # returns those of the present assignment
+        self._interrupted: Assignment | None = None  # the newest one whose ranks have got a signal
+        self._has_succeeded = False  # a script without a Trainer has, here; what it has started may run on
+        self._started: Assignment | None = None  # the newest one that had ranks
         self._leaving = False
         self._machine = ThisMachine(loop)
         self._computes = True
@@ -112,9 +116,9 @@ class Node:
         loop.after(CHECK_S, self._check_if_idle)
         self._heartbeat()
 
-    def give_notice(self, insists: bool = False) -> None:
+    def give_notice(self, insists: bool = False, number: int = signal.SIGTERM) -> None:
         """Send SIGTERM to the ranks so that their replica leaves the job gracefully, then exit. With
-        ``insists``, as after a second Ctrl-C, exit at once."""
+        ``insists``, as after a second Ctrl-C, exit at once. A script without a Trainer gets ``number``."""
         if insists or not self._alive:
             self._loop.stop()
             return
@@ -122,13 +126,25 @@ class Node:
             return
         self._leaving = True
         self._report()
-        for process in self._alive.values():
-            process.terminate()
+        self._ask_to_leave(number)
         self._loop.after(self._notice_s, self._loop.stop)
+
+    def _ask_to_leave(self, number: int) -> None:
+        if not self._is_plain():
+            for process in self._alive.values():
+                process.terminate()
+        elif self._assignment is not None and self._interrupted != self._assignment:
+            self._interrupted = self._assignment
+            self._machine.interrupt(self._assignment.replica, number)
+
+    def _is_plain(self) -> bool:
+        return self._steps().step > 0
 
     def close(self) -> None:
         """Kill the ranks that are left."""
         kill_all(self._alive.values())
+        if self._has_succeeded and self.status == 0:
+            self._machine.families.release()
         self._machine.families.close()
         self._check.close()
         if self._caches is not None:
@@ -230,10 +246,10 @@ class Node:
         if not self._alive:
             variables = job_variables(self._job_here(order), self._token, self._address)
             prepare = partial(self._warm.prepare, variables, order.job.ranks, self._take_assignment)
-            if self._assignment is None:
+            if self._started is None or (self._has_succeeded and order.assignment in (None, self._started)):
                 prepare()
             else:
-                self._machine.sweep(self._assignment.replica, prepare)
+                self._machine.sweep(self._started.replica, prepare)
         self._signal(order)
 
     def _take_assignment(self) -> None:
@@ -265,11 +281,11 @@ class Node:
         self._take_assignment()
 
     def _signal(self, order: NodeOrder) -> None:
-        for process in self._alive.values():
-            if order.action == "kill" or order.assignment != self._assignment:
+        if order.action == "kill" or order.assignment != self._assignment:
+            for process in self._alive.values():
                 process.kill()
-            elif order.action == "notice" and not self._leaving:
-                process.terminate()
+        elif order.action != "run" and not self._leaving:
+            self._ask_to_leave(order.signal or signal.SIGTERM)
 
     def _job_here(self, order: NodeOrder) -> JobSpec:
         """Return the job's settings as ranks on this host must see them.
@@ -298,6 +314,8 @@ class Node:
         ranks = LocalRanks(self._command, self._token, self._address, self._errors, self._warm.start)
         first = rank_of(work.first)
         inform(f"node {self.name} runs replica {work.replica}, restart {work.life}, from rank {first}")
+        self._started = work
+        self._has_succeeded = False
         self._steps = partial(ranks.steps, work.replica)
         for position in work.positions:
             if self._loop.now() >= self._reported_at + HEARTBEAT_S:
@@ -314,6 +332,7 @@ class Node:
                     work.missing,
                     work.failed_at,
                     work.place,
+                    work.earlier,
                 )
             except OSError as error:
                 self._exits.append(RankExit(position, 1, f"it cannot be started: {error}"))
@@ -330,6 +349,7 @@ class Node:
         self._report()
         if self._alive:
             return
+        self._has_succeeded = self._is_plain() and not any(ended.status for ended in self._exits)
         if self._sponsor is not None:
             self._sponsor.close()
         if self._leaving:

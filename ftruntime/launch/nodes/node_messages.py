@@ -12,11 +12,11 @@ from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.observe.holdup import Activity
 from ftruntime.placement import Place
 from ftruntime.protocol.ids import Position, Replica
-from ftruntime.step_count import StepCount
+from ftruntime.step_count import Earlier, StepCount
 from ftruntime.wire import Endpoint
 
 HEARTBEAT_S: Final = 1.0
-Action = Literal["run", "notice", "kill"]
+Action = Literal["run", "notice", "interrupt", "kill"]
 
 
 class Assignment(msgspec.Struct, frozen=True):
@@ -26,6 +26,7 @@ class Assignment(msgspec.Struct, frozen=True):
     missing:  positions of the whole replica that get no process, because their GPUs are lost
     failed_at:  the Unix time at which the previous life failed, or 0
     place:    where the replica as a whole lies in the network
+    earlier:  the work that a script without a Trainer has to continue
     """
 
     replica: Replica
@@ -36,6 +37,7 @@ class Assignment(msgspec.Struct, frozen=True):
     missing: tuple[Position, ...] = ()
     failed_at: float = 0.0
     place: Place = ()
+    earlier: Earlier | None = None
 
     @property
     def positions(self) -> list[Position]:
@@ -66,7 +68,7 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     pids:     the process ids of the ranks that are alive
     exits:    how the other ranks of the assignment ended, earliest first
     leaving:  whether the node has received a termination notice
-    computes: whether the processes of the assignment have used the CPU lately
+    computes: whether the processes of the assignment have worked lately
     place:    where the host stands in the network
     unfit:    why the host has failed its last check, or ""
     caches:   where the node serves its compile caches, if it does
@@ -91,12 +93,14 @@ class NodeOrder(msgspec.Struct, frozen=True, tag=True):
 
     store_port:  the port of the store on the launcher's host, or 0 if the store is elsewhere
     assignment:  the ranks to run, or None for a spare
+    signal:      the one that the action "interrupt" sends
     """
 
     job: JobSpec
     store_port: int
     assignment: Assignment | None
     action: Action
+    signal: int = 0
 
 
 class CopyCaches(msgspec.Struct, frozen=True, tag=True):

@@ -41,7 +41,7 @@ from ftruntime.observe.holdup import Activity
 from ftruntime.observe.status_text import hosts_text
 from ftruntime.placement import Host, Place, is_scattered, place_replica
 from ftruntime.protocol.ids import Position, Replica
-from ftruntime.step_count import StepCount, merged
+from ftruntime.step_count import Earlier, StepCount, merged
 from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity, decoder
 
 from .host_records import RETURNS, Excluder, HostRecords
@@ -101,6 +101,7 @@ class _Part:
     seen_tick: int
     action: Action = "run"
     action_tick: int = 0
+    signal: int = 0
     seat: Host | None = None
     noticed: bool = False
     is_lost: bool = False
@@ -140,6 +141,7 @@ class NodePool:
     store_port:  the port of the store on this host, or 0 if ``job.store`` is elsewhere
     adopt:       a callback that takes over the running ranks of an earlier launcher, if there was one
     failed_at:   returns the Unix time of a replica's last failure, or 0
+    earlier:     returns the work that a script without a Trainer has to continue
     """
 
     def __init__(
@@ -151,7 +153,9 @@ class NodePool:
         store_port: int,
         adopt: Adopt | None,
         failed_at: Callable[[Replica], float] = lambda replica: 0.0,
+        earlier: Callable[[], Earlier | None] = lambda: None,
     ) -> None:
+        self._earlier = earlier
         self._failed_at = failed_at
         self.commits: Callable[[Replica], bool] = lambda replica: False  # whether it has done so lately
         self._loop = loop
@@ -247,6 +251,12 @@ class NodePool:
     def computes(self, replica: Replica) -> bool:
         return any(node.report.computes for node in self._running(replica))
 
+    def interrupt(self, replica: Replica, number: int) -> None:
+        for part in self._parts.get(replica, ()):
+            if part.action == "run":  # a second signal would disturb the save that the first has begun
+                part.signal = number
+                self._order(part, "interrupt")
+
     def steps(self, replica: Replica) -> StepCount:
         return merged(part.steps for part in self._parts.get(replica, ()))
 
@@ -335,7 +345,9 @@ class NodePool:
         meeting = nodes[lowest // count].report.meeting
         # If most nodes share a domain, the median lies in it, wherever a few spares come from.
         place = sorted(node.report.place for node in nodes.values())[len(nodes) // 2]
-        whole = Assignment(replica, life, 0, count, meeting, self._missing, self._failed_at(replica), place)
+        whole = Assignment(
+            replica, life, 0, count, meeting, self._missing, self._failed_at(replica), place, self._earlier()
+        )
         self._parts[replica] = self._split(whole)
         self._failed.discard(replica)
         self.release(replica)
@@ -441,9 +453,9 @@ class NodePool:
 
     def _send(self, node: _Node) -> None:
         part = self._busy.get(node.report.name)
-        order = NodeOrder(
-            self._job, self._store_port, part.assignment if part else None, part.action if part else "run"
-        )
+        order = NodeOrder(self._job, self._store_port, None, "run")
+        if part is not None:
+            order = NodeOrder(self._job, self._store_port, part.assignment, part.action, part.signal)
         if order != node.sent:
             node.sent = order
             node.connection.send(Frame(order))
@@ -549,6 +561,7 @@ class NodePool:
         if report.leaving:
             self._give_notice(part, f"node {report.name} got SIGTERM")
         for ended in report.exits:
+            part.is_lost |= bool(report.unfit) and not part.ranks[ended.position].pid  # it never started
             if ended.status and part.action == "run" and part.assignment.replica not in self._failed:
                 # A dead node reports no failure, and its peers fail instead.
                 for other in self._parts[part.assignment.replica]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import secrets
 import signal
 import subprocess
@@ -15,13 +16,14 @@ from ftruntime.observe import say
 from ftruntime.protocol.ids import Replica
 from ftruntime.wire import Loop
 
-from . import descendants
+from . import descendants, traffic
 from .descendants import MARKS
 
 KILL_S: Final = 10.0  # a killed process is gone sooner, unless it hangs in the kernel
 GRACE_S: Final = 0.2  # for the helpers that free a dead process's shared memory; they ignore SIGTERM
 POLL_S: Final = 0.02
 WORKING_SHARE: Final = 0.05  # of one core; the background threads of a waiting rank use up to about 0.02
+WORKING_BYTES_PER_S: Final = 10_000  # heartbeats and log lines are less
 
 
 class Families:
@@ -32,6 +34,7 @@ class Families:
         self._first_mark = MARKS * (MARKS + secrets.randbelow(1 << 40))
         self._sessions = defaultdict[Replica, set[int]](set)  # each rank leads one
         self._last_look: dict[Replica, tuple[float, dict[int, float]]] = {}
+        self._moved: dict[Replica, dict[int, dict[str, int]]] = {}  # at the last look
         self._janitor: subprocess.Popen[bytes] | None = None
 
     def add(self, replica: Replica, pid: int) -> None:
@@ -45,15 +48,31 @@ class Families:
                 self._janitor = subprocess.Popen(command, start_new_session=True)
 
     def computes(self, replica: Replica) -> bool:
-        """Return whether any process of ``replica`` has used significant CPU time since the last call."""
+        """Return whether any process of ``replica`` has computed or moved data since the last call."""
         if replica not in self._sessions:
             return False
         then, before = self._last_look[replica]
         now, found = self._last_look[replica] = self._loop.now(), self._find(replica)
+        moved_before = self._moved.get(replica, {})
+        moved = self._moved[replica] = traffic.moved_bytes(found)
+
+        def works(pid: int) -> bool:
+            earlier = moved_before.get(pid, {})
+            new_bytes = sum(count - earlier.get(name, 0) for name, count in moved[pid].items())
+            cpu_s = found[pid] - before.get(pid, 0.0)
+            return cpu_s > WORKING_SHARE * (now - then) or new_bytes > WORKING_BYTES_PER_S * (now - then)
+
         # Each process is judged alone: in a sum, the many waiting ranks of a host would look like work.
-        return any(
-            cpu_s - before.get(pid, 0.0) > WORKING_SHARE * (now - then) for pid, cpu_s in found.items()
-        )
+        return any(map(works, found))
+
+    def interrupt(self, replica: Replica, number: int) -> None:
+        for rank in sorted(self._sessions.get(replica, ())):
+            with contextlib.suppress(OSError):  # it has ended
+                os.killpg(rank, number)
+
+    def release(self) -> None:
+        """Let the processes that the ranks have left run on, as an upload in the background must."""
+        self._sessions.clear()
 
     def sweep(self, replica: Replica, then: Callable[[], object]) -> None:
         """End the processes that the exited ranks of ``replica`` left; call ``then`` when all are gone."""

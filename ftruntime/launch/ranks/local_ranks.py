@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import json
 import os
 import re
 import subprocess
@@ -23,7 +24,7 @@ from ftruntime.observe.start_watch import take_start_note
 from ftruntime.placement import Place
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position, Replica
-from ftruntime.step_count import VARIABLE, StepCount, merged, new_slot, read_slot
+from ftruntime.step_count import EARLIER, VARIABLE, Earlier, StepCount, merged, new_slot, read_slot
 from ftruntime.wire import Endpoint
 from ftruntime.wire.interface import interface_name
 from ftruntime.wire.nccl_settings import nccl_settings
@@ -148,17 +149,18 @@ class LocalRanks:
         missing: Sequence[Position] = (),
         failed_at: float = 0.0,
         place: Place = (),
+        earlier: Earlier | None = None,
     ) -> Process:
         """Start the process of one rank. Raises OSError.
 
         ``meeting`` is the address of this life's TCPStore, and ``missing`` are the positions of the replica
         that get no process. ``failed_at`` is the Unix time at which the previous life failed, if it did.
-        ``place`` is where the replica lies in the network.
+        ``place`` is where the replica lies in the network, and ``earlier`` the work that it continues.
         """
         folder = Path(job.folder)
         failure_file = folder / "errors" / f"{rank_name(replica, position)}-{life}.json"
-        if (earlier := self._failure_files.get((replica, position))) is not None:
-            earlier.unlink(missing_ok=True)
+        if (stale := self._failure_files.get((replica, position))) is not None:
+            stale.unlink(missing_ok=True)
         self._failure_files[replica, position] = failure_file
         ranks_here = min(job.local_ranks, job.ranks)  # of this replica
         local_rank = (replica * job.ranks + position) % job.local_ranks
@@ -184,6 +186,8 @@ class LocalRanks:
             environment["ROLE_RANK"] = environment["RANK"]
             environment["TORCHELASTIC_RESTART_COUNT"] = str(max(0, life - job.first_life))
             environment[VARIABLE] = new_slot(position)
+            if earlier is not None:
+                environment[EARLIER] = json.dumps(earlier)
             self._counted = (self._counted | {position}) - set(missing)
         with self._errors.file(rank_name(replica, position), life) as stderr:
             process = self._start_rank(self._command, environment, stderr)

@@ -55,7 +55,10 @@ class Hosts(Protocol):
         """Call ``exited`` on the loop, once, when ``process`` is gone. Raises OSError."""
 
     def computes(self, replica: Replica) -> bool:
-        """Return whether the processes of ``replica`` have used the CPU lately."""
+        """Return whether the processes of ``replica`` have used the CPU or moved data lately."""
+
+    def interrupt(self, replica: Replica, number: int) -> None:
+        """Send the signal ``number`` to the process group of each rank of ``replica``, as torchrun does."""
 
     def sweep(self, replica: Replica, then: Callable[[], object]) -> None:
         """End the processes that the ranks of an ended life have left, and call ``then`` when a new life may
@@ -104,6 +107,9 @@ class ThisMachine:
 
     def computes(self, replica: Replica) -> bool:
         return self.families.computes(replica)
+
+    def interrupt(self, replica: Replica, number: int) -> None:
+        self.families.interrupt(replica, number)
 
     def sweep(self, replica: Replica, then: Callable[[], object]) -> None:
         self.families.sweep(replica, then)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from ftruntime.wire import Loop
@@ -31,12 +31,19 @@ class Insistence:
         return is_repeat
 
 
-def on_notice(loop: Loop, act: Callable[[bool], object]) -> None:
-    """Install handlers that call ``act(insists)`` on ``loop`` at each termination signal, such as SIGTERM.
+def on_notice(
+    loop: Loop, act: Callable[[bool, int], object], passed_on: Collection[int] = INTERRUPTS
+) -> None:
+    """Install handlers that call ``act(insists, number)`` on ``loop`` at each termination signal.
 
-    ``insists`` asks for an immediate exit (see ``Insistence``). Under ``nohup``, SIGHUP stays ignored.
+    ``insists`` asks for an immediate exit (see ``Insistence``). ``number`` is the signal for a script without
+    a Trainer: the same if it is ``passed_on``, or else SIGTERM. Under ``nohup``, SIGHUP stays ignored.
     """
     insists = Insistence().insists
-    for number in (*INTERRUPTS, *WARNINGS):
+
+    def handle(number: int, frame: object) -> None:
+        loop.call(lambda: act(insists(number), number if number in passed_on else signal.SIGTERM))
+
+    for number in (*INTERRUPTS, *WARNINGS, *passed_on):
         if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:
-            signal.signal(number, lambda number, frame: loop.call(lambda: act(insists(number))))
+            signal.signal(number, handle)

@@ -27,6 +27,8 @@ from ftruntime.gpu_health import HARDWARE_TEXT
 from ftruntime.observe.holdup import Activity, Holdup, Survey, groups_of_suspects, holdup, merge, survey_of
 from ftruntime.protocol.ids import Position
 
+from .supervisor import ProcessState, Verdict
+
 Cause = Literal["hardware", "hang", "wrong bits", "crash"]
 
 
@@ -105,6 +107,15 @@ def _holdup_of_start(ends: Mapping[Position, RankEnd], failed: Mapping[Position,
         surveys += [Survey(silent=(Activity(p, ends[p].host, doing),)) for p in ends.keys() - notes.keys()]
     found = holdup(merge(surveys, groups_of_suspects(merge(surveys))), len(notes))
     return found if found and (found.culprits or not failed) else None
+
+
+def explained(verdict: Verdict, found: Charge, has_joined: bool, was_ended_as_hung: bool) -> str:
+    """Return the reason of ``verdict``, made more precise by the charge that was ``found`` after it."""
+    if found.cause == "hang" and found.reason and verdict.state is ProcessState.AWAY and not has_joined:
+        return f"{verdict.reason}; {found.reason}"
+    if not found.reason or verdict.state is not ProcessState.RESTING:
+        return verdict.reason  # the reason for giving a replica up says more
+    return f"{found.reason}; {verdict.reason}" if was_ended_as_hung and not has_joined else found.reason
 
 
 def describe_exit(status: int) -> str:

@@ -12,7 +12,7 @@ working on. After a rollback, that step must be higher than any before.
     ``tries`` at a replica's start, for ``patience_s``         the job ends if it cannot train without it
     ``tries`` starts in a row, once the job has finished       that replica is given up
 
-A script without a Trainer is only known by its optimizer steps (``failed_alone``).
+A script without a Trainer gets past its failures with a higher optimizer step, or a newer checkpoint.
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ from ftruntime.protocol.plan import Plan
 from ftruntime.step_count import StepCount
 
 MOST_OPEN: Final = 4096  # older failures are forgotten
-UNSURE_TRIES: Final = 3  # times ``tries``, if the failures only came equally long after their starts
 
 
 @dataclass(eq=False)
@@ -69,16 +68,15 @@ class JobProgress:
     has_different_data:  whether the replicas have found at their start that their data differs
     """
 
-    def __init__(self, tries: int, patience_s: float, max_restarts: int | None = None) -> None:
+    def __init__(self, tries: int, patience_s: float) -> None:
         self._tries = tries
-        self._max_restarts = max_restarts
-        self._failures = Counter[Replica]()  # in this launch
         self._failed_starts = Counter[Replica]()  # in a row
         self._patience_s = patience_s
         self._head: Head | None = None
         self._plans: dict[Replica, Plan] = {}  # the last one in which each replica trained
         self._down: dict[Replica, OpenFailure] = {}  # the replicas that have not trained since a failure
         self.open: list[OpenFailure] = []
+        self._furthest = 0.0, 0  # the checkpoint and step of a script without a Trainer
         self.highest = 0
         self.highest_s = 0.0
         self.fatal = ""
@@ -113,6 +111,14 @@ class JobProgress:
             self.open = [f for f in self.open if f.step >= head.end.step or f.samples or f.untrained]
         self._plans |= {member.replica: head.plan for member in head.plan.contributors}
 
+    def see_steps(self, count: StepCount) -> None:
+        """Take in a step of a script without a Trainer, and close the failures that it has got past."""
+        self.open = [failure for failure in self.open if not failure.at_start]
+        if (count.loaded_at, count.step) > self._furthest:
+            self._furthest = count.loaded_at, count.step
+            self.open = []
+        self.highest = count.step
+
     def ended(self, member: MemberId, record: FailureRecord | None) -> None:
         """Take in the end of ``member``, whether or not it is then counted as a failure."""
         if member.incarnation:
@@ -143,6 +149,9 @@ class JobProgress:
         if len({failure.replica for failure in at_step}) > max(1, among / 2):
             for failure in at_step:
                 failure.is_common = True
+        self._failed_starts[replica] += not member.incarnation
+        if self.misses_the_end(replica):
+            return f"out of retries after {self._failed_starts[replica]} starts in a row: {reason}"
         own = [failure for failure in self.open if failure.replica == replica and not failure.at_start]
         if at_start or not 0 < self._tries <= len(own):
             return ""
@@ -157,30 +166,14 @@ class JobProgress:
         step = record.step if record else self.step
         return f"out of retries after {self._tries} starts that failed at step {step}: {new.message}"
 
-    def failed_alone(self, count: StepCount, hangs: bool, reason: str, now: float) -> str:
-        """Count a failure of a script without a Trainer, and return as ``failed`` does. Unless the script has
-        resumed its count, only failures after the same number of steps suggest a loop."""
-        step = count.step
-        earlier = [failure for failure in self.open[-MOST_OPEN:] if not failure.at_start]
-        is_past = not count.resumed or all(failure.step < step for failure in earlier)
-        self.open = [failure for failure in earlier if failure.step == step or not is_past]
-        self.open.append(OpenFailure(0, now, reason, step, (), at_start=False, untrained=False))
-        if not 0 < self._tries * (1 if count.resumed or hangs else UNSURE_TRIES) <= len(self.open):
+    def failed_alone(self, reason: str, now: float) -> str:
+        """Count a failure of a script without a Trainer after a step, and return as ``failed`` does."""
+        step = self._furthest[1]
+        new = OpenFailure(0, now, reason, step, (), at_start=False, untrained=False)
+        self.open = [*self.open[-MOST_OPEN:], new]
+        if not 0 < self._tries <= len(self.open):
             return ""
-        highest = max(failure.step for failure in self.open)
-        return f"out of retries after {len(self.open)} starts that did not get past step {highest}: {reason}"
-
-    def count_restart(self, member: MemberId, reason: str) -> str:
-        """Count a failure against the limits that hold whether or not the job gets past it, and return as
-        ``failed`` does."""
-        replica = member.replica
-        self._failures[replica] += 1
-        self._failed_starts[replica] += not member.incarnation
-        if self.misses_the_end(replica):
-            return f"out of retries after {self._failed_starts[replica]} starts in a row: {reason}"
-        if self._max_restarts is not None and self._failures[replica] > self._max_restarts:
-            return f"out of retries after --max-restarts {self._max_restarts}: {reason}"
-        return ""
+        return f"out of retries after {len(self.open)} starts that did not get past step {step}: {reason}"
 
     def misses_the_end(self, replica: Replica) -> bool:
         """Whether a finished job should stop waiting for a replica that fails at every start. While the job

@@ -5,10 +5,10 @@ does a wait for a GPU, so work only postpones the deadline:
 
     the life                                   is ended after
     -----------------------------------------  ---------------------------------------------------------
-    uses no CPU                                ``hang_s`` of that
+    neither computes nor moves data            ``hang_s`` of that
     computes, and no life has joined yet       12 times ``hang_s``
     computes                                   3 times ``hang_s``, or twice the longest start so far
-    has no Trainer, steps, and then computes   12 times ``hang_s`` after its last sign of life
+    has no Trainer, and computes               never: the timeout of its own collectives ends it
 
 Each missed deadline doubles the replica's next one, so a start that is merely slow succeeds in the end. For
 a script without a Trainer, which never joins, the doubling begins anew with a hang at another step.
@@ -44,8 +44,21 @@ class JoinDeadlines:
         self._counts: dict[Replica, StepCount] = {}  # of lives that have stepped without joining
         self._hung_at = 0  # the step of the last such hang
 
-    def awaited(self) -> list[Replica]:
-        return list(self._looks)
+    def awaits(self, replica: Replica) -> bool:
+        return replica in self._looks
+
+    def stall(self, replica: Replica) -> str:
+        """Describe a life without progress after ``hang_s``, twice that and so on. Otherwise return ""."""
+        periods, rest = divmod(self._looks.get(replica, 1) - 1, LOOKS)
+        if rest or periods.bit_count() != 1:
+            return ""
+        return f"{self._lack(replica)} for {periods * LOOKS * self.interval_s:g} s"
+
+    def _lack(self, replica: Replica) -> str:
+        count = self._counts[replica]
+        if count.step:
+            return f"has taken no optimizer step since step {count.step}"
+        return "has stopped running its model" if count.signs else "has not joined the job"
 
     def started(self, replica: Replica) -> None:
         self._looks[replica] = 0
@@ -59,7 +72,8 @@ class JoinDeadlines:
             self._counts[replica] = count
 
     def joined(self, replica: Replica) -> None:
-        looks = self._looks.pop(replica)
+        if (looks := self._looks.pop(replica, None)) is None:  # it has ended meanwhile
+            return
         self._longest = max(looks, self._longest or 0)
         if looks < LOOKS:
             self._missed[replica] = 0
@@ -67,26 +81,24 @@ class JoinDeadlines:
     def ended(self, replica: Replica) -> None:
         self._looks.pop(replica, None)
 
-    def look(self, replica: Replica, computes: bool) -> str:
+    def look(self, replica: Replica, computes: bool, is_plain: bool = False) -> str:
         """Advance the start-up timer of ``replica``. Return why it must be killed, or "" if it has more time.
-        ``computes`` says whether it has used the CPU since the last call."""
+        ``computes`` says whether it has worked since the last call."""
         self._looks[replica] += 1
         self._idle[replica] = 0 if computes else self._idle[replica] + 1
         patience = LOOKS << min(self._missed[replica], MOST_DOUBLINGS)
         step = self._counts[replica].step
-        if self._longest is None or step:
+        if self._longest is None:
             most = FIRST_WORK * patience
         else:
             most = max(LATER_WORK * patience, 2 * self._longest)
         # The first look may come at any time after the start, so it counts for nothing.
         if self._idle[replica] > patience:
             what = f"has been idle for {patience * self.interval_s:g} s"
-        elif self._looks[replica] > most:
+        elif self._looks[replica] > most and not is_plain:
             what = f"is still computing after {most * self.interval_s:g} s"
         else:
             return ""
         self._missed[replica] = 1 if step and step != self._hung_at else self._missed[replica] + 1
         self._hung_at = step
-        lacks = "has stopped running its model" if self._counts[replica].signs else "has not joined the job"
-        lacks = f"has taken no optimizer step since step {step}" if step else lacks
-        return f"it {lacks}, and {what} (FTHSDP_HANG_SECONDS); the next restart gets longer"
+        return f"it {self._lack(replica)}, and {what} (FTHSDP_HANG_SECONDS); the next restart gets longer"

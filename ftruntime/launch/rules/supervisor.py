@@ -1,4 +1,5 @@
-"""Decides when a replica is restarted, given up, shrunk and grown. It is a state machine without I/O.
+"""The restart policy: it decides when a replica is ended, restarted, given up, shrunk and grown, and when the
+job cannot go on. It is a state machine without I/O.
 
 The real launcher (``launcher.py``) and the emulated one both tell it what happened and carry out its answers,
 so the fuzzer runs the rules that real jobs run.
@@ -18,17 +19,28 @@ so the fuzzer runs the rules that real jobs run.
 
 A replica is given up after ``tries`` failures in a row at its start (``restart_policy.py``), or that the
 job does not get past (``job_progress.py``). If it fails to start on one node only, that node is given up.
+``life_end.py`` lists which ends count. Once the job is ending, none does, and nothing is started.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable
+import math
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from ftruntime.failure_record import FailureRecord
-from ftruntime.protocol.ids import Position, Replica
+from ftruntime.limits import HANG_S, NOTICE_S
+from ftruntime.protocol.head import Head
+from ftruntime.protocol.ids import Incarnation, MemberId, Position, Replica, Step
+from ftruntime.step_count import StepCount
 
+from .job_progress import JobProgress, OpenFailure
+from .join_deadline import LOOKS, JoinDeadlines
+from .life_end import Cause
+from .life_end import Ended as Ended
+from .life_end import LifeEnd as LifeEnd
+from .plain_script import PlainScript
 from .restart_policy import QUICK_S, RestartPolicy
 
 TRIES: Final = 5  # the default of ``fthsdp launch --tries``
@@ -55,43 +67,38 @@ ALIVE: Final = (_S.RUNNING, _S.ENDING)  # the replica has processes
 FINAL: Final = (_S.AWAY, _S.DONE)
 
 
-class Ended(enum.Enum):
-    """How the rank that failed first has ended."""
+class Limits(NamedTuple):
+    """Holds the limits of a job. ``tries`` and ``max_restarts`` are None unless the user has given them.
 
-    ERROR = "error"  # it exited with a status of its own
-    KILLED = "killed"  # by a signal
-    LEFT = "left"  # it asked to be restarted
-    PHASE_OVER = "phase over"  # it asked to be restarted for the script's next Trainer
-    HUNG = "hung"  # the launcher ends the life, because it has no lease
-    UNSTARTED = "unstarted"  # its process could not be started
-
-
-class LifeEnd(NamedTuple):
-    """What a launcher knows about a failed life.
-
-    for_good:   some rank said that a restart is useless
-    lost_gpu:   the failure has cost the replica a GPU, so its next life may be shrunk
-    node:       the node of the rank that failed first; "" if the job has no nodes
-    gpu_error:  that rank reported a broken GPU
-    out_of_tries:  why the replica is given up for failures that the job does not get past, if it is
+    hosts_s:        how long a job that cannot train waits for hosts
+    first_hosts_s:  the same before its first failure
+    is_plain:       the script is expected to have no Trainer
     """
 
-    reason: str
-    how: Ended
-    for_good: bool = False
-    record: FailureRecord | None = None
-    lost_gpu: bool = False
-    node: str = ""
-    gpu_error: bool = False
-    out_of_tries: str = ""
+    tries: int | None = None
+    max_restarts: int | None = None
+    hang_s: float = HANG_S
+    notice_s: float = NOTICE_S
+    hosts_s: float = HANG_S
+    first_hosts_s: float = math.inf
+    is_plain: bool = False
 
 
 class Verdict(NamedTuple):
-    """Holds the decision on an ended replica: its next ``state``, the reason, and any node to avoid."""
+    """Holds the decision on an ended replica: its next ``state``, the reason, and any node to avoid. Its
+    remaining ranks get SIGTERM and ``grace_s`` to exit, or with 0 are killed at once."""
 
     reason: str
     state: ProcessState
     bad_node: str = ""
+    grace_s: float = 0.0
+
+
+class Blame(NamedTuple):
+    """Names a ``node`` that is blamed for a ``failure`` until the job shows it to be innocent."""
+
+    failure: OpenFailure
+    node: str
 
 
 class Backoff(NamedTuple):
@@ -109,6 +116,20 @@ class Backoff(NamedTuple):
 FINISHED: Final = Verdict("it has trained to the end", ProcessState.DONE)
 
 
+@dataclass
+class Life:
+    """What the supervisor knows about the newest life of a replica."""
+
+    incarnation: Incarnation = 0  # 0 until it has joined the job
+    announced: Cause | None = None  # why it has said that it will leave
+    has_left_loop: bool = False
+    has_lost_lease: bool = False
+    unleased_looks: int = 0  # in a row, while another replica had a lease
+    idle_looks: int = 0  # in a row, since the script has left its loop
+    cause: Cause | None = None  # of its end
+    failure: OpenFailure | None = None  # its end, if that was counted
+
+
 class ReplicaStatus:
     """What the supervisor knows about one replica. Launchers read it, and only the supervisor changes it."""
 
@@ -117,14 +138,24 @@ class ReplicaStatus:
         self.verdict = FINISHED
         self.started_s: float | None = None  # when the newest life began
         self.missing: tuple[Position, ...] = ()  # positions without a process in that life
-        self.registered = False  # that life has joined the job
+        self.life = Life()
         self.growing = False  # that life was told to restart with more ranks
         self.placed = False  # the next life has its hosts, or has found that there are none
+        self.lacks_hosts_since: float | None = None
+        self.restarts = 0  # that count against ``max_restarts``
         self.retired = False
         self.policy = RestartPolicy(tries)
         self.shrunk_failures = 0  # in a row
         self.failed_nodes: set[str] = set()  # of the immediate failures in a row
         self.suspicion = ""  # why it would have been given up, had a node not been blamed without proof
+
+    @property
+    def registered(self) -> bool:
+        return self.state in ALIVE and self.life.incarnation > 0
+
+    @property
+    def is_leased(self) -> bool:
+        return self.state is ProcessState.RUNNING and self.registered and not self.life.has_lost_lease
 
     def move(self, state: ProcessState) -> None:
         assert state in TRANSITIONS[self.state], f"a replica cannot go from {self.state} to {state}"
@@ -135,16 +166,42 @@ class ReplicaStatus:
 
 
 class Supervisor:
-    """Holds the state of all ``replicas`` of a job. With ``tries`` 0 no replica is ever given up."""
+    """Holds the state of all ``replicas`` of a job. With ``tries`` 0 no failures give a replica up.
 
-    def __init__(self, replicas: Iterable[Replica], backoff: Backoff, tries: int = TRIES) -> None:
+    is_ending:  the job was preempted, interrupted or given up
+    blames:     the nodes that may yet turn out to be innocent
+    """
+
+    def __init__(self, replicas: Iterable[Replica], backoff: Backoff, limits: Limits) -> None:
         self._backoff = backoff
-        self._replicas = {number: ReplicaStatus(tries) for number in replicas}
+        self._limits = limits
+        self.tries = TRIES if limits.tries is None else limits.tries
+        self._replicas = {number: ReplicaStatus(self.tries) for number in replicas}
+        self._deadlines = JoinDeadlines(limits.hang_s)
+        self._head: Head | None = None
+        self._first_failure_s: float | None = None
+        self.progress = JobProgress(self.tries, limits.hang_s)
+        self.script = PlainScript(limits.is_plain, (limits.tries, limits.max_restarts) != (None, None))
+        self.look_s = self._deadlines.interval_s
+        self.is_ending = False
+        self.blames: list[Blame] = []
 
     def __getitem__(self, number: Replica) -> ReplicaStatus:
         return self._replicas[number]
 
+    @property
+    def _is_finished(self) -> bool:
+        return self._head is not None and self._head.finished
+
+    @property
+    def _only_restarts_count(self) -> bool:
+        """Whether ``max_restarts`` is the only limit, as under torchrun."""
+        return self.script.is_plain and self._limits.tries is None and self._limits.max_restarts is not None
+
     # -- starting ------------------------------------------------------------------------------
+
+    def may_start(self, number: Replica) -> bool:
+        return self[number].state is ProcessState.RESTING and not self.is_ending
 
     def started(self, number: Replica, now: float, missing: tuple[Position, ...] = ()) -> None:
         """Record that replica ``number`` is starting, without processes at the positions ``missing``."""
@@ -153,30 +210,28 @@ class Supervisor:
         replica.verdict = FINISHED
         replica.started_s = now
         replica.missing = missing
-        replica.registered = replica.growing = replica.placed = False
+        replica.life = Life()
+        replica.growing = replica.placed = False
+        replica.lacks_hosts_since = None
+        self._deadlines.started(number)
+        self.script.see(StepCount())
         if not missing:
             replica.shrunk_failures = 0
 
-    def registered(self, number: Replica) -> None:
+    def registered(self, number: Replica, incarnation: Incarnation) -> None:
         """Record that the present life has joined the job."""
-        self[number].registered = True
-
-    def trained(self, number: Replica) -> None:
-        """Record that the replica has contributed to a committed step, so that its script can start."""
-        replica = self[number]
-        replica.policy.proved = True
-        replica.suspicion = ""
-
-    def stepped(self, number: Replica) -> None:
-        """Record that a script without a Trainer has stepped its optimizer. Nobody trains while it rests, so
-        it is restarted at once."""
-        self.trained(number)
-        self[number].policy.reset_backoff()
+        self[number].life.incarnation = incarnation
+        self._deadlines.joined(number)
+        self.script.see(StepCount(has_trainer=True))
 
     def placed(self, number: Replica) -> None:
         """Record that the search for the replica's next hosts is over, even if it found too few. The replica
         will take no more spares."""
         self[number].placed = True
+
+    def lacks_hosts(self, number: Replica, now: float) -> None:
+        if self[number].lacks_hosts_since is None:
+            self[number].lacks_hosts_since = now
 
     def stop_waiting(self, number: Replica) -> Verdict | None:
         """End the wait of a replica that has no hosts, if the others have finished the job."""
@@ -188,38 +243,180 @@ class Supervisor:
         replica.move(verdict.state)
         return verdict
 
+    # -- progress ------------------------------------------------------------------------------
+
+    def see_head(self, head: Head, now: float) -> list[Replica]:
+        """Take in the job's newest head. Return the resting replicas that are given up because of it."""
+        before, self._head = self._head, head
+        self.progress.see(head, now)
+        if before is not None and head.end.step > before.end.step:
+            for member in head.end.contributors:
+                if member.replica in self._replicas:
+                    self._trained(self[member.replica])
+        late = [n for n in self._replicas if head.finished and self.progress.misses_the_end(n)]
+        late = [number for number in late if self[number].state is ProcessState.RESTING]
+        for number in late:
+            self.retire(number)
+        return late
+
+    def see_steps(self, number: Replica, count: StepCount) -> None:
+        """Take in the optimizer steps of a running replica. They count only if it has no Trainer."""
+        self.script.see(count)
+        if self.script.count.step:
+            self.progress.see_steps(count)
+            self._trained(self[number])
+            self[number].policy.reset_backoff()  # nobody trains while it rests
+        if self.script.count.signs:
+            self._deadlines.see(number, count)
+
+    def _trained(self, replica: ReplicaStatus) -> None:
+        replica.policy.proved = True
+        replica.suspicion = ""
+
+    def announced(self, number: Replica, cause: Cause) -> None:
+        """Record that the present life will leave for ``cause``."""
+        self[number].life.announced = cause
+
+    def left_loop(self, number: Replica) -> None:
+        self[number].life.has_left_loop = True
+
+    def leased(self, number: Replica, is_live: bool) -> None:
+        life = self[number].life
+        life.has_lost_lease = not is_live
+        life.unleased_looks = 0
+
+    # -- hangs ---------------------------------------------------------------------------------
+
+    def may_be_idle(self, number: Replica) -> bool:
+        """Whether ``look`` needs to know if the replica's processes work, which is costly to find out."""
+        life = self[number].life
+        return self._deadlines.awaits(number) or life.has_left_loop or life.has_lost_lease
+
+    def look(self, number: Replica, works: bool, has_store: bool) -> LifeEnd | None:
+        """Return why a running replica must be ended as hung, if it must. Call this every ``look_s``. Only
+        the store knows who has joined and who has a lease, so those deadlines wait for it."""
+        life = self[number].life
+        if self.is_ending:
+            return None
+        if self._deadlines.awaits(number):
+            is_plain = self.script.is_plain or self.script.count.signs > 0
+            reason = self._deadlines.look(number, works, is_plain) if has_store else ""
+            return LifeEnd(reason, Ended.HUNG) if reason else None
+        limit = f"for {self._limits.hang_s:g} s"
+        has_finished = self._is_finished and life.has_lost_lease
+        life.idle_looks = life.idle_looks + 1 if (has_finished or life.has_left_loop) and not works else 0
+        # A replica that has left its loop early may first have to save.
+        if (life.idle_looks - LOOKS) * self.look_s > (0 if has_finished else self._limits.notice_s):
+            reason = f"has left its training loop, and has been idle {limit} without exiting"
+            return LifeEnd(f"it {reason} (FTHSDP_HANG_SECONDS)", Ended.HUNG, for_good=has_finished)
+        # If no replica has a lease, this one may hold the only copy of the state.
+        if life.has_lost_lease and has_store and not has_finished:
+            life.unleased_looks += any(other.is_leased for other in self._replicas.values())
+        if life.unleased_looks > LOOKS:
+            return LifeEnd(f"it hangs: no lease {limit} (FTHSDP_HANG_SECONDS)", Ended.HUNG)
+        return None
+
+    def stall(self, number: Replica) -> str:
+        """Return a stall that is worth a line after the last ``look``, or ""."""
+        return self._deadlines.stall(number)
+
     # -- ending --------------------------------------------------------------------------------
+
+    def end_job(self) -> None:
+        self.is_ending = True
+
+    def succeeded(self, lost_host: bool) -> LifeEnd | None:
+        """Return why a life whose ranks have all exited with 0 has not trained to the end, if it has not.
+        A script that saves at SIGTERM may exit so."""
+        if not (lost_host and self.script.is_plain) or self.is_ending:
+            return None
+        return LifeEnd("it has left a host that was given notice", Ended.LEFT, lost_host=True)
 
     def failed(self, number: Replica, end: LifeEnd, now: float) -> Verdict:
         """Record that the present life has failed, and decide whether the replica is restarted. The launcher
-        kills what is left of it, and then calls ``gone``."""
-        replica = self[number]
+        ends what is left of it, and then calls ``gone``."""
+        replica, script = self[number], self.script
         replica.move(ProcessState.ENDING)
+        self._deadlines.ended(number)
+        if self._first_failure_s is None:
+            self._first_failure_s = now
+        if script.is_plain:
+            end = end.of_plain_script()
+        cause = replica.life.cause = self._cause(replica, end)
+        stuck = self._count_failure(number, end, cause, now)
+        cannot_start = self._count_start(replica, end, cause, now)
+        if self._only_restarts_count:
+            stuck = cannot_start = ""
+        final = script.failed(end, cause) or self._count_restart(replica, end, cause) or stuck
+        # A whole life may do better than a shrunk one that could not join.
+        is_for_good = end.for_good and (replica.registered or not replica.missing)
+        if final or is_for_good or replica.retired:
+            verdict = Verdict(final or cannot_start or end.reason, ProcessState.AWAY)
+        elif not cannot_start:
+            verdict = Verdict(end.reason, ProcessState.RESTING)
+        elif self._starts_elsewhere(replica, end, now):
+            self._forgive(number)
+            replica.suspicion = "" if end.gpu_error else cannot_start
+            verdict = Verdict(end.reason, ProcessState.RESTING, end.node)
+        else:
+            verdict = Verdict(cannot_start, ProcessState.AWAY)
+        may_save = script.is_plain and end.how is not Ended.HUNG and not script.count.starts_over
+        replica.verdict = verdict._replace(grace_s=self._limits.notice_s if may_save else 0.0)
+        return replica.verdict
+
+    def _cause(self, replica: ReplicaStatus, end: LifeEnd) -> Cause:
+        if self.is_ending:
+            return Cause.JOB_ENDS
+        if end.how is Ended.PHASE_OVER or (replica.growing and end.how is Ended.LEFT):
+            return Cause.PLANNED
+        if replica.life.announced is not None:
+            return replica.life.announced
+        if end.lost_host:
+            return Cause.PREEMPTED
+        if end.terminated or end.replaces_gpu:
+            return Cause.EXTERNAL
+        asks_again = end.how is Ended.LEFT and end.record is None
+        if not replica.registered and (replica.missing or asks_again):
+            return Cause.UNREADY
+        return Cause.FAILURE
+
+    # Each of these three counts an end against one limit, and returns why that is reached, or "".
+
+    def _count_restart(self, replica: ReplicaStatus, end: LifeEnd, cause: Cause) -> str:
+        most = self._limits.max_restarts
+        if most is None or cause in (Cause.JOB_ENDS, Cause.PLANNED):
+            return ""
+        replica.restarts += 1
+        return f"out of retries after --max-restarts {most}: {end.reason}" if replica.restarts > most else ""
+
+    def _count_failure(self, number: Replica, end: LifeEnd, cause: Cause, now: float) -> str:
+        life = self[number].life
+        member = MemberId(number, life.incarnation)
+        self.progress.ended(member, end.record)
+        if cause is not Cause.FAILURE:
+            return ""
+        if self.script.count.step:
+            why = self.progress.failed_alone(end.reason, now)
+        else:
+            among = sum(other.lacks_hosts_since is None for other in self._replicas.values())
+            why = self.progress.failed(member, end.reason, end.record, now, among)
+        life.failure = self.progress.open[-1]
+        return why
+
+    def _count_start(self, replica: ReplicaStatus, end: LifeEnd, cause: Cause, now: float) -> str:
         short = replica.age_s(now) < QUICK_S
         if replica.registered and not short:
-            replica.policy.proved = True
-            replica.suspicion = ""
+            self._trained(replica)
+        if cause in (Cause.JOB_ENDS, Cause.PREEMPTED):
+            return ""
         if end.how is Ended.PHASE_OVER:  # or the delay would double with each short phase
             replica.policy.reset_backoff()
         at_once = _failed_at_once(end.how, replica.registered, short)
         if replica.missing and end.how not in (Ended.HUNG, Ended.UNSTARTED):
             self._count_shrunk_life(replica, not end.lost_gpu and (at_once or not replica.registered))
-            if not replica.registered:  # a whole life may do better, so this does not count against it
-                end = LifeEnd(end.reason, end.how)
-                at_once = False
+            at_once &= replica.registered
         replica.failed_nodes = replica.failed_nodes | {end.node} if at_once else set()
-        given_up = end.out_of_tries or replica.policy.failed(end.reason, at_once)
-        if end.for_good or replica.retired:
-            replica.verdict = Verdict(given_up or end.reason, ProcessState.AWAY)
-        elif not given_up:
-            replica.verdict = Verdict(end.reason, ProcessState.RESTING)
-        elif not end.out_of_tries and self._starts_elsewhere(replica, end, now):
-            self._forgive(number)
-            replica.suspicion = "" if end.gpu_error else given_up
-            replica.verdict = Verdict(end.reason, ProcessState.RESTING, end.node)
-        else:
-            replica.verdict = Verdict(given_up, ProcessState.AWAY)
-        return replica.verdict
+        return replica.policy.failed(end.reason, at_once)
 
     def _starts_elsewhere(self, replica: ReplicaStatus, end: LifeEnd, now: float) -> bool:
         """Whether the script always fails to start on one node, but runs on others. Without an error of a GPU
@@ -238,6 +435,7 @@ class Supervisor:
         replica = self[number]
         replica.move(replica.verdict.state)
         replica.growing = False
+        self._deadlines.ended(number)
         return replica.verdict
 
     def next_rest_s(self, number: Replica, now: float, warm_up_s: float = 0.0) -> float:
@@ -251,11 +449,64 @@ class Supervisor:
             return min(backoff.longest_s, backoff.first_s * 2.0 ** (exponent - 1)) if exponent else 0.0
         return min(backoff.longest_s, backoff.first_s * 2.0**exponent if short else backoff.rest_s)
 
+    def cannot_go_on(self, needed: int, now: float) -> str:
+        """Return why a job that needs so many replicas would wait for ever or lose them one by one, or ""."""
+        left = {n: replica for n, replica in self._replicas.items() if replica.state is not ProcessState.AWAY}
+        if self.is_ending:
+            return ""
+        fatal = self.progress.fatal if len(left) < len(self._replicas) else ""
+        if self._is_finished or any(replica.state is ProcessState.DONE for replica in left.values()):
+            return fatal
+        if len(left) < needed:
+            return f"min_replicas is {needed}, and {len(left)} are left"
+        resting = [number for number, replica in left.items() if replica.state is ProcessState.RESTING]
+        stuck = [n for n, replica in left.items() if not replica.registered and self.progress.cannot_start(n)]
+        # A start that is under way may be the one that succeeds.
+        if self._only_restarts_count or not set(stuck).intersection(resting):
+            stuck = []
+        if len(left) - len(stuck) < needed:
+            last = next(number for number in stuck if number in resting)
+            return f"replica {last} has long failed at every start: {self[last].verdict.reason}"
+        limit_s = self._limits.first_hosts_s if self._first_failure_s is None else self._limits.hosts_s
+        overdue = [number for number in resting if self._waited_s(self[number], now) > limit_s]
+        if len(left) - len({*stuck, *overdue}) < needed:
+            return f"replica {overdue[0]} has waited for hosts for {limit_s:g} s"
+        return fatal
+
+    def _waited_s(self, replica: ReplicaStatus, now: float) -> float:
+        since = replica.lacks_hosts_since
+        return 0.0 if since is None else now - max(since, self._first_failure_s or since)
+
     def closed(self) -> None:
         """Set all replicas with processes to AWAY (no restart), because the launcher kills them and exits."""
         for replica in self._replicas.values():
             if replica.state in ALIVE:
                 replica.move(ProcessState.AWAY)
+
+    # -- hosts ---------------------------------------------------------------------------------
+
+    def may_blame(self, number: Replica) -> bool:
+        """Whether hosts may be blamed for the replica's last end. When a job ends, a scheduler kills healthy
+        ranks. A preempted host is spared by ``NodePool``, which knows which one it is."""
+        return self[number].life.cause is not Cause.JOB_ENDS and not self.script.count.starts_over
+
+    def blamed(self, number: Replica, nodes: Iterable[str]) -> list[Blame]:
+        """Record that ``nodes`` are blamed for the replica's last end. Return what may be withdrawn."""
+        failure = self[number].life.failure
+        new = [] if failure is None else [Blame(failure, node) for node in nodes]
+        self.blames += new
+        return new
+
+    def acquit(self, passed: Step | None = None, nodes: Collection[str] = ()) -> list[Blame]:
+        """Return the blames to withdraw: most replicas share their failure, or the job has ``passed`` its
+        step on ``nodes`` that include the blamed one."""
+        innocent = [
+            blame
+            for blame in self.blames
+            if blame.failure.is_common or (blame.failure.step == passed and blame.node in nodes)
+        ]
+        self.blames = [b for b in self.blames if b not in innocent and b.failure in self.progress.open]
+        return innocent
 
     # -- operators -----------------------------------------------------------------------------
 
@@ -277,7 +528,9 @@ class Supervisor:
         if replica.state is not ProcessState.AWAY:
             return False
         self._forgive(number)
+        self.progress.forget(number)
         replica.suspicion = ""
+        replica.lacks_hosts_since = None
         replica.move(ProcessState.RESTING)
         return True
 

@@ -1,0 +1,73 @@
+"""Decides whether a *plain* script, which has no Trainer, may be restarted unasked. It does no I/O.
+
+Such a script keeps its own checkpoints, and overwrites them if it starts over. So until it has shown that it
+resumes, the ranks of each restart check that first (``resume_check.py``).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ftruntime.step_count import Earlier, StepCount
+
+from .life_end import Cause, Ended, LifeEnd
+
+REMEDY: Final = "give --max-restarts to restart it anyway"
+
+
+class PlainScript:
+    """Follows the script of a job of one replica through its restarts.
+
+    is_expected:  the script is taken for a plain one even before its first step
+    is_asked:     the user has asked for restarts
+    count:        of the newest life
+    """
+
+    def __init__(self, is_expected: bool, is_asked: bool) -> None:
+        self._is_expected = is_expected
+        self._is_asked = is_asked
+        self._first = StepCount()  # of the first life that took a step
+        self._has_saved = self._has_resumed = self.has_trainer = False
+        self._failure = ""  # the one before the newest life
+        self.count = StepCount()
+
+    @property
+    def is_plain(self) -> bool:
+        return not self.has_trainer and (self._is_expected or self._first.step > 0)
+
+    def see(self, count: StepCount) -> None:
+        self.has_trainer |= count.has_trainer
+        self.count = StepCount() if self.has_trainer else count
+        self._has_saved |= count.has_saved
+        if not self._first.step:
+            self._first = self.count
+        elif count.loaded_at or count.began > self._first.began:
+            self._has_resumed = True
+
+    def earlier(self, launched_at: float) -> Earlier | None:
+        """Return the work that the next life has to continue, or None if there can be none."""
+        if self.has_trainer or not self._failure:
+            return None
+        first = self._first
+        return Earlier(
+            since=first.began_at or launched_at,
+            has_stepped=first.step > 0,
+            began=first.began,
+            has_saved=self._has_saved,
+            must_resume=not (self._is_asked or self._has_resumed),
+        )
+
+    def failed(self, end: LifeEnd, cause: Cause) -> str:
+        """Take in the end of a life. Return why the script must not be restarted, or ""."""
+        before, self._failure = self._failure, end.reason
+        if self.count.starts_over:
+            return f"{before}; its restart was stopped, because the script did not resume: {REMEDY}"
+        if self._is_asked or self._has_resumed or self.count.step or not self.is_plain:
+            return ""
+        if cause is not Cause.FAILURE:
+            return ""
+        if not self._first.step:
+            return f"{end.reason}; it took no optimizer step, so nothing shows that it would resume: {REMEDY}"
+        if end.how is Ended.ERROR:
+            return f"{before}; its restart failed before it had resumed ({end.reason}): {REMEDY}"
+        return ""

@@ -1,0 +1,45 @@
+"""An emulated job is given up by the launcher's own policy, under drawn series of failures."""
+
+from __future__ import annotations
+
+import json
+from random import Random
+
+import pytest
+
+from conformance.checker import check
+from emulator.config.settings import RunSettings
+from emulator.config.settings_file import make_settings
+from emulator.emulation import Emulation
+from faultinject import Schedule
+from faultinject.vocabulary import Crash
+from fthsdp.selftest.fuzz.run import Names
+
+
+def crash_loop(seed, crashes, loses_hosts=False, **more):
+    """Crash all replicas near step 19, and then again and again before they have trained so far anew."""
+    chance = Random(seed)
+    replicas, gap_s = chance.randint(1, 3), chance.uniform(150, 250)
+    settings = RunSettings(
+        replicas=replicas, ranks_per_replica=1, steps=25, restart_seconds=30.0, restart_backoff=False, **more
+    )
+    targets = [{"host": (r, 0)} if loses_hosts else {"replica": r} for r in range(replicas)]
+    faults = tuple(Crash(at=400 + gap_s * n, **target) for n in range(crashes) for target in targets)
+    entries = []
+    job = Emulation(settings, Schedule(job=settings.shape(), faults=faults), entries.append, corpus=Names())
+    job.run()
+    assert not any(found.violated for found in check(entries).invariants.values())
+    assert bool(job.given_up) == (job.step_reached < 25)
+    return job.given_up
+
+
+@pytest.mark.parametrize("seed", [0, 1, 5])
+def test_the_fifth_failure_without_progress_ends_the_job_unless_hosts_were_lost(seed):
+    assert "out of retries after 5 starts" in crash_loop(seed, 5)
+    assert not crash_loop(seed, 4)
+    assert not crash_loop(seed, 7, loses_hosts=True)
+
+
+def test_a_stored_run_of_an_earlier_release_is_never_given_up(tmp_path):
+    (tmp_path / "settings.json").write_text(json.dumps({"run_schema": 3}))
+    assert not crash_loop(1, 7, restart_rules=make_settings({}, tmp_path / "settings.json").restart_rules)
