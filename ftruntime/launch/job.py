@@ -39,7 +39,7 @@ from ftruntime.wire import Endpoint, Loop, checked_token, local_address
 from ftruntime.wire.ends import family
 
 from .first_checkpoint import first_checkpoint, forget_lost_store, loses_nothing
-from .job_state import Absences, read_head
+from .job_state import Absences, has_lost_store, read_head
 from .launcher import FINAL, STATE_WORDS, Launcher, ProcessState
 from .nodes.node_pool import NodePool
 from .preflight import refuse_second
@@ -130,7 +130,8 @@ class LaunchedJob:
         self._launcher.on_first_join = self._say_min_replicas
         self._launcher.min_replicas = options.min_replicas or options.replicas
         self._adopts = resumes
-        founds = not (external or resumes) and loses_nothing(folder, self._checkpoints, begin_with)
+        is_refilled = resumes and has_lost_store(folder)  # by the ranks that live on
+        founds = not (external or is_refilled) and loses_nothing(folder, self._checkpoints, begin_with)
         self._absences = Absences(self._loop, store, key, options.job, self._is_over, self._absent, founds)
         self._read_head = partial(read_head, store, key, options.job)
         self._was_signalled = False

@@ -5,13 +5,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Final
 
+from ftruntime.log.noted_config import has_config
 from ftruntime.protocol import store as s
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId, Replica
 from ftruntime.protocol.record import gone
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
+from ftruntime.stores.durable import LOG
 from ftruntime.wire import Loop, PeerIdentity
 
 from .orders.leader_requests import tell_leader
@@ -95,6 +98,12 @@ class Absences:
 
     def close(self) -> None:
         self._client.close()
+
+
+def has_lost_store(folder: Path) -> bool:
+    """Return whether the job in ``folder`` may have had a head that its store no longer has. It cannot if the
+    store's log is there, or if no rank has ever come far enough to register."""
+    return has_config(folder / "journals") and not (folder / "store" / LOG).exists()
 
 
 def read_head(store: Where, token: bytes, job: str) -> Head | None:

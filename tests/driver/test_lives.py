@@ -21,7 +21,7 @@ from ftruntime.wire import Loop
 from tests.stores.served import ROOT
 from tests.wire.pair import turn_until
 
-from .launched import Launched
+from .launched import SCRIPT, Launched
 from .schedulers import assert_saved
 
 # Every life needs a lock that its descendants inherit, as they inherit a GPU.
@@ -171,6 +171,18 @@ def test_a_job_on_nodes_is_saved_when_all_its_processes_get_sigterm_twice_as_slu
         rank.resume()
         assert job.exit_status(launcher) == 1, job.output
         assert_saved(job)
+
+
+@pytest.mark.slow
+def test_a_job_on_nodes_whose_first_launch_never_began_trains_at_its_second(tmp_path):
+    port, store_port = free_port(), free_port()
+    job = Launched(tmp_path / "run", f"127.0.0.1:{store_port}")
+    options = f"--replicas=1 --ranks-per-node=1 --interface=lo --tries=1 --port={port}".split()
+    with contextlib.closing(job), contextlib.chdir(tmp_path):
+        for script, status in (["--", "-m", "tocrh"], 1), ([*SCRIPT, "--until=3"], 0):
+            launcher = job.fthsdp("launch", *options, f"--store-port={store_port}")
+            job.fthsdp("node", f"127.0.0.1:{port}", *script)
+            assert job.exit_status(launcher) == status, job.output
 
 
 @pytest.mark.parametrize(
