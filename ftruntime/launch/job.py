@@ -28,6 +28,7 @@ from ftruntime.log.noted_config import CONFIG, has_config, noted_config
 from ftruntime.observe import inform, log_as, reworded, say, say_error
 from ftruntime.observe.disk import full_disk
 from ftruntime.observe.sample_log import describe_samples, log_failed_step
+from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.going_back import describe_saved, saved_step
 from ftruntime.protocol.ids import Position, Replica
@@ -123,7 +124,7 @@ class LaunchedJob:
         self._launcher = self._create_launcher(store, key)
         self._supervisor = self._launcher.supervisor
         self._launched_at = time.time()
-        self._needed = options.min_replicas or 1  # replicas, until the script has said how many
+        self._config = _noted_config(options)
         self._loop.after(REVIEW_S, self._review)
         if self._pool is not None:
             self._pool.commits = self._launcher.commits
@@ -187,9 +188,9 @@ class LaunchedJob:
 
     def _say_min_replicas(self) -> None:
         """Print the script's ``min_replicas``, which ranks write to the job's folder before they register."""
-        self._needed = _min_replicas(self._options.folder)
+        self._config = _noted_config(self._options)
         if self._options.replicas > 1:
-            inform(f"min_replicas is {self._needed}: with fewer replicas nobody trains")
+            inform(f"min_replicas is {self._config.min_replicas}: with fewer replicas nobody trains")
 
     def run(self) -> bool:
         """Supervise the job until it ends or is interrupted. Returns whether every replica trained to the
@@ -298,6 +299,7 @@ class LaunchedJob:
                 self._adopt if resumes else None,
                 lambda replica: self._launcher.failed_at(replica),
                 self._earlier,
+                self._grace_s,
             )
         except OSError as error:
             raise OSError(f"cannot listen at {at}: {error.strerror}; choose another --port") from None
@@ -309,6 +311,9 @@ class LaunchedJob:
 
     def _earlier(self) -> Earlier | None:
         return self._supervisor.script.earlier(self._launched_at)
+
+    def _grace_s(self, replica: Replica) -> float:
+        return self._config.timeouts.rollback_grace if self._supervisor.holds_only_copy(replica) else 0.0
 
     def _spawn(self, replica: Replica, position: Position, life: int) -> Process:
         missing = self._launcher.missing(replica)
@@ -372,7 +377,7 @@ class LaunchedJob:
             self._stop()
         elif has_failed:
             if state is ProcessState.AWAY:  # a later phase of the script may need another number
-                self._needed = _min_replicas(self._options.folder)
+                self._config = _noted_config(self._options)
             self._end_if_stuck()
 
     def _review(self) -> None:
@@ -380,7 +385,8 @@ class LaunchedJob:
         self._end_if_stuck()
 
     def _end_if_stuck(self) -> None:
-        if why := self._supervisor.cannot_go_on(self._needed, self._loop.now()):
+        needed = min(self._config.min_replicas, self._options.replicas)  # an earlier launch may have had more
+        if why := self._supervisor.cannot_go_on(needed, self._loop.now()):
             say_error(f"the job cannot go on: {why}")
             self._interrupted()
 
@@ -522,7 +528,6 @@ def _check(options: Options) -> None:
         raise ConfigError("FTHSDP_TOKEN is not set: give the launcher and all nodes the same secret")
 
 
-def _min_replicas(folder: Path) -> int:
-    """Return the ``min_replicas`` that the ranks have noted in ``folder``, or 1 if none has."""
-    config = noted_config(folder / "journals")
-    return 1 if config is None else config.min_replicas
+def _noted_config(options: Options) -> JobConfig:
+    """Return the configuration that the ranks have noted in the job's folder, or else the default one."""
+    return noted_config(options.folder / "journals") or JobConfig(min_replicas=options.min_replicas or 1)

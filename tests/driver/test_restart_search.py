@@ -240,6 +240,20 @@ class ResumingScript(RuleBasedStateMachine):
         assert not fork.may_start(0)
 
 
+def test_a_replica_holds_the_only_copy_until_another_has_trained_with_it():
+    pair = TrainerJob(2, 1, Limits())
+    pair.start(0, joins=True)
+    pair.start(1, joins=False)
+    assert not pair.policy.holds_only_copy(0)
+    pair.commit()
+    assert [pair.policy.holds_only_copy(replica) for replica in (0, 1)] == [True, False]
+    pair.start(1, joins=True)
+    pair.commit()
+    assert not pair.policy.holds_only_copy(0)
+    pair.end(1, KILLED)
+    assert pair.policy.holds_only_copy(0)
+
+
 @pytest.mark.parametrize("machine", [Trainers, ResumingScript])
 def test_only_and_all_jobs_that_cannot_progress_are_ended(machine):
     run_state_machine_as_test(machine, settings=SEARCH)

@@ -9,7 +9,8 @@
     killed ranks do not end               they count as gone, and their node is not used until they are
     a node is silent                      its ranks count as gone if a spare was reachable all the while:
                                           a launcher that is itself cut off must not restart the job. They
-                                          are kept while their replica commits steps
+                                          are kept while their replica commits steps, and for
+                                          ``timeouts.rollback_grace`` if it holds the only copy of the state
     a spare is idle while replicas train  it is told from which host to copy compile caches
     a node runs a life that is unknown    a restarted launcher adopts the newest life; others are killed
 
@@ -94,6 +95,7 @@ class _Part:
     seat:     the node as ``place_replica`` sees it. A failure that is charged to the node removes its name
               here, so that a spare can take its place
     noticed:  whether its ranks were asked to leave, after which no failure is charged
+    hung_up:  whether the node has closed its connection, as it does when it dies with its ranks
     """
 
     assignment: Assignment
@@ -104,6 +106,7 @@ class _Part:
     signal: int = 0
     seat: Host | None = None
     noticed: bool = False
+    hung_up: bool = False
     is_lost: bool = False
     steps: StepCount = field(default_factory=StepCount)
     ranks: dict[Position, RemoteRank] = field(default_factory=dict)
@@ -142,6 +145,7 @@ class NodePool:
     adopt:       a callback that takes over the running ranks of an earlier launcher, if there was one
     failed_at:   returns the Unix time of a replica's last failure, or 0
     earlier:     returns the work that a script without a Trainer has to continue
+    grace_s:     returns for how long a silent node of a replica is awaited at least
     """
 
     def __init__(
@@ -154,7 +158,9 @@ class NodePool:
         adopt: Adopt | None,
         failed_at: Callable[[Replica], float] = lambda replica: 0.0,
         earlier: Callable[[], Earlier | None] = lambda: None,
+        grace_s: Callable[[Replica], float] = lambda replica: 0.0,
     ) -> None:
+        self._grace_s = grace_s
         self._earlier = earlier
         self._failed_at = failed_at
         self.commits: Callable[[Replica], bool] = lambda replica: False  # whether it has done so lately
@@ -439,6 +445,7 @@ class NodePool:
 
     def _attach(self, part: _Part, node: _Node) -> None:
         part.node = node.report.name
+        part.hung_up = False
         part.seat = Host(part.node, node.report.place)
         node.home = part.assignment.replica
         self._busy[part.node] = part
@@ -583,6 +590,8 @@ class NodePool:
         if self._nodes.get(node.report.name) is not node:
             return
         del self._nodes[node.report.name]
+        if (part := self._busy.get(node.report.name)) is not None:
+            part.hung_up = self._tick - node.seen_tick <= SILENT_TICKS // 3  # sooner than any timeout
         if self._finished is None:
             say(f"node {node.report.name} is gone: {reason}")
         elif not self._nodes:
@@ -616,9 +625,14 @@ class NodePool:
         for part in [part for parts in self._parts.values() for part in parts if _alive(part)]:
             if part.action == "kill" and (part.node not in self._nodes or part.action_tick < long_ago):
                 self._give_up(part)
-            elif part.seen_tick < long_ago and spares and not self.commits(part.assignment.replica):
+            elif part.seen_tick < long_ago and spares and not self._is_awaited(part):
                 spares -= 1
                 self._give_up(part)
+
+    def _is_awaited(self, part: _Part) -> bool:
+        replica = part.assignment.replica
+        silent_s = (self._tick - part.seen_tick) * HEARTBEAT_S
+        return self.commits(replica) or (not part.hung_up and silent_s <= self._grace_s(replica))
 
     def _warm_spares(self, free: list[_Node]) -> None:
         """Have spares copy compile caches. A spare may get any seat, and pipeline stages compile different

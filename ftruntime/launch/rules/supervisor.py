@@ -485,6 +485,18 @@ class Supervisor:
 
     # -- hosts ---------------------------------------------------------------------------------
 
+    def holds_only_copy(self, number: Replica) -> bool:
+        """Whether committed steps would be lost with the present life, because no checkpoint has them and no
+        other replica is known to."""
+        head = self._head
+        if head is None or not head.end.step or head.stored(head.end.lineage) or not self[number].registered:
+            return False
+        holders = {*head.end.contributors, *head.plan.contributors}
+        return not any(
+            other != number and replica.is_leased and MemberId(other, replica.life.incarnation) in holders
+            for other, replica in self._replicas.items()
+        )
+
     def may_blame(self, number: Replica) -> bool:
         """Whether hosts may be blamed for the replica's last end. When a job ends, a scheduler kills healthy
         ranks. A preempted host is spared by ``NodePool``, which knows which one it is."""
