@@ -210,6 +210,8 @@ class LaunchedJob:
             failures = [*self._offer_skip(), *self._failures()]
             if summary := self._launcher.lost_time.summary():
                 inform(summary)
+            if self._options.replicas > 1 and saved and (versions := self._status_of("mixed_versions")):
+                say(versions)
             for line in (*failures, *saved) if self.loses_steps else (*saved, *failures):
                 if line in saved and not self.loses_steps:
                     inform(line)
@@ -454,7 +456,7 @@ class LaunchedJob:
         self.loses_steps = unsaved and not self._succeeded() and (head.finished or self._was_signalled)
         ended = head.finished and (self._succeeded() or unsaved)
         line = f"the job has {'ended' if ended else 'stopped'}, and {describe_saved(head)}"
-        if self.loses_steps and (cause := self._failed_save()):
+        if self.loses_steps and (cause := self._status_of("unsaved")):
             line += f"; the last attempt to save has failed: {cause}"
         elif self.loses_steps and not head.finished:
             line += f"; a step and a checkpoint must fit into FTHSDP_NOTICE_SECONDS ({self._notice_s:g})"
@@ -462,10 +464,10 @@ class LaunchedJob:
             line += "; the script has left its loop without a save: end the job with job.stop()"
         return [line]
 
-    def _failed_save(self) -> str:
-        """Return why a save has failed since the newest checkpoint, or "" if no leader has reported that."""
+    def _status_of(self, key: str) -> str:
+        """Return one text of the job's status, or "" if the store cannot tell."""
         try:
-            return str(look(Connect(self._spec.store, self._options.job, self._token))["unsaved"])
+            return str(look(Connect(self._spec.store, self._options.job, self._token))[key])
         except (Unreachable, KeyError):  # or the store has no head
             return ""
 
