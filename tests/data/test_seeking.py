@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import multiprocessing
 import random
+import socket
 import time
 
 import pytest
@@ -117,6 +118,30 @@ def test_a_dead_background_reader_is_replaced(tmp_path, monkeypatch):
         time.sleep(0.01)
     assert job.step([0])[0].content == 81 and (tmp_path / "failed").exists()
     job.close()
+
+
+@pytest.mark.parametrize("buffering", [0, 16])
+def test_the_background_reader_shares_no_offset_and_no_connection_with_the_rank(tmp_path, buffering):
+    (tmp_path / "rows").write_bytes(bytes(range(256)))
+    client, server = socket.socketpair()
+    with client, server, open(tmp_path / "rows", "rb", buffering) as file:
+
+        def make(shard, shards):
+            if multiprocessing.parent_process():
+                client.recv(1)
+            for row in range(shard, 256, shards):
+                file.seek(row)
+                yield torch.tensor(list(file.read(1)))
+
+        job = FedJob(lambda: Sharded(make, 1))
+        job.ledger = (80, 40)
+        server.sendall(b"ab")
+        file.seek(200)
+        while job.feeds[0][0].follow_lagging(job.plan([0], readers={0: ()})) != {1: True}:
+            time.sleep(0.01)
+        assert job.step([0])[0].content == 81
+        job.close()
+        assert file.read(50) == bytes(range(200, 250)) and client.recv(2) == b"ab"
 
 
 def test_only_a_distant_range_needs_a_seek():
