@@ -9,6 +9,8 @@ import pytest
 from torch.utils.data import DataLoader, Subset
 
 from ftruntime.protocol.config import Origin
+from ftruntime.protocol.ledger import SampleRange
+from ftruntime.protocol.skips import ahead
 from ftruntime.train.feeds import Mixture
 from tests.data.fed import FedJob
 
@@ -67,7 +69,7 @@ def mixed(weights, after=None, shuffle=False, first=0):
     parts = [list(range(1000 * part, 1000 * part + 300)) for part in range(first, first + len(weights))]
     stored = after and {
         "state": after.feeds[0][0].state.state_dict(),
-        "config": {"origin": Origin(after.steps, after.ledger)},
+        "config": {"origin": Origin(after.steps, after.ledger, ahead(after.ledger, after.skips))},
     }
     return FedJob(lambda: DataLoader(Mixture(parts, weights), 2, shuffle), **stored or {})
 
@@ -90,6 +92,26 @@ def test_each_part_of_a_mixture_continues_where_it_was(shuffle, capfd):
         rows = sorted(row for row in trained if row // 1000 == part)
         assert rows == sorted([row for row in unchanged if row // 1000 == part][: len(rows)])
     assert len(digests) == 1 and not capfd.readouterr().err
+
+
+@pytest.mark.parametrize("shuffle", [False, True])
+@pytest.mark.parametrize("changes", [[[4, 1]], [[1, 0], [1, 3]], [[1, 1, 2], [1, 1, 2], [3, 1, 1]]])
+def test_skipped_samples_stay_skipped_under_new_weights_and_no_others_do(changes, shuffle):
+    job = mixed([1, 1], shuffle=shuffle).run(8)
+    skips = tuple(SampleRange(stream, 8, 4 + stream % 2 * 4) for stream in range(3, 9))
+    skipped = {row for batch in job.feeds[0][0].reread(skips) for row in batch.content.tolist()}
+    job.skips, trained = skips, job.values()
+    for weights in changes:
+        job = mixed(weights, job, shuffle)
+        job.skips = skips
+        job.restart(1)
+        trained += job.run(5).values()
+        share = sum(row < 1000 for row in job.values()) / len(job.values())
+        if weights is changes[0]:  # later, streams that lag keep the old weights for a while
+            assert share == pytest.approx(weights[0] / sum(weights), abs=0.15), "the weights apply at once"
+    trained = trained[: -len(job.values())] + job.run(30).values()
+    assert len(skipped) == 36 and not skipped & set(trained) and len(set(trained)) == len(trained)
+    assert set(mixed([1, 1], shuffle=shuffle).run(16).values()) <= set(trained)
 
 
 def test_a_mixture_of_other_parts_is_other_data():

@@ -135,13 +135,29 @@ class IndexedFeed(Feed):
         self._order = in_order._replace(seed=order.seed)
         # Lagging streams keep the old weights up to the most advanced one, so that no sample is left out.
         start = max((self._striping.number(s, at - 1) + 1 for s, at in enumerate(ledger) if at), default=0)
+        skips = [span for skip in config.origin.skips for span in self._places(skip)]
         if self._ramp is not None:
             start = self._ramp.samples_before(start)
-        elif self.repeats > 1:
+            skips = [
+                (self._ramp.samples_before(first), self._ramp.samples_before(end)) for first, end in skips
+            ]
+        elif (
+            self.repeats > 1
+        ):  # a skip may cover only some repeats of a batch, so the weights change after it
+            start, skips = max([start, *(end for _, end in skips)]), []
             start = -(-start // (self._global_batch * self.repeats)) * self._global_batch
         parts = [_id_of([len(d), _probe(d), mixture.seed, order.seed, shuffles]) for d in mixture.datasets]
-        saved.update(continue_mixture(mixture, earlier or {}, parts, start, (order.seed,) * shuffles))
+        saved.update(continue_mixture(mixture, earlier or {}, parts, start, (order.seed,) * shuffles, skips))
         return True
+
+    def _places(self, samples: SampleRange) -> Iterator[tuple[int, int]]:
+        """Yield the start and the end of each stretch of the job's sequence that ``samples`` cover."""
+        block, index, end = self._striping.block, samples.start, samples.start + samples.count
+        while index < end:
+            count = min(end - index, block - index % block)
+            first = self._striping.number(samples.stream, index)
+            yield first, first + count
+            index += count
 
     def _check_repeats(self, config: JobConfig) -> None:
         if self._ramp is not None:
