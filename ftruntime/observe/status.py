@@ -8,9 +8,11 @@ from collections.abc import Collection, Iterable
 from typing import Any
 
 from ftruntime.protocol.batch import sample_count
+from ftruntime.protocol.description import compared, some
 from ftruntime.protocol.head import Head, Status
 from ftruntime.protocol.ids import MemberId, Replica
 from ftruntime.protocol.plan import Catcher
+from ftruntime.protocol.record import Record
 from ftruntime.protocol.skips import ahead
 from ftruntime.protocol.store import View
 
@@ -64,10 +66,27 @@ def status(view: View, reports: Iterable[Report]) -> dict[str, Any]:
             for replica in range(len(head.incarnations))
         ],
         "paused": any(record.paused and record.member in view.leased for record in view.records),
+        "mixed_versions": mixed_versions(head, view.records),
         **_checkpoints(head, view, leaders, failures),
         **_orders(head),
         **common,
     }
+
+
+def mixed_versions(head: Head, records: Iterable[Record]) -> str:
+    """Return a warning if the replicas of the last step differ in their code or arguments, or else "".
+    Admission compares only a few steps, so it cannot find an edit that acts later."""
+    trained = set(head.end.contributors)
+    scripts = sorted((r.member.replica, r.description) for r in records if r.member in trained)
+    edits = {str(replica): compared(script, scripts[0][1]).edits for replica, script in scripts[1:]}
+    others = [replica for replica, found in edits.items() if found]
+    if not others:
+        return ""
+    return (
+        f"replicas run different versions of the script, and their gradients are averaged: replica "
+        f"{some(others)} differs from replica {scripts[0][0]} ({'; '.join(edits[others[0]])}). Stop the job "
+        "and launch it again to run one version"
+    )
 
 
 def _plain(job: Report, launcher: Report, failures: list[dict[str, Any]]) -> dict[str, Any]:

@@ -71,6 +71,7 @@ def alerts(found: Found) -> list[str]:
         lines.append(f"step {found['step']} is not saved; the newest saved step: {saved_text(found)}")
     if found.get("unsaved"):
         lines.append(f"the last attempt to save has failed: {found['unsaved']}")
+    lines.append(found.get("mixed_versions", ""))
     lines += [f"a replica cannot read checkpoint {name}" for name in found.get("unreadable", [])]
     lines += [line for wait in found.get("waits", []) for line in wait.splitlines()]
     return [line for line in lines if line]

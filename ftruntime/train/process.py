@@ -24,6 +24,7 @@ from ftruntime.failure_record import FailureRecord, write_failure
 from ftruntime.log.noted_config import CONFIG
 from ftruntime.log.rank_files import rank_name
 from ftruntime.observe import inform, say, say_error
+from ftruntime.observe.status import mixed_versions
 from ftruntime.protocol.config import JobConfig, check
 from ftruntime.protocol.description import LAYOUT
 from ftruntime.protocol.errors import ConfigError
@@ -49,7 +50,7 @@ from .feeds.source import SourceFeed
 from .loop.body import Body
 from .loop.forms import LoopForm
 from .loop.seeking import Seeker
-from .membership.environment import Environment
+from .membership.environment import Environment, under_torchrun
 from .membership.failure_report import MisfitError, final_refusals
 from .membership.main_rank import is_last_to_leave, trained_last
 from .membership.save_clock import DEFAULT_MINUTES, SaveClock
@@ -400,10 +401,9 @@ class RankProcess:
     def _first_work(self) -> Work:
         config = self.config
         ranges = self._first_ranges(config.samples_per_step)
-        if self._self_test is not None:  # a sample that was skipped may crash the script
-            head = self._resumption.found.head
-            skips = head.steering.skips if head and self._resumption.joins else config.origin.skips
-            ranges = Gaps(beginning(config).ledger, skips).around({0: ranges})[0]
+        head = self._resumption.found.head
+        skips = head.steering.skips if head and self._resumption.joins else config.origin.skips
+        ranges = Gaps(beginning(config).ledger, skips).around({0: ranges})[0]  # they may crash the script
         work = self._warm_up_work(config, ranges)
         work.scales = {} if takes_scales(self.trainee.place, config) else None
         return work
@@ -439,6 +439,10 @@ class RankProcess:
         head = self.head
         if head is None:
             return
+        leader = self.drivers[0].rank.leader
+        if leader is not None and under_torchrun():  # our launcher says it in its own last lines
+            if versions := mixed_versions(head, leader.session.client.members.records):
+                say(versions)
         is_unsaved = self.config.save_last and saved_step(head) < head.end.step
         if failure := describe_saved(head) if is_unsaved else describe_skipping(head):
             say_error(f"replica {self._me.replica}: {failure}; the script goes on, and then fails")
