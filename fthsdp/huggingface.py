@@ -26,7 +26,7 @@ from unittest.mock import patch
 import torch
 from torch.utils.data import DataLoader
 
-from ftruntime.train import ConfigError, Step, Trainer, Update, final_refusals
+from ftruntime.train import ConfigError, Step, Update, final_refusals
 
 from .adapters.evaluations import folder_of, read_evaluations, write_evaluation
 from .adapters.huggingface_checks import (
@@ -34,12 +34,11 @@ from .adapters.huggingface_checks import (
     check_class,
     check_release,
     check_trainer,
-    checkpoint_to_resume,
     in_words_of_callbacks,
     not_the_jobs,
 )
 from .adapters.huggingface_loss import Losses
-from .adapters.huggingface_resume import note_save, resuming
+from .adapters.huggingface_resume import WRITER, Resume, ResumedTrainer
 from .adapters.options import with_options
 from .adapters.versions import needs
 
@@ -72,30 +71,29 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
     _writes = True  # whether this replica writes and reports
     _starting = False  # whether transformers is preparing the training
     _resumed = ""  # the checkpoint-N that the script has named, until the first step
-    _resumes = False  # whether the script has asked to resume, even if there is no checkpoint-N yet
+    _given: Any = None  # as resume_from_checkpoint
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
-        """Train as a replica. The job resumes by itself, so it loads none of its ``checkpoint-N`` folders."""
-        self._resumed = checkpoint_to_resume(resume_from_checkpoint, self.args.output_dir)
-        self._resumes = bool(resume_from_checkpoint)
+        """Train as a replica. The job resumes by itself, so transformers is told of no checkpoint."""
+        self._given = resume_from_checkpoint
         if args:
             return super().train(None, *args, **kwargs)
         return super().train(**kwargs)  # a subclass's own ``train`` may take no checkpoint
 
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
         check_trainer(self, kwargs["trial"])
-        if named := kwargs["resume_from_checkpoint"]:  # by a subclass's own ``train``
-            self._resumed = checkpoint_to_resume(named, self.args.output_dir)
-            self._resumes = True
+        given = kwargs["resume_from_checkpoint"] or self._given  # the first by a subclass's own ``train``
+        self._resume = Resume(self, given, lambda step: self._loss.update(logged_step=step))
+        self._resumed = str(self._resume.checkpoint or "")
         self._ignore_keys = kwargs["ignore_keys_for_eval"]
         # accelerate would split the loader over this replica's ranks, and the job splits it over all.
         with patch.object(self.accelerator, "prepare", lambda loader: loader):
             loader = self.get_train_dataloader()
         seed = self.args.seed if self.args.data_seed is None else self.args.data_seed
         loader.generator = loader.generator or torch.Generator().manual_seed(seed)
-        with resuming(self._resumed or self._resumes, self.args.output_dir), in_words_of_callbacks():
+        with in_words_of_callbacks():
             with final_refusals():
-                self._epochs = Epochs(loader, self.args, self.job_options.get("job", "job"))
+                self._epochs = Epochs(loader, self.args, self._resume.stored_values)
             self._losses = Losses(self, self._announce)
             self._starting = True
             return super()._inner_training_loop(*args, **kwargs | {"resume_from_checkpoint": None})
@@ -155,9 +153,9 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
             "save_every": self._save_every(),
             "state": {"train_loss": self._loss, **self._epochs.state},
         }
-        self.job = Trainer(self.model_wrapped, self.optimizer, **with_options(own, self.job_options))
-        if not self.job.step:
-            note_save(self, 0)
+        options = with_options(own, self.job_options)
+        self.job = ResumedTrainer(self._resume.request, self.model_wrapped, self.optimizer, **options)
+        self._resume.joined()
         self._announce("; ".join([ALWAYS, *self._epochs.differences]))
 
     def _announce(self, difference: str) -> None:
@@ -243,14 +241,19 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
 
     def _evaluate_and_save(self) -> None:
         folder_of(self).mkdir(parents=True, exist_ok=True)  # it shows whose the checkpoints beside it are
-        if self.control.should_save or self.args.save_strategy == "best":
-            note_save(self, self.state.global_step)
         earlier = read_evaluations(self)
         evaluates = self.control.should_evaluate
         self.control.should_log = False  # ``_log_update`` has done that, so no loss or norm is passed
         self._maybe_log_save_evaluate(None, None, self.model, None, 0, self._ignore_keys, self._began_s)
         if evaluates and self.args.should_save:
             write_evaluation(self, earlier)
+
+    def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        if hasattr(self, "job"):
+            self.state.stateful_callbacks[WRITER] = self.job.as_writer()
+        super()._save_checkpoint(*args, **kwargs)
+        if hasattr(self, "job"):
+            self.job.note_export(self.state.global_step)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         """Finish training: the main replica evaluates and saves, even if it has just restarted. With

@@ -62,6 +62,13 @@ def read_evaluations(trainer: Any) -> int:
     return len(steps)
 
 
+def forget_later_evaluations(trainer: Any, step: int) -> None:
+    """Delete the evaluations after ``step``, to which the job has gone back. It may not repeat them all."""
+    for file in folder_of(trainer).glob("*.json"):
+        if file.stem.isdigit() and int(file.stem) > step:
+            file.unlink()
+
+
 def _read(file: Path) -> Any:
     content = json.loads(file.read_bytes())
     if (number := content.get("format", FORMAT)) != FORMAT:

@@ -6,16 +6,13 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from ftruntime.train import ConfigError, final_refusals, job_size
-from ftruntime.train.membership.srun import adopt_ranks, needs_meeting
-from ftruntime.train.membership.standalone import launched
+from ftruntime.train.membership.srun import Asker, adopt_ranks, needs_meeting
 
 from .versions import check_method, needs
 
-SAVES = "fthsdp-saves.json"  # see huggingface_resume.py
 LEAVE_OUT = "leave it out"
 KEEPS_SAMPLES = "means that samples are generated and kept between steps: use SFT or DPO"
 # Arguments that must be false or absent, each with the reason and the remedy.
@@ -70,6 +67,9 @@ def check_release(stock: Any) -> None:
         stock._maybe_log_save_evaluate,
         takes=["tr_loss", "grad_norm", "model", "trial", "epoch", "ignore_keys_for_eval", "start_time"],
     )
+    check(stock._save_checkpoint, uses=["stateful_callbacks"])
+    check(stock._load_from_checkpoint, takes=["resume_from_checkpoint"])
+    check(stock._load_optimizer_and_scheduler, takes=["checkpoint"])
     check(stock._finalize_training, uses=["_tr_loss"])
 
 
@@ -81,18 +81,6 @@ def check_class(given: Any, stock: type) -> None:
     for name, remedy in NOT_CALLED.items():
         if getattr(given, name) is not getattr(stock, name):
             raise ConfigError(f"{given.__name__} overrides {name}, which a job replaces: {remedy}")
-
-
-@final_refusals()
-def checkpoint_to_resume(given: Any, output_dir: str) -> str:
-    """Return the checkpoint that ``resume_from_checkpoint`` names, or "". Raises ConfigError for one outside
-    ``output_dir``, unless a job without a launcher branches from another such job."""
-    if given is True:  # the newest, and a longer name has the higher number
-        return str(max(Path(output_dir).glob("checkpoint-*"), key=lambda p: (len(p.name), p), default=""))
-    if given and (source := Path(given).resolve().parent) != Path(output_dir).resolve():
-        if launched() or not (source / SAVES).exists():
-            raise not_the_jobs(given)
-    return str(given or "")
 
 
 def not_the_jobs(checkpoint: str) -> ConfigError:
@@ -153,7 +141,7 @@ def _of_parallelism(trainer: Any) -> Iterator[str]:
         yield 'fsdp_config has version 1, which hides the gradient shards: set {"version": 2}'
     if trainer.get_tp_size() * trainer.get_cp_size() * trainer.get_sp_size() > 1:
         yield "parallelism_config or tp_plan splits samples over ranks, which is untested: use FSDP2 alone"
-    adopt_ranks()
+    adopt_ranks(Asker.SIZE)
     ranks = int(os.environ.get("WORLD_SIZE", "1"))
     if accelerator.num_processes != ranks:
         remedy = "have srun start torchrun" if needs_meeting() else "without GPUs, set use_cpu=True"

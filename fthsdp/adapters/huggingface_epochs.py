@@ -10,14 +10,14 @@ from __future__ import annotations
 import copy
 import math
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import count, cycle, islice
 from typing import Any, Final
 
 from accelerate.data_loader import SeedableRandomSampler
 from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset, RandomSampler
 
-from ftruntime.train import ConfigError, job_size, stored_values
+from ftruntime.train import ConfigError, job_size
 
 _PHASES: Final = count()  # numbers the trainers of one script, each of which has a layout of its own
 
@@ -33,7 +33,7 @@ class Epochs:
     _places: int  # of an epoch, with its gaps
     _filled: int  # those of its rounds that have samples
 
-    def __init__(self, loader: Any, args: Any, job: str = "job") -> None:
+    def __init__(self, loader: Any, args: Any, stored_values: Callable[[str], list[dict[str, str]]]) -> None:
         self._args = args
         self.loader = loader
         self._batch: int = job_size(loader, args.gradient_accumulation_steps).global_batch
@@ -41,8 +41,8 @@ class Epochs:
         self.differences: list[str] = []
         # Every release has stored "train_loss", and only later ones "epochs".
         # They are read in this order, since a new job may store its first checkpoint in between.
-        began = stored_values("train_loss", job)
-        layouts = stored_values("epochs", job)
+        began = stored_values("train_loss")
+        layouts = stored_values("epochs")
         self.is_earlier = bool(began and not layouts)  # a job of a release that had no short steps
         phase = next(_PHASES) if "FTHSDP_REPLICA" in os.environ else 0  # alone, each trainer is a job
         self._layout = {"phase": phase, "round": self._round, "step": self._batch}

@@ -10,7 +10,9 @@ from pathlib import Path
 import click
 
 from ftruntime.checkpoints.catalogue import METADATA, RECORDED, BadCheckpoint, damage, files_of, format_of
-from ftruntime.checkpoints.inventory import ELSEWHERE, Entry, checkpoints_of, inventory
+from ftruntime.checkpoints.choice import Start, choose
+from ftruntime.checkpoints.inventory import Entry, checkpoints_of, inventory, launch_facts, read_launch
+from ftruntime.checkpoints.jobs import stored_jobs
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.checkpoints.runs import origin_of
 from ftruntime.observe.stderr import plain
@@ -56,7 +58,21 @@ def checkpoints(where: str, verify: bool, index: bool, as_json: bool) -> None:
             problem = _indexed(entry) or problem
         problems.append(problem)
         print(_json(entry, problem) if as_json else plain(_line(entry, problem)), flush=True)
+    if not as_json and (line := _next_start(location(where), place)):
+        print(plain(line), file=sys.stderr)
     sys.exit(1 if any(problems) else 0)
+
+
+def _next_start(where: Path, place: Path) -> str:
+    """Say which checkpoint a launch in the run's folder would take, or one that names ``place``."""
+    try:
+        if where != place:
+            choice = choose(*launch_facts(where, place))
+        else:
+            choice = choose(Start(given=[job for job in stored_jobs(place, {}) if job.saved]), [])
+    except (OSError, BadCheckpoint, ConfigError) as error:
+        return str(error)
+    return f"the job's newest checkpoint is {choice.checkpoint}" if choice.checkpoint else choice.message
 
 
 def _place(where: str) -> Path:
@@ -65,7 +81,7 @@ def _place(where: str) -> Path:
         return place
     if not place.is_dir():
         raise ConfigError(f"there is no folder {where}: name that of a run, or one that holds checkpoints")
-    is_run = (place / ELSEWHERE).exists() or (place / "checkpoints").is_dir()
+    is_run = read_launch(place).checkpoints or (place / "checkpoints").is_dir()
     return checkpoints_of(place) if is_run else place
 
 

@@ -20,10 +20,8 @@ from typing import Any, Final
 
 from faultinject import vocabulary as v
 from ftruntime.checkpoints.catalogue import RECORDED, damage, durable
-from ftruntime.checkpoints.inventory import JOB_ID
-from ftruntime.checkpoints.notes import read_note
+from ftruntime.checkpoints.inventory import read_launch
 from ftruntime.checkpoints.runs import job_of
-from ftruntime.launch.first_checkpoint import CHOSEN
 
 from . import services
 from .checkpoints import recorded_checkpoints, step_of
@@ -253,11 +251,11 @@ class Operator:
         self._run(
             with_launch_options(self._command, [], ["--folder", str(second), "--checkpoints", str(place)])
         )
-        taken = read_note(second / CHOSEN, str) or ""
+        taken = read_launch(second).begins_with
         self._check(
             not (place / taken).is_relative_to(place) or not taken, f"a second job begins with {taken}"
         )
-        job_id = read_note(second / JOB_ID, str)
+        job_id = read_launch(second).job_id
         saved = [path / RECORDED for path in recorded_checkpoints(self._job) if job_of(path) == job_id]
         self._foreign += saved
         return bool(saved)
@@ -268,7 +266,7 @@ class Operator:
         for file in self._foreign:
             self._check(file.exists(), f"the job has deleted {file}, which it did not write")
         self._foreign = []
-        if job_id := read_note(self._folder / "second-job" / JOB_ID, str):
+        if job_id := read_launch(self._folder / "second-job").job_id:
             for path in recorded_checkpoints(self._job):
                 if path.exists() and job_of(path) == job_id:
                     shutil.rmtree(path.parent)

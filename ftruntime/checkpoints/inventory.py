@@ -10,13 +10,12 @@ import os
 import re
 import secrets
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
 
-from ftruntime.protocol.description import differing
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import MILESTONE
 from ftruntime.protocol.ids import Step
@@ -26,21 +25,20 @@ from .catalogue import (
     RECORDED,
     UPLOAD,
     WITHDRAWN,
-    BadCheckpoint,
     below,
     checksum_of,
     files_of,
     holds,
     sizes_in,
 )
+from .choice import JobNote, Start, StoredJob
+from .earlier_notes import launch_fields
+from .jobs import job_note, job_notes, note_job, stored_jobs
 from .notes import read_note, write_note
 from .object_path import is_url, location
 from .rotation import NAME_OR_DRAFT, probe
-from .runs import read_run
 
-ELSEWHERE: Final = "checkpoints-at"  # in a run's folder: the value of --checkpoints, if that was given
-OWNER: Final = "checkpoints-of"  # beside it: the path that the folder had when it was last launched
-JOB_ID: Final = "job-id"  # in a run's folder
+LAUNCH: Final = "launched.json"
 READ_VARIABLE: Final = re.compile(rb"""(?:environ\[|environ\.get\(|getenv\()\s*["'](\w+)["']""")
 _IMPORT: Final = re.compile(rb"^[ \t]*(?:from|import) (\w[\w.]*)", re.MULTILINE)
 # These are secret, or change when the same job is submitted again.
@@ -50,27 +48,20 @@ _PASSING_VARIABLE: Final = re.compile(
 )
 
 
-class JobHome(msgspec.Struct, frozen=True):
-    """Records where a job was last launched, and where its checkpoints are. It is stored as ``job-ID.json``
-    in the checkpoint location, which jobs may share.
+class Launch(msgspec.Struct, frozen=True):
+    """What a run's folder remembers of its launches, in ``launched.json``.
 
-    ``variables`` are the environment variables that the script reads. Their values and ``command`` are stored
-    only as checksums, because they may hold secrets.
+    checkpoints:  the value of --checkpoints, if that was given
+    folder:       the path that the folder then had, by which a copy of it is detected
+    begins_with:  the job's first checkpoint; relative to the job's checkpoints if it is one of them
+    given:        the value of --begin-with, as it was typed
     """
 
-    host: str
-    folder: str
-    place: str = ""
-    command: str = ""
-    variables: tuple[tuple[str, str], ...] = ()
-
-    def has_variables_of(self, other: JobHome) -> bool:
-        return not differing(dict(self.variables), dict(other.variables))
-
-    def is_same(self, other: JobHome) -> bool:
-        """Whether ``other`` describes the same job: host, folder and environment variables all match. The
-        variables are compared because containers on one host may have the same paths."""
-        return (self.host, self.folder) == (other.host, other.folder) and self.has_variables_of(other)
+    job_id: str = ""
+    checkpoints: str = ""
+    folder: str = ""
+    begins_with: str = ""
+    given: str = ""
 
 
 class Entry(NamedTuple):
@@ -88,9 +79,18 @@ class Entry(NamedTuple):
     written: float
 
 
+def read_launch(folder: Path) -> Launch:
+    """Return what ``folder`` remembers. Raises OSError and ConfigError."""
+    return read_note(folder / LAUNCH, Launch) or Launch(**launch_fields(folder))
+
+
+def note_launch(folder: Path, /, **changes: str) -> None:
+    write_note(folder / LAUNCH, msgspec.structs.replace(read_launch(folder), **changes))
+
+
 def checkpoints_of(folder: Path) -> Path:
     """Return where the run in ``folder`` keeps its checkpoints. Raises ConfigError and OSError."""
-    elsewhere = read_note(folder / ELSEWHERE, str)
+    elsewhere = read_launch(folder).checkpoints
     return location(elsewhere) if elsewhere else folder / "checkpoints"
 
 
@@ -102,33 +102,33 @@ def choose_checkpoints(folder: Path, given: str, command: Sequence[str] = ()) ->
     Raises ConfigError and OSError.
     """
     place = location(given).resolve() if given else checkpoints_of(folder)
-    here = _home(folder, place, command)
-    if not given and not (folder / ELSEWHERE).exists():
+    here = launch_note(folder, place, command)
+    if not given and not read_launch(folder).checkpoints:
         place.mkdir(parents=True, exist_ok=True)
-        _note_home(here, place, _inherited(folder, place, here))
+        _move_home(place, job_id_of(folder), here)
         return place.absolute()
-    _claim_place(folder, place)
+    _refuse_copy(folder, place)
     try:
         if given or is_url(place) or place.exists():  # a volume that is not mounted must not get a folder
             probe(place)
-            _note_home(here, place, _inherited(folder, place, here) | {job_id_of(folder)})
+            _move_home(place, job_id_of(folder), here)
+            note_job(place, job_id_of(folder), here)
     except OSError as error:
         raise ConfigError(f"--checkpoints {given or place} cannot be written: {error}") from None
-    write_note(folder / ELSEWHERE, str(place))
+    note_launch(folder, checkpoints=str(place), folder=here.folder)
     return place
 
 
 def job_id_of(folder: Path) -> str:
     """Return the id of the job in ``folder``, and create it if there is none. Raises OSError, ConfigError."""
-    if not (job_id := read_note(folder / JOB_ID, str)):
-        job_id = secrets.token_hex(8)
-        write_note(folder / JOB_ID, job_id)
-    return job_id
+    if not read_launch(folder).job_id:
+        note_launch(folder, job_id=secrets.token_hex(8))
+    return read_launch(folder).job_id
 
 
-def _home(folder: Path, place: Path, command: Sequence[str] = ()) -> JobHome:
+def launch_note(folder: Path, place: Path, command: Sequence[str] = ()) -> JobNote:
     words = checksum_of(msgspec.json.encode(command))
-    return JobHome(
+    return JobNote(
         socket.gethostname(), str(folder.resolve()), str(place.resolve()), words, script_variables(command)
     )
 
@@ -152,104 +152,51 @@ def script_variables(command: Sequence[str]) -> tuple[tuple[str, str], ...]:
     for word in command:
         script = source(Path(), word)
         texts += [script, *(source(Path(word).parent, name.decode()) for name in _IMPORT.findall(script))]
-    names = {name.decode() for text in texts for name in READ_VARIABLE.findall(text)}
+    return variable_digests({name.decode() for text in texts for name in READ_VARIABLE.findall(text)})
+
+
+def variable_digests(names: Iterable[str]) -> tuple[tuple[str, str], ...]:
     lasting = sorted(name for name in names if not _PASSING_VARIABLE.search(name))
     return tuple((name, checksum_of(os.fsencode(os.environ.get(name, "")))[-8:]) for name in lasting)
 
 
-def _note_home(home: JobHome, place: Path, jobs: set[str]) -> None:
-    for job in jobs:
-        write_note(place / f"job-{job}.json", home)
+def _move_home(place: Path, job_id: str, here: JobNote) -> None:
+    """Note that a job now runs ``here``, under all the ids that it has had."""
+    if (former := job_note(place, job_id)) not in (None, here):
+        for other in [other for other, note in job_notes(place).items() if note == former]:
+            note_job(place, other, here)
 
 
-def are_separate(place: Path, *jobs: str) -> bool:
-    """Whether the launch records in ``place`` show that the two ``jobs``, given by id, are independent, so
-    that neither resumes the other. Raises ConfigError."""
-    try:
-        one, other = (read_note(place / f"job-{job}.json", JobHome) for job in jobs)
-    except OSError as error:
-        raise ConfigError(f"{place} cannot be read: {error}") from None
-    return one is not None and other is not None and not one.is_same(other)
+def launch_facts(folder: Path, place: Path) -> tuple[Start, list[StoredJob]]:
+    """Return what ``choose`` needs for a launch in ``folder``. Raises OSError, BadCheckpoint, ConfigError."""
+    notes = job_notes(place)
+    job_id = read_launch(folder).job_id
+    here = notes.get(job_id) or launch_note(folder, place)
+    if not is_url(place) and _uses(place.parent, place):  # a job writes no note into its own folder
+        notes[read_launch(place.parent).job_id] = launch_note(place.parent, place)
 
+    def is_gone(note: JobNote) -> bool:
+        with contextlib.suppress(PermissionError):  # another user's folder
+            return note.host == here.host and not _uses(Path(note.folder), place)
+        return False
 
-def other_jobs(folder: Path, place: Path, launch: JobHome | None = None) -> dict[str, JobHome]:
-    """Return the other jobs that keep checkpoints in ``place``, as a map from job id to launch details.
-
-    A job that last ran in ``folder`` on this host, with the same environment variables, is not another job.
-    This job resumes it, even if the content of ``folder`` was lost. If this job's own details are not stored
-    yet, pass them as ``launch``. Raises OSError and ConfigError.
-    """
-    homes = {file.name[4:-5]: read_note(file, JobHome) for file in place.glob("job-*.json")}
-    here = launch or homes.get(read_note(folder / JOB_ID, str) or "") or _home(folder, place)
-    if not is_url(place) and _uses(place.parent, place) and (owner := read_note(place.parent / JOB_ID, str)):
-        homes[owner] = _home(place.parent, place)  # a job writes no note into its own folder
-    is_inside = place.resolve().parent == folder.resolve()  # then every host that sees it sees this folder
-
-    def is_here(home: JobHome) -> bool:
-        return home.folder == here.folder if is_inside else home.is_same(here)
-
-    others = {job: home for job, home in homes.items() if home is not None and not is_here(home)}
-    # Releases without ids allowed one job in a place, so their checkpoints belong to the first one there.
-    return others | {"": next(iter(others.values()))} if others else {}
-
-
-def _inherited(folder: Path, place: Path, here: JobHome) -> set[str]:
-    """Return the ids of jobs that last ran elsewhere, and that the job in ``folder`` now continues."""
-    others = other_jobs(folder, place, here)
-    has_id = (folder / JOB_ID).exists()  # then it was moved, or the launcher runs on another host
-    former = others.get(job_id_of(folder)) if has_id else _lost_home(here, place, others)
-    return {job for job, home in others.items() if job and home == former}
-
-
-def _lost_home(here: JobHome, place: Path, others: dict[str, JobHome]) -> JobHome | None:
-    """Find the earlier job that a launch in the new folder ``here`` resumes, and return its ``JobHome``, or
-    None if there is none. The candidates are ``others``, the jobs that keep checkpoints in ``place``."""
-    homes = set(others.values())
-    # A pod that is made anew has the same paths on another host. So has each job of a sweep, which only its
-    # command and its variables tell apart.
-    alike = [home for home in homes if (home.folder, home.command) == (here.folder, here.command)]
-    alike = list(filter(here.has_variables_of, alike))
-    if len(alike) == 1:
-        return alike[0]
-    if len(homes) != 1 or not _jobs_in(place) <= others.keys():
-        return None
-    (only,) = homes
-    if only.place != here.place:  # the checkpoints were copied here
-        return only
-    with contextlib.suppress(PermissionError):  # another user's folder
-        is_alike = only.host == here.host and only.has_variables_of(here)
-        if is_alike and not _uses(Path(only.folder), place):  # its folder is gone
-            return only
-    return None
-
-
-def _jobs_in(place: Path) -> set[str]:
-    """Return the ids of the jobs that have runs in ``place``. Raises OSError and ConfigError."""
-    try:
-        runs = [read_run(folder) for folder in {file.parent for file in place.glob("*/settings-*.json")}]
-    except BadCheckpoint as error:
-        raise ConfigError(str(error)) from None
-    return {run.job_id for run in runs if run is not None}
+    jobs = [job._replace(folder_is_gone=is_gone(job.note)) for job in stored_jobs(place, notes, initial=True)]
+    return Start(here, job_id, owns_place=place.resolve().parent == folder.resolve()), jobs
 
 
 def _uses(folder: Path, place: Path) -> bool:
     """Whether a job in ``folder`` keeps its checkpoints at ``place``."""
-    return (folder / JOB_ID).exists() and checkpoints_of(folder).resolve() == place.resolve()
+    return bool(read_launch(folder).job_id) and checkpoints_of(folder).resolve() == place.resolve()
 
 
-def _claim_place(folder: Path, place: Path) -> None:
-    """Record the path of ``folder`` in a file inside it, so that a copy of the folder can be detected.
-
-    Raises ConfigError if ``folder`` is a copy and the original also keeps its checkpoints at ``place``,
-    because each job would delete the other's checkpoints.
-    """
-    original = Path(read_note(folder / OWNER, str) or folder)
+def _refuse_copy(folder: Path, place: Path) -> None:
+    """Raise ConfigError if ``folder`` is a copy, and the original also keeps its checkpoints at ``place``."""
+    original = Path(read_launch(folder).folder or folder)
     if original.exists() and not original.samefile(folder) and checkpoints_of(original) == place:
         raise ConfigError(
             f"{folder} is a copy of {original}, and both would delete each other's checkpoints in {place}: "
             f"delete one of them, or branch in a new folder with --begin-with {place}"
         )
-    write_note(folder / OWNER, str(folder.resolve()))
 
 
 def inventory(place: Path) -> list[Entry]:

@@ -17,6 +17,7 @@ from .notes import read_note, write_note
 
 EARLIER: Final = "earlier-phases.json"
 END: Final = "phase-end.json"
+STOPPED: Final = "stopped-by-script.json"  # the step after which the script has stopped the run
 
 
 class PhaseEnd(msgspec.Struct, frozen=True):

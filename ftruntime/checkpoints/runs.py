@@ -18,7 +18,7 @@ from __future__ import annotations
 import codecs
 import contextlib
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -38,13 +38,10 @@ from .catalogue import (
     checked,
     durable,
     read_seal,
-    recorded,
-    step_in,
     with_checksum,
 )
 from .deadline import JOIN_S, within
 from .notes import read_note, write_note
-from .phase_ends import earlier_ends
 
 FORMAT: Final = 2  # 1 has no checksum
 INITIAL: Final = "initial"  # the name of the checkpoint that holds the state with which a run begins
@@ -185,45 +182,7 @@ def origin_of(checkpoint: Path) -> Origin:
     return origin_at(start.step, start.ledger, skips)
 
 
-def last_saved(checkpoints: Path, others: Collection[str] = ()) -> Path | None:
-    """Return the checkpoint from which the job in ``checkpoints`` continues if its store is gone. Checkpoints
-    of the jobs with the ids ``others``, which share the folder, are ignored.
-
-    The result is the newest recorded checkpoint of the latest run that has one, even if it is damaged. A
-    run's initial state counts as such a checkpoint if an operator has told that run to skip samples.
-
-    Other initial states do not count, because their runs may never have begun (!). They are used only if
-    nothing else is found, and only if they came from a checkpoint themselves. Returns None if nothing
-    qualifies. Raises BadCheckpoint.
-    """
-
-    def own(paths: Iterable[Path]) -> list[Path]:
-        return [path for path in paths if not others or job_of(path) not in others]
-
-    initial = own(checkpoints.glob(f"*/{INITIAL}"))
-    found = own(recorded(checkpoints)) + [path for path in initial if (path.parent / SKIPS).exists()]
-    return max(found or filter(_has_origin, initial), key=_age, default=None)
-
-
 def job_of(checkpoint: Path) -> str:
     """Return the id of the job that wrote ``checkpoint``, or "" if it had none. Raises BadCheckpoint."""
     run = run_of(checkpoint)
     return "" if run is None else run.job_id
-
-
-def _has_origin(initial: Path) -> bool:
-    run = read_run(initial.parent)
-    return run is not None and run.config.origin != Origin()
-
-
-def era(checkpoint: Path) -> tuple[int, int]:
-    """Return a sort key for ``checkpoint``: the index of the script's Trainer that wrote it, and the number
-    of its run. This key takes priority over the step, because a later run may have lower steps."""
-    run = run_of(checkpoint)
-    return len(earlier_ends(checkpoint.parent)), (0 if run is None else run.number)
-
-
-def _age(checkpoint: Path) -> tuple[int, int, int]:
-    """Return a key that sorts checkpoints from the oldest to the newest. The step is taken from the name, so
-    that a damaged file in an old checkpoint is no obstacle."""
-    return *era(checkpoint), step_in(checkpoint)

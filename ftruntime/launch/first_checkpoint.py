@@ -5,21 +5,20 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from ftruntime.checkpoints import BadCheckpoint, newest
+from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints.catalogue import below
-from ftruntime.checkpoints.inventory import other_jobs
-from ftruntime.checkpoints.notes import read_note, write_note
+from ftruntime.checkpoints.choice import Action, choose
+from ftruntime.checkpoints.inventory import launch_facts, note_launch, read_launch
+from ftruntime.checkpoints.jobs import chosen, given_jobs, note_job
 from ftruntime.checkpoints.object_path import is_url, location
-from ftruntime.checkpoints.runs import INITIAL, era, last_saved
+from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.checkpoints.unlisted import seal_unlisted
 from ftruntime.log.noted_config import has_config
 from ftruntime.observe import inform, say
 from ftruntime.protocol.errors import ConfigError
 
-CHOSEN: Final = "begins-with"  # the path of the checkpoint; within the job's checkpoints if it is one of them
-GIVEN: Final = "begins-with-option"  # the value of --begin-with, as it was typed
 # These describe the processes of the job that a store has known.
-OF_THE_STORE: Final = ("lives", "journals", CHOSEN, GIVEN)
+OF_THE_STORE: Final = ("lives", "journals")
 
 
 def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str:
@@ -30,56 +29,68 @@ def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str
     exist by then. Ranks read it only until the job has stored its own initial state. Raises ConfigError and
     OSError.
     """
-    chosen = _text(folder / CHOSEN)
-    if chosen and not (is_url(chosen) or Path(chosen).is_absolute()):
-        chosen = str(checkpoints.resolve() / chosen)
-    repeated = given is None or _is_repeated(given, _text(folder / GIVEN), location(chosen))
+    launch = read_launch(folder)
+    first = launch.begins_with
+    if first and not (is_url(first) or Path(first).is_absolute()):
+        first = str(checkpoints.resolve() / first)
+    repeated = given is None or _is_repeated(given, launch.given, location(first))
     has_begun = has_config(folder / "journals")
     if has_begun and not repeated:
-        began = f"with {chosen}" if chosen else f"without {given}"
+        began = f"with {first}" if first else f"without {given}"
         raise ConfigError(
             f"{folder} has a job already, which began {began}: give another --folder, or leave "
             f"--begin-with out and run `fthsdp tell {folder} go-back STEP`"
         )
     # If the ranks could not read the job's own checkpoint, the operator may have removed it since.
-    chooses_again = not has_begun and checkpoints.resolve() in location(chosen).parents
+    chooses_again = not has_begun and checkpoints.resolve() in location(first).parents
     if repeated and (folder / "lives").exists() and not chooses_again:
-        return chosen
+        return first
     try:
-        others = other_jobs(folder, checkpoints)
-        if not has_begun:
-            seal_unlisted(checkpoints, others)
-        path = last_saved(checkpoints, others)
-        if others and given is None and path is None:
-            say(
-                f"{checkpoints} is also used by the job in {others[''].folder} on {others[''].host}; this is "
-                "another job, and takes none of its checkpoints unless --begin-with names one"
-            )
-        if given is not None and (path is None or checkpoints.resolve() in given.resolve().parents):
-            path = newest(given, era)
-            if path != given:
-                inform(f"the job begins with {path}, the newest intact checkpoint in {given}")
-        elif given is not None:
-            inform(f"{checkpoints} holds the job's own checkpoints, so --begin-with {given} is not used")
+        first = _choose(folder, checkpoints, given)
     except BadCheckpoint as error:
         raise ConfigError(str(error)) from None
-    if path is None:
-        (folder / CHOSEN).unlink(missing_ok=True)
-        return ""
-    write_note(folder / GIVEN, str(given or ""))
-    is_own = path.resolve().parent.parent == checkpoints.resolve()  # it then moves with the folder
-    write_note(folder / CHOSEN, f"{path.parent.name}/{path.name}" if is_own else str(path.resolve()))
-    return str(path.resolve())
+    path = location(first)
+    is_own = first and path.parent.parent == checkpoints.resolve()  # it then moves with the folder
+    note_launch(
+        folder, begins_with=f"{path.parent.name}/{path.name}" if is_own else first, given=str(given or "")
+    )
+    return first
+
+
+def _choose(folder: Path, checkpoints: Path, given: Path | None) -> str:
+    start, jobs = launch_facts(folder, checkpoints)
+    if not has_config(folder / "journals") and any(checkpoints.glob("*/unlisted-*.json")):
+        own = choose(start, jobs).own
+        seal_unlisted(checkpoints, [job.id for job in jobs if job.note.host and job not in own])
+        start, jobs = launch_facts(folder, checkpoints)
+    if given is not None:
+        # The checkpoint with which the job once began need not exist any more.
+        if (
+            choose(start, jobs).action is not Action.CONTINUE
+            or checkpoints.resolve() in given.resolve().parents
+        ):
+            start = start._replace(given=given_jobs(given))
+    choice = chosen(start, jobs)
+    for job in choice.own:
+        if job.note.host and job.note != start.note:
+            note_job(checkpoints, job.id, start.note)
+    if choice.message:
+        say(choice.message)
+    if given is not None and choice.action is Action.CONTINUE:
+        inform(f"{checkpoints} holds the job's own checkpoints, so --begin-with {given} is not used")
+    elif given is not None and choice.checkpoint != str(given):
+        inform(f"the job begins with {choice.checkpoint}, the newest intact checkpoint in {given}")
+    return choice.checkpoint and str(location(choice.checkpoint).resolve())
 
 
 def loses_nothing(folder: Path, checkpoints: Path, begin_with: str) -> bool:
     """Return whether the job in ``folder`` can start from ``begin_with`` without passing over a newer
     checkpoint of its own."""
     try:
-        last = last_saved(checkpoints, other_jobs(folder, checkpoints))
+        last = choose(*launch_facts(folder, checkpoints)).checkpoint
     except (BadCheckpoint, ConfigError, OSError):
         return False
-    return last is None or last.name in (INITIAL, Path(begin_with).name)
+    return not last or Path(last).name in (INITIAL, Path(begin_with).name)
 
 
 def forget_lost_store(folder: Path, checkpoints: Path) -> None:
@@ -96,6 +107,7 @@ def forget_lost_store(folder: Path, checkpoints: Path) -> None:
         )
     aside = folder / f"lost-store-{len(list(folder.glob('lost-store-*')))}"
     aside.mkdir()
+    note_launch(folder, begins_with="", given="")
     for name in OF_THE_STORE:
         if (folder / name).exists():
             (folder / name).rename(aside / name)
@@ -112,7 +124,3 @@ def _is_repeated(given: Path, given_before: str, chosen: Path) -> bool:
     return bool(chosen.name) and (
         given.name == chosen.name or any(path.name == chosen.name for path in below(given, 3))
     )
-
-
-def _text(file: Path) -> str:
-    return read_note(file, str) or ""

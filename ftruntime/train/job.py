@@ -44,7 +44,8 @@ from .membership.environment import Environment, environment
 from .membership.failure_report import FailureReport, final_refusals
 from .membership.life_numbers import counted
 from .membership.process_group import replica_mesh
-from .membership.srun import adopt_ranks
+from .membership.restarts import Request
+from .membership.srun import Asker, adopt_ranks
 from .membership.standalone import TIMEOUTS, Standalone, launched
 from .membership.stop_order import order_stop
 from .model.bucket_groups import device_of
@@ -98,6 +99,7 @@ class Job:
     _work: Work | None = None  # while the body runs
     _guards: StateGuards | None = None  # once the loop has begun
     _steps: weakref.ref[Steps] | None = None
+    _request: Request | None = None  # an adapter's subclass sets it before this constructor runs
     _left_early = _ended = False
     # By store and replica, what leads on from the last loop that this process has left.
     _next_phase: ClassVar[dict[tuple[str, int], Callable[[], Phase]]] = {}
@@ -183,7 +185,7 @@ class Job:
         of the host, the store or the storage may not recur, so the launcher restarts the replica."""
         stop_watching()
         Job._before_loop.close()
-        adopt_ranks()
+        adopt_ranks(Asker.TRAINER)
         if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not dist.is_initialized():
             replica_mesh()
         phase = self._phase_after_last_loop()
@@ -207,6 +209,8 @@ class Job:
         self.layout = script.layout
         self._buffers = script.buffers
         self._process.prepare(self.trainee, self.execution)
+        if self._standalone is not None:
+            self.me = environment(self._standalone.variables)
         self._body = self._process.body
         if self.me.layouts is None:  # a shrunk replica cuts its parameters otherwise
             self._body.gradients.mark_unused()
@@ -255,7 +259,8 @@ class Job:
             accumulation=accumulation,
             ramp=ramp,
             form=form(layout, buffers, device_of(model), given.metric_names),
-            standalone=self._standalone is not None,
+            standalone=self._standalone,
+            request=self._request,
         )
 
     def _trainee(self, given: Arguments, script: Script, make: Callable[..., TorchTrainee]) -> TorchTrainee:
@@ -277,7 +282,7 @@ class Job:
         may_restart = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
         saves_last = settings.get("save_last", may_restart)
         saves = bool(settings["checkpoint_every"] or saves_last or settings.get("save_minutes"))
-        self._standalone = None if launched() else Standalone(settings["job"], saves)
+        self._standalone = None if launched() else Standalone(settings["job"], saves, self._request)
         if self._standalone is None:
             return counted(environment(), settings["job"])
         settings.update(timeouts=TIMEOUTS, min_replicas=1)
@@ -297,8 +302,8 @@ class Job:
     @property
     def key(self) -> str:
         """A short name for files of this job. It is the same in all processes and launches of the job."""
-        if self._process.key and self._standalone is None:
-            return self._process.key
+        if key := self._process.key if self._standalone is None else self._standalone.begun.key:
+            return key
         return f"{zlib.crc32((self.config.random_key or self.config.initial_digest).encode()):08x}"
 
     @property
@@ -435,6 +440,7 @@ class Job:
     def _close(self) -> None:
         self._feed.close()
         if self._standalone is not None:
+            self._standalone.note(loop="followed" if self._standalone.begun.until else "ended")
             self._standalone.close()
 
     def stop(self) -> None:

@@ -17,6 +17,7 @@ from torch.profiler import record_function
 from ftruntime.checkpoints import folder_of
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.checkpoints.object_path import is_url
+from ftruntime.data.order import Striping
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.device.gradient_blocks import GradientBlocks, takes_scales
 from ftruntime.driver.process import FOR_GOOD, exit_at_once
@@ -25,7 +26,7 @@ from ftruntime.log.noted_config import CONFIG
 from ftruntime.log.rank_files import rank_name
 from ftruntime.observe import inform, say, say_error
 from ftruntime.observe.status import mixed_versions
-from ftruntime.protocol.config import JobConfig, check
+from ftruntime.protocol.config import JobConfig, Origin, check
 from ftruntime.protocol.description import LAYOUT
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.events import UpdateKnown
@@ -44,6 +45,7 @@ from .checkpoints.initial_state import adopt_initial_state, keep_initial_state
 from .configure import job_config, state_digest
 from .execution import Execution
 from .feeds import Feed, Share
+from .feeds.indexed import IndexedFeed
 from .feeds.iterated import IteratedFeed
 from .feeds.ramp import Ramp
 from .feeds.source import SourceFeed
@@ -53,9 +55,13 @@ from .loop.seeking import Seeker
 from .membership.environment import Environment, under_torchrun
 from .membership.failure_report import MisfitError, final_refusals
 from .membership.main_rank import is_last_to_leave, trained_last
+from .membership.restarts import Request
 from .membership.save_clock import DEFAULT_MINUTES, SaveClock
+from .membership.script_inputs import ScriptInputs
+from .membership.standalone import Standalone
 from .model.accelerator import room_for_sums
 from .model.layout import ReplicaLayout
+from .model.replica_collectives import at_first_rank
 from .runs.phases import Phase
 from .runs.resumption import Resumption
 from .runs.script_program import ScriptProgram, layout_of
@@ -67,6 +73,10 @@ from .state.trainee import TorchTrainee
 from .update import UpdateHooks
 
 ANY_DATA: Final = "0" * 16  # stands for the digest of data that may differ between processes
+WITHOUT_SEED: Final = (
+    "and no seed, so it differs between replicas and restarts, and exactly-once data cannot be promised. "
+    "Set a seed before that, as with torch.manual_seed(0)"
+)
 
 
 def is_only_replica(me: Environment) -> bool:
@@ -89,7 +99,8 @@ class Script(NamedTuple):
     accumulation: int | None
     ramp: Ramp | None
     form: LoopForm
-    standalone: bool
+    standalone: Standalone | None
+    request: Request | None = None
     phase: Phase | None = None
 
 
@@ -122,13 +133,13 @@ class RankProcess:
 
     def prepare(self, trainee: TorchTrainee, execution: type[Execution]) -> None:
         """Create ``body``, ``config`` and ``drivers`` for ``trainee``."""
-        me = self._me
         script = self._script
         self.trainee = trainee
         with final_refusals():  # the body checks that the model fits the mesh
             self.body = Body(trainee, self._layout, self._feed, script.form)
         samples = self._samples(script.given.samples_per_step, script.accumulation)
         self.config = self._configured(samples, execution)
+        me = self._me
         if self.phase.end is not None:
             self.drivers = []
             self.phase.pass_over(trainee)
@@ -216,15 +227,39 @@ class RankProcess:
             more["the microbatch"] = self._feed.batch
         program = None
         same_data = settings.get("same_data", True)
+        draw = ""
         if execution.resumes:
             more[LAYOUT] = layout_of(trainee, self._layout)
-            hashes = self._feed.sample(me.position) if same_data else {}
+            if "same_data" not in settings and (me.checkpoints or me.replicas > 1):
+                draw = at_first_rank(me.position, lambda: ScriptInputs().unseeded_draw())
+            hashes = self._feed.sample(me.position) if same_data and not draw else {}
+            if draw and isinstance(self._feed, IndexedFeed):
+                hashes = {"the size of the data": str(self._feed.epoch_size)}
             program = ScriptProgram(me, trainee, script.buffers, hashes, self._feed.maker)
-        self._resumption = Resumption(
-            me, trainee, ScriptSettings(trainee, script.hooks.lr, more), config, program, self.phase
-        )
+        chosen = ScriptSettings(trainee, script.hooks.lr, more)
+        if script.standalone is not None:
+            values = chosen.values | {"the batch of a rank": str(samples // self._layout.batch_ranks)}
+            self._me = me = script.standalone.begin(values, program.own if program else None)
+            self.phase = Phase(me)
+        self._resumption = Resumption(me, trainee, chosen, config, program, self.phase)
         if self.phase.end is not None:
             return config
+        if draw and self._resumption.earlier_data_digest in (None, ANY_DATA):
+            same_data = False
+            if me.position == 0:
+                say(f"replica {me.replica}: the script draws its data with {draw} {WITHOUT_SEED}")
+        config = self._with_data(program, same_data)
+        if (request := script.request) and request.load and request.export and self._resumption.begins_anew:
+            request.load()
+            step = request.export.step
+            ledger = Striping(config.stream_count, samples).ends(step * samples * me.replicas)
+            config = check(msgspec.structs.replace(config, origin=Origin(step, ledger), streams=len(ledger)))
+        trainee.content.commit()
+        return config
+
+    def _with_data(self, program: ScriptProgram | None, same_data: bool) -> JobConfig:
+        """Return the configuration with what follows from the data, if that is the job's."""
+        me = self._me
         if self._feed.state is not None:
             self._feed.state.values.update(self._resumption.inherited_feed)
             self._feed.state.earlier = self._resumption.earlier_feed
@@ -245,7 +280,6 @@ class RankProcess:
                 # Without a record it would count as an outage, for which a replica is restarted for ever.
                 write_failure(FailureRecord(0, ConfigError.__name__, f"ConfigError: {error}"))
                 raise
-        trainee.content.commit()
         return config
 
     def _tell_trainee(self) -> None:
@@ -341,6 +375,8 @@ class RankProcess:
                 f"until is {until}, and the job begins at step {self._branched_at}, since steps count on "
                 f"from its checkpoint: to train {until} more, write until={self._branched_at + until}"
             )
+        if self._script.standalone is not None:
+            until = self._script.standalone.begun.until or until
         yield from self._warming_up(until)
         for driver in self.drivers:  # the first one gets SIGTERM, which only a leader acts on
             driver.start(until)

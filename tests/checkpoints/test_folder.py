@@ -9,7 +9,8 @@ import pytest
 
 from ftruntime.checkpoints import BadCheckpoint, Manifest
 from ftruntime.checkpoints.catalogue import RECORDED, durable
-from ftruntime.checkpoints.inventory import are_separate, checkpoints_of, choose_checkpoints, job_id_of
+from ftruntime.checkpoints.inventory import checkpoints_of, choose_checkpoints, job_id_of
+from ftruntime.checkpoints.jobs import are_separate
 from ftruntime.checkpoints.runs import Run, read_run, write_run
 from ftruntime.launch.first_checkpoint import first_checkpoint, forget_lost_store
 from ftruntime.protocol.config import JobConfig

@@ -15,7 +15,7 @@ import torch.distributed.checkpoint as dcp
 
 from ftruntime.checkpoints import BadCheckpoint, newest
 from ftruntime.checkpoints.catalogue import WITHDRAWN, damage
-from ftruntime.checkpoints.runs import Run, last_saved, origin_of, run_of, write_run, write_skips
+from ftruntime.checkpoints.runs import Run, origin_of, run_of, write_run, write_skips
 from ftruntime.protocol.config import JobConfig, Origin
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Checkpoint
@@ -24,6 +24,7 @@ from ftruntime.train.checkpoints import tensor_files
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 from ftruntime.train.feeds.bookmarks import Bookmark, Bookmarks
 from ftruntime.train.state.trainee import TorchTrainee
+from tests.checkpoints.chosen import last_saved
 from tests.train.test_shelf import flat, trained
 
 

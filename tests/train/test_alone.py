@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import runpy
 import socket
 import stat
 import sys
@@ -12,17 +13,30 @@ import pytest
 import torch
 from torch.testing import assert_close
 
-from ftruntime.train.membership.restarts import Restarts
 from tests.driver.launched import FTHSDP
 from tests.driver.namespace import namespace
 from tests.driver.schedulers import made_hosts
 
 from .alone import SCRIPT, Site, await_storage, through_faults, torchrun, torchrun_on
-from .scripts import network, train
 
 pytestmark = pytest.mark.slow
 SLURM = {"SLURM_JOB_ID": "7"}
 REQUEUED = {**SLURM, "SLURM_RESTART_COUNT": "1"}
+PHASES = """
+import torch
+from fthsdp import Trainer
+from tests.train.scripts import loader, loss_of, network
+
+model, trained = network(torch.nn.Dropout()), [0] * len(ends)
+for phase in range(len(ends)):
+    job = Trainer(model, torch.optim.AdamW(model.parameters()), loader(), save_every=save_every)
+    for step in job.steps(ends[phase]):
+        for x, y in step:
+            step.backward(loss_of(model, x, y))
+        trained[phase] += not step.warm_up
+        if (phase, step.number) == stop:
+            job.stop()
+"""
 
 
 def agent(name, attempt=0):
@@ -38,19 +52,15 @@ def start(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "excepthook", sys.excepthook)
 
-    def run(variables, *ends, argument="", save_every=2):
+    def run(variables, *ends, argument="", save_every=2, stop=None):
+        Path("train.py").write_text(PHASES)
         with monkeypatch.context() as patch:
-            patch.setattr(Restarts, "trainers", 0)
             patch.setattr(sys, "argv", ["train.py", argument])
             for name, value in variables.items():
                 patch.setenv(name, value)
-            model = network(torch.nn.Dropout())
-            jobs = (
-                train(model, torch.optim.AdamW(model.parameters()), n, save_every=save_every) for n in ends
-            )
-            trained = [len(seen) for _, seen in jobs]
+            found = runpy.run_path("train.py", {"ends": ends, "save_every": save_every, "stop": stop})
         await_storage()
-        return trained, model.state_dict()
+        return found["trained"], found["model"].state_dict()
 
     return run
 
@@ -80,9 +90,9 @@ def test_a_second_start_begins_anew_and_says_how_to_continue(start, capfd, first
 
 
 def test_each_command_of_a_requeued_batch_script_resumes_its_own_job(start):
-    for argument, until in (("a", 1), ("b", 2), ("a", 3)):
+    for argument, until in (("a", 1), ("b", 2), ("c", 3)):
         start(SLURM, until, argument=argument)
-    assert [start(REQUEUED, 4, argument=argument)[0] for argument in "baac"] == [[2], [3], [1], [4]]
+    assert [start(REQUEUED, 4, argument=argument)[0] for argument in "bacd"] == [[2], [3], [1], [4]]
 
 
 def test_each_trainer_of_a_restarted_script_resumes_its_own_job(start):
@@ -90,6 +100,16 @@ def test_each_trainer_of_a_restarted_script_resumes_its_own_job(start):
     trained, weights = start(REQUEUED, 3, 4)
     assert trained == [0, 3]
     assert_close(weights, start({}, 3, 4)[1], rtol=0, atol=0)
+
+
+def test_a_phase_that_the_script_has_stopped_stays_ended_once_the_next_has_begun(start):
+    assert start(SLURM, 9, 1, stop=(0, 2))[0] == [3, 1]
+    for count in (1, 2):
+        assert start({**SLURM, "SLURM_RESTART_COUNT": str(count)}, 9, 1 + count, stop=(0, 2))[0] == [0, 1]
+
+
+def test_a_script_that_stops_to_be_requeued_trains_on(start):
+    assert [start(variables, 5, stop=(0, 2))[0] for variables in (SLURM, REQUEUED)] == [[3], [2]]
 
 
 def test_a_restart_prefers_its_own_checkpoint_to_the_one_that_the_job_began_with(start):

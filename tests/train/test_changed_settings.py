@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 import torch
 
-from ftruntime.checkpoints import BadCheckpoint, Manifest, newest
+from ftruntime.checkpoints import BadCheckpoint, Manifest
 from ftruntime.checkpoints.catalogue import RECORDED, WITHDRAWN, durable
-from ftruntime.checkpoints.runs import Run, era, last_saved, origin_of, read_run, write_run
+from ftruntime.checkpoints.runs import Run, origin_of, read_run, write_run
 from ftruntime.protocol.config import JobConfig, Origin, Timeouts
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.setting import Scope
@@ -17,6 +17,7 @@ from ftruntime.train.checkpoints.restore import copy_of
 from ftruntime.train.runs.changes import config_changes, listed, script_changes
 from ftruntime.train.runs.script_settings import ScriptSettings
 from ftruntime.train.state.trainee import TorchTrainee
+from tests.checkpoints.chosen import last_saved
 
 pytestmark = pytest.mark.filterwarnings("ignore:Detected call of")
 schedulers = torch.optim.lr_scheduler
@@ -211,7 +212,7 @@ def test_each_changed_key_of_the_configuration_has_a_name_and_a_kind():
     ]
 
 
-def test_without_a_store_the_latest_run_counts_and_not_the_highest_step(tmp_path, monkeypatch):
+def test_without_a_store_the_latest_run_counts_and_not_the_highest_step(tmp_path):
     def save(root, number, step):
         write_run(tmp_path / root, "digest", Run(JobConfig(origin=Origin(number, (1,))), {}, number))
         path = tmp_path / root / f"step-{step}-abc"
@@ -219,10 +220,9 @@ def test_without_a_store_the_latest_run_counts_and_not_the_highest_step(tmp_path
         return path
 
     assert last_saved(tmp_path) is None
-    monkeypatch.setattr("ftruntime.checkpoints.catalogue.whole", bool)
     early, older, latest = save("a", 0, 90), save("b", 1, 9), save("b", 1, 40)
     for path in (latest, older, early):
-        assert last_saved(tmp_path) == newest(tmp_path, era) == path
+        assert last_saved(tmp_path) == path
         (path / WITHDRAWN).touch()
     (tmp_path / "b/initial").mkdir()
     assert origin_of(last_saved(tmp_path)) == Origin(1, (1,))

@@ -285,10 +285,10 @@ def test_an_argument_that_cannot_work_is_refused_by_name(tmp_path, given):
         trainer_of(TolerantTrainer, tmp_path, **given).train()
 
 
-def test_only_a_checkpoint_of_the_job_itself_may_be_named_for_resuming(tmp_path):
-    trainer_of(transformers.Trainer, tmp_path / "stock", max_steps=1).train()
-    for folder, given in (("stock", True), ("own", "stock/checkpoint-1")):
-        with pytest.raises(ConfigError, match=r"^resume_from_checkpoint is .*checkpoint-1, which this job"):
+def test_a_checkpoint_that_cannot_continue_the_training_is_refused(tmp_path):
+    trainer_of(transformers.Trainer, tmp_path / "stock", max_steps=1, save_only_model=True).train()
+    for folder, given in (("stock", True), ("own", "stock/checkpoint-1"), ("own", "absent/checkpoint-1")):
+        with pytest.raises(ConfigError, match=r"^resume_from_checkpoint is .*checkpoint-1, which lacks"):
             trainer_of(TolerantTrainer, tmp_path / folder).train(resume_from_checkpoint=given)
     first, second = (trainer_of(TolerantTrainer, tmp_path / "own", max_steps=1) for _ in range(2))
     first.train(resume_from_checkpoint=True)
@@ -380,8 +380,39 @@ def test_without_a_launcher_deleting_checkpoints_rolls_back_to_the_last_that_is_
     steps_of(max_steps=8)
     shutil.rmtree("out/checkpoint-8")
     assert steps_of(True, max_steps=8)[0] == [7, 8]
-    with pytest.raises(ConfigError, match=r"checkpoint-2, but .* has only the steps \[4, 6, 8\]"):
-        steps_of("out/checkpoint-2", max_steps=8)
+    assert steps_of("out/checkpoint-2", max_steps=8)[0] == [3, 4, 5, 6, 7, 8]
+
+
+def test_a_moved_output_dir_is_enough_to_resume_even_if_its_last_checkpoint_is_cut_short(tmp_path):
+    _, whole = steps_of(folder="whole", max_steps=8)
+    steps_of(last=5, max_steps=8)
+    (tmp_path / "out/checkpoint-6").mkdir()
+    shutil.move("out", "moved")
+    seen, weights = steps_of(True, folder="moved", max_steps=8)
+    assert seen == [6, 7, 8] and not list(tmp_path.glob("checkpoints-*"))
+    torch.testing.assert_close(weights, whole, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("step", [2, 8, 12])
+def test_a_job_resumes_from_a_checkpoint_of_the_stock_trainer_and_then_from_its_own(step):
+    given = {"train_sampling_strategy": "random", "gradient_accumulation_steps": 5, "max_steps": 12}
+    stock = trainer_of(transformers.Trainer, "stock", save_steps=2, **given)
+    stock.train()
+    seen, _ = steps_of(f"stock/checkpoint-{step}", last=11, **given)
+    more, weights = steps_of(True, **given)
+    assert seen + more == list(range(step + 1, 13))
+    torch.testing.assert_close(weights, stock.model.state_dict(), rtol=0, atol=2e-5)
+
+
+def test_a_second_experiment_in_one_output_dir_has_its_own_best_metric():
+    def best(kind, clip):
+        given = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "load_best_model_at_end": True}
+        trainer = trainer_of(kind, "out", max_steps=4 if clip else 3, max_grad_norm=clip, **given)
+        trainer.train()
+        return trainer.state.best_metric
+
+    assert best(TolerantTrainer, 0) < (second := best(TolerantTrainer, 1e-9))
+    assert second == pytest.approx(best(transformers.Trainer, 1e-9))
 
 
 def test_without_a_launcher_a_job_resumes_with_another_batch():

@@ -129,11 +129,10 @@ def test_a_framework_is_refused_with_the_name_that_it_lacks_and_not_by_its_numbe
 # resume_from_checkpoint without a launcher needs these. Making them public would be a lasting promise.
 WITHOUT_LAUNCHER = {
     ("huggingface_checks", "ftruntime.train.membership.srun"),
-    ("huggingface_checks", "ftruntime.train.membership.standalone"),
-    ("huggingface_resume", "ftruntime.checkpoints.catalogue"),
-    ("huggingface_resume", "ftruntime.checkpoints.notes"),
+    ("huggingface_resume", "ftruntime.checkpoints.choice"),
+    ("huggingface_resume", "ftruntime.checkpoints.earlier_notes"),
+    ("huggingface_resume", "ftruntime.train.checkpoints.stored_values"),
     ("huggingface_resume", "ftruntime.train.membership.restarts"),
-    ("huggingface_resume", "ftruntime.train.membership.standalone"),
 }
 
 

@@ -11,7 +11,7 @@ from ftruntime.checkpoints.object_path import location
 from ftruntime.checkpoints.runs import read_run
 from ftruntime.train.membership.environment import Environment, environment, job_name, new_job_id
 from ftruntime.train.membership.life_numbers import read_store
-from ftruntime.train.membership.restarts import Restarts
+from ftruntime.train.membership.restarts import Request, Restarts
 from ftruntime.train.membership.standalone import launched
 from ftruntime.train.model.replica_collectives import at_first_rank
 
@@ -23,7 +23,13 @@ def stored_values(name: str, job: str = "job") -> list[dict[str, str]]:
     in a new job. All ranks of a replica call it together, before the Trainer exists. Give the same ``job`` as
     the Trainer will get. Raises ConfigError.
     """
-    scripts = partial(_scripts, job_name(job)) if launched() else partial(_script_to_continue, Restarts())
+    return values_for(None, name, job)
+
+
+def values_for(request: Request | None, name: str, job: str) -> list[dict[str, str]]:
+    """Return ``stored_values`` for a Trainer that will get an adapter's ``request``."""
+    job = job_name(job)
+    scripts = partial(_scripts, job) if launched() else partial(_script_to_continue, Restarts(job, request))
     prefix = f"{name}."
     found = (
         {key.removeprefix(prefix): text for key, text in script.items() if key.startswith(prefix)}
@@ -34,7 +40,7 @@ def stored_values(name: str, job: str = "job") -> list[dict[str, str]]:
 
 def _script_to_continue(restarts: Restarts) -> list[dict[str, str]]:
     try:
-        path = restarts.choose().begin_with
+        path = restarts.look().checkpoint
         run = read_run(location(path).parent) if path else None
     except (OSError, BadCheckpoint):  # the Trainer reports it
         return []

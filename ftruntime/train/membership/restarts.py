@@ -1,136 +1,296 @@
-"""Tells the restart of a job without a launcher from a new start, and finds its checkpoint (docs/alone.md).
+"""Gathers the facts by which a job without a launcher is told from others, and notes them (docs/alone.md).
 
-Each start leaves notes ``start-KEY.json`` in its folder of checkpoints. KEY is a hash of the command and of
-something that outlives the processes: a torchrun agent, or a Slurm job. A start that finds such a note is a
-restart. Any other start begins a job with a new id, which never touches the checkpoints of earlier ones.
+A start is a *restart* if something that outlives its processes has run the same command before: a torchrun
+agent, or a Slurm job. ``checkpoints/choice.py`` decides which job it continues.
 """
 
 from __future__ import annotations
 
-import hashlib
-import itertools
+import contextlib
 import os
 import secrets
 import socket
 import sys
-from collections.abc import Callable
+import tempfile
+import time
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import ClassVar, Final
+from typing import Any, Final, NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
-from ftruntime.checkpoints.catalogue import delete, read_seal, recorded, step_in
-from ftruntime.checkpoints.inventory import script_variables
-from ftruntime.checkpoints.notes import read_note, write_note
+from ftruntime.checkpoints.catalogue import BadCheckpoint, checksum_of, delete, read_seal
+from ftruntime.checkpoints.choice import (
+    RANKS,
+    Action,
+    Choice,
+    Description,
+    Export,
+    JobNote,
+    Saved,
+    Start,
+    StoredJob,
+    choose,
+)
+from ftruntime.checkpoints.earlier_notes import earlier_saves, earlier_starts
+from ftruntime.checkpoints.inventory import script_variables, variable_digests
+from ftruntime.checkpoints.jobs import (
+    chosen,
+    job_note,
+    job_notes,
+    last_written,
+    note_job,
+    run_folders,
+    stored_jobs,
+)
+from ftruntime.checkpoints.notes import read_note
 from ftruntime.checkpoints.object_path import location
+from ftruntime.checkpoints.phase_ends import STOPPED
 from ftruntime.checkpoints.rotation import settle
-from ftruntime.checkpoints.runs import INITIAL, read_run
+from ftruntime.checkpoints.runs import INITIAL, job_of, read_run
+from ftruntime.observe import say
+from ftruntime.protocol.description import LAYOUT, Program
+from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Checkpoint
 from ftruntime.train.model.replica_collectives import gathered
 
+from .script_inputs import CHOSEN_SEED, ScriptInputs
+
 DEFAULT_PREFIX: Final = "checkpoints-"  # of the folders that jobs make in the working directory
+IN_OUTPUT: Final = "_fthsdp"  # Hugging Face's push_to_hub leaves out names that begin like this
 NOTED_AGENTS: Final = 8  # one that survives is enough
 
 
-class Start(msgspec.Struct, frozen=True):
-    """Says where a job keeps its checkpoints (``place``, "" if nowhere), and from which one it starts.
-    ``requeues`` is Slurm's count at the time of the note."""
+class Request(NamedTuple):
+    """What an adapter asks for: that the job's state lies in ``output_dir``, and perhaps that it resumes.
 
-    place: str
-    job_id: str
+    source:  the folder that holds the ``export``
+    place:   where the job that wrote it kept its checkpoints then
+    load:    loads the export into the script's model and optimizer, for when the job's own state is gone
+    """
+
+    output_dir: Path
+    export: Export | None = None
+    source: Path | None = None
+    place: str = ""
+    load: Callable[[], None] | None = None
+
+
+class Begun(NamedTuple):
+    """The job that a start has become. ``until`` is the step at which its script has ended it, or 0."""
+
+    place: str = ""
+    job_id: str = ""
     begin_with: str = ""
-    requeues: int = 0
-
-    def folders(self) -> list[Path]:
-        """Return the folders of the job's runs, the oldest first. Raises OSError and BadCheckpoint."""
-        found = {file.parent for file in location(self.place).glob("*/settings-*.json")}
-        runs = [(run, folder) for folder in found if (run := read_run(folder)) and run.job_id == self.job_id]
-        return [folder for _, folder in sorted(runs, key=lambda pair: (pair[0].number, pair[1].name))]
-
-    def saved(self) -> list[Path]:
-        """Return the job's checkpoints, the oldest first. A job that rolls back gets another id."""
-        return sorted((path for folder in self.folders() for path in recorded(folder)), key=step_in)
-
-    def continued(self) -> Start:
-        """Return the start that continues this job from its newest checkpoint, if it has one."""
-        saved = self.saved()
-        return Start(self.place, self.job_id, str(saved[-1]) if saved else "")
-
-    def rotate(self) -> None:
-        """Apply ``checkpoints_kept`` to all runs together. Each restart begins a run with a folder of its
-        own, so a job that is often requeued would otherwise fill the disk."""
-        saved = self.saved()
-        if not saved or (run := read_run(saved[-1].parent)) is None:
-            return
-        seals = {path.name: read_seal(path) for path in saved}
-        listed = [Checkpoint(name, seal.step, seal.lineage, seal.ledger) for name, seal in seals.items()]
-        kept = [checkpoint for checkpoint in listed if checkpoint.rotates][-run.config.checkpoints_kept :]
-        for folder in self.folders():
-            settle(folder, kept, run.config.checkpoints_kept)
-            delete(folder / INITIAL)
+    key: str = ""
+    until: int = 0
 
 
 class Restarts:
-    """Chooses how the script's next Trainer starts. All ranks construct it together, and rank 0 calls its
-    methods, which raise OSError, BadCheckpoint and ConfigError.
+    """Finds the job of the script's next Trainer. All ranks construct it together, and rank 0 calls its
+    methods, which raise OSError, BadCheckpoint and ConfigError."""
 
-    requested:  returns the start that an adapter asks for. A restart that has a checkpoint overrides it
-    trainers:   how many Trainers this process has made; each is a job of its own
-    """
-
-    requested: ClassVar[Callable[[], Start | None] | None] = None
-    trainers: ClassVar[int] = 0
-
-    def __init__(self) -> None:
+    def __init__(self, name: str, request: Request | None) -> None:
+        variables = os.environ
         agents = [agent] if (agent := _agent()) else []
-        if agents and os.environ.get("LOCAL_WORLD_SIZE") != os.environ.get("WORLD_SIZE"):
+        has_hosts = bool(agents) and variables.get("LOCAL_WORLD_SIZE") != variables.get("WORLD_SIZE")
+        if has_hosts:
             agents = list(dict.fromkeys(gathered(agent)))  # rank 0's host may have been replaced
         self._agents = agents[:NOTED_AGENTS]
-        self._place = os.environ.get("FTHSDP_CHECKPOINTS", "")
-        self._requeues = int(os.environ.get("SLURM_RESTART_COUNT") or 0)
-        self._notes: list[str] = []
-        self.is_restart = bool(self._requeues or int(os.environ.get("TORCHELASTIC_RESTART_COUNT") or 0))
+        self._request = request
+        self._given = variables.get("FTHSDP_BEGIN_WITH", "")
+        self._place = variables.get("FTHSDP_CHECKPOINTS", "")
+        self._slurm_job = (variables.get("SLURM_CLUSTER_NAME"), variables.get("SLURM_JOB_ID"))
+        self._requeues = int(variables.get("SLURM_RESTART_COUNT") or 0)
+        restarts = int(variables.get("TORCHELASTIC_RESTART_COUNT") or 0)
+        self._is_restart = bool(self._requeues or restarts)
+        # torchrun does not count a restart for a change of hosts, so any other worker of an agent is one.
+        logs = variables.get("TORCHELASTIC_ERROR_FILE")
+        attempts = dict.fromkeys(self._agents, f"{restarts} {logs and (logs, os.getpid())}")
+        if self._slurm_job[1]:
+            attempts[f"Slurm job {self._slurm_job}"] = str(self._requeues)
+        command = {"the arguments": checksum_of(repr(sys.argv).encode()), "the name": name}
+        if not has_hosts:
+            command["the task"] = variables.get("SLURM_PROCID", "0")
+        folder = str(request.output_dir) if request else ""
+        description = _of_script(command, folder) if attempts else Description()
+        self._note = JobNote(folder=folder, attempts=attempts, description=description, process=_process())
+        self._jobs: list[StoredJob] = []
+        self._new_place = ""
+        self._begun = Begun()
 
-    def choose(self) -> Start:
-        """Return the start. Its ``place`` is "" if a folder has yet to be made."""
-        earlier = self._earlier()
-        if earlier is not None and earlier.begin_with:
-            return earlier
-        start = Restarts.requested() if Restarts.requested else None
-        start = start or Start(self._place, secrets.token_hex(8), os.environ.get("FTHSDP_BEGIN_WITH", ""))
-        return start if earlier is None else Start(earlier.place, earlier.job_id, start.begin_with)
+    def look(self) -> Choice:
+        """Read the stored jobs, and return the choice as far as it is known before there is a Trainer."""
+        notes = {place: job_notes(place) for place in self._places()}
+        self._add_earlier_notes(notes)
+        resumes = self._request is not None and self._request.export is not None
+        self._notes = notes
+        for place, noted in notes.items():
+            if resumes or any(map(self._note.restarts, noted.values())):
+                found = {job.id: job for job in stored_jobs(place, noted)}
+                self._jobs += [
+                    found.get(one) or StoredJob(one, str(place), note) for one, note in noted.items()
+                ]
+        return choose(self._start(), self._jobs)
 
-    def _earlier(self) -> Start | None:
-        self._notes = [self._name(agent) for agent in self._agents]
-        # torchrun does not count a restart for a change of hosts. Its log folder is proof enough.
-        if self.is_restart or os.environ.get("TORCHELASTIC_ERROR_FILE"):
-            for start in filter(None, map(self._read, self._notes)):
-                return start.continued()
-        if not (job := os.environ.get("SLURM_JOB_ID")):
-            return None
-        for repetition in itertools.count():  # a batch script may run one command several times
-            name = self._name(os.environ.get("SLURM_CLUSTER_NAME"), job, repetition)
-            noted = self._read(name)
-            if noted is None or noted.requeues < self._requeues:
-                break
-        self._notes.append(name)
-        return None if noted is None else noted.continued()
+    def likely_place(self, saves: bool) -> str:
+        """Return where the job will probably keep its checkpoints, or "" if it certainly has none."""
+        choice = self.look()
+        earlier = choice.own or [job for job in self._jobs if self._note.restarts(job.note)]
+        return earlier[0].place if earlier else self._own_place() if saves or self._place else ""
 
-    def _name(self, *scope: object) -> str:
-        key = repr((scope, sys.argv, script_variables(sys.argv[:1]), self.trainers))
-        return f"start-{hashlib.blake2b(key.encode(), digest_size=8).hexdigest()}.json"
+    def begin(self, script: Mapping[str, str], program: Program | None, saves: bool) -> Begun:
+        """Choose the job, now that the Trainer's settings are known, and note this start."""
+        early = self._note.description
+        late = _of_trainer(script, program, int(os.environ.get("WORLD_SIZE", "1")))
+        description = Description(early.command, late.settings | early.settings, late.hints | early.hints)
+        self._note = replace(self._note, description=description, started_unix_s=time.time())
+        choice = chosen(self._start(), self._jobs)
+        if choice.action is Action.BEGIN and not (self._request and self._request.load):
+            self._mention_earlier_job(saves)
+        if choice.message:
+            say(choice.message)
+        if choice.own:
+            job = choice.own[0]
+        else:
+            job_id = secrets.token_hex(8)
+            key = (
+                self._key_of_given() if choice.checkpoint and choice.checkpoint == self._given else job_id[:8]
+            )
+            job = StoredJob(job_id, self._own_place() if saves else "", JobNote(key=key))
+        # As under the launcher, a stop is final only once the script has gone on to its next Trainer.
+        is_over = job.saved and job.note.loop == "followed" and self._note.restarts(job.note)
+        until = read_note(location(choice.checkpoint).parent / STOPPED, int) if is_over else 0
+        self._begun = Begun(job.place, job.id, choice.checkpoint, job.note.key, until or 0)
+        self._note_followed()
+        self.note(key=job.note.key, exported=job.note.exported, loop="followed" if until else "open")
+        _rotate(job)
+        return self._begun
 
-    def _read(self, name: str) -> Start | None:
-        own = (folder for folder in Path().glob(f"{DEFAULT_PREFIX}*") if os.access(folder, os.X_OK))
-        for place in [location(self._place)] if self._place else own:
-            if (start := read_note(place / name, Start)) is not None:
-                return msgspec.structs.replace(start, place=str(place))
-        return None
+    def note(self, **changes: Any) -> None:
+        """Store the job's note, with ``changes``."""
+        self._note = replace(self._note, **changes)
+        if self._begun.place:
+            note_job(location(self._begun.place), self._begun.job_id, self._note)
 
-    def record(self, start: Start) -> None:
-        """Leave the notes by which a restart finds the job of ``start``."""
-        for name in self._notes:
-            write_note(location(start.place) / name, Start("", start.job_id, requeues=self._requeues))
+    def _start(self) -> Start:
+        given = []
+        if self._given:  # the ranks report it if that is no checkpoint
+            job_id = job_of(location(self._given))
+            given = [StoredJob(job_id, saved=(Saved(True, 0, 0, 0, self._given),))]
+        export = self._request.export if self._request else None
+        return Start(self._note, given=given, export=export)
+
+    def _places(self) -> list[Path]:
+        request = self._request
+        places = [location(self._place)] if self._place else []
+        if request is not None:
+            places += [folder / IN_OUTPUT for folder in (request.output_dir, request.source) if folder]
+            places += [location(request.place)] if request.place and not self._place else []
+        if self._note.attempts and not self._place:
+            found = sorted(Path().glob(f"{DEFAULT_PREFIX}*"))
+            if request is not None:  # the name of the output folder may hold the time of the start
+                found += [folder / IN_OUTPUT for folder in sorted(request.output_dir.parent.glob("*"))]
+            places += [folder for folder in found if os.access(folder, os.W_OK | os.X_OK)]
+        return list({place.resolve(): place for place in places}.values())
+
+    def _add_earlier_notes(self, notes: dict[Path, dict[str, JobNote]]) -> None:
+        """Make up notes for the jobs of release 0.4, and correct those in an output folder that has moved."""
+        agents = self._agents if self._is_restart or os.environ.get("TORCHELASTIC_ERROR_FILE") else []
+        command = (sys.argv, script_variables(sys.argv[:1]))
+        for place, job_id, is_last in earlier_starts(
+            list(notes), command, agents, self._slurm_job, self._requeues
+        ):
+            runs = list(filter(None, map(read_run, run_folders(place, job_id))))
+            if runs and job_id not in notes[place]:
+                run = max(runs, key=lambda one: one.number)
+                notes[place][job_id] = JobNote(
+                    attempts=dict.fromkeys(self._note.attempts, ""),
+                    description=_of_trainer(run.script or {}, run.program, run.config.ranks_per_replica),
+                    loop="open" if is_last else "followed",
+                )
+        if (request := self._request) is None:
+            return
+        saves = earlier_saves(request.source or request.output_dir)
+        for place, noted in notes.items():
+            if place == request.output_dir / IN_OUTPUT:
+                noted |= {one: replace(note, folder=self._note.folder) for one, note in noted.items()}
+            elif str(place.resolve()) == request.place or self._place:
+                for step, save in sorted(saves.items()):
+                    note = noted.get(save.job.job_id, JobNote())
+                    if not note.started_unix_s:
+                        noted[save.job.job_id] = replace(note, folder=save.output_dir, exported=step)
+
+    def _own_place(self) -> str:
+        if self._place or self._request:
+            return self._place or os.path.join(self._note.folder, IN_OUTPUT)
+        self._new_place = self._new_place or os.path.relpath(tempfile.mkdtemp(prefix=DEFAULT_PREFIX, dir="."))
+        return self._new_place
+
+    def _key_of_given(self) -> str:
+        """Return the key of the job in FTHSDP_BEGIN_WITH, by which a user continues a job by hand."""
+        path = location(self._given)
+        return (job_note(path.parent.parent, job_of(path)) or JobNote()).key
+
+    def _note_followed(self) -> None:
+        for place, noted in self._notes.items():
+            for job_id, note in noted.items():
+                is_own = (note.process, note.attempts) == (self._note.process, self._note.attempts)
+                if is_own and note.attempts and note.loop != "followed":
+                    note_job(place, job_id, replace(note, loop="followed"))
+
+    def _mention_earlier_job(self, saves: bool) -> None:
+        if self._is_restart:
+            say("this restart has found no checkpoint of the same job, so it begins at step 0")
+        if saves and not (self._place or self._request):
+            with contextlib.suppress(OSError, BadCheckpoint, ConfigError):
+                folders = sorted(Path().glob(f"{DEFAULT_PREFIX}*"), key=os.path.getmtime, reverse=True)
+                if path := next(filter(None, map(last_written, folders)), None):
+                    say(f"a new job begins; to continue the previous one, set FTHSDP_BEGIN_WITH={path}")
+
+
+def _of_script(command: dict[str, str], output_dir: str) -> Description:
+    inputs = ScriptInputs()
+    used = {f"the variable {name}": text for name, text in variable_digests(inputs.variables())}
+    named = {f"the variable {name}": text for name, text in script_variables(sys.argv[:1])}
+    return Description(
+        command | inputs.loops(),
+        inputs.of_loss() | used,
+        inputs.calls() | inputs.of_model() | named | {"output_dir": output_dir},
+    )
+
+
+def _of_trainer(script: Mapping[str, str], program: Program | None, ranks: int) -> Description:
+    # A later start may extend the job, and the script's own state may begin with the time or a random name.
+    schedulers = script.get("the scheduler", "").split()
+    names = [name for name in script if "." not in name or name.partition(".")[0] in schedulers]
+    settings = {name: script[name] for name in names if name not in (LAYOUT, "epochs")} | {RANKS: str(ranks)}
+    if program is None:
+        return Description(settings=settings)
+    shapes = sorted(text for text in program.tensors.values() if "[" in text)
+    hints = {f"the tensors on {ranks} ranks": checksum_of(repr(shapes).encode())}
+    if program.seed < CHOSEN_SEED:
+        settings["the seed"] = str(program.seed)
+        hints[f"the initial weights on {ranks} ranks"] = program.weights
+    return Description(settings=settings, hints=hints | program.data)
+
+
+def _rotate(job: StoredJob) -> None:
+    """Apply ``checkpoints_kept`` to all runs together. Each restart begins a run with a folder of its own,
+    so a job that is often requeued would otherwise fill the disk."""
+    saved = [location(one.path) for one in job.saved]
+    if not saved or (run := read_run(saved[-1].parent)) is None:
+        return
+    seals = {path.name: read_seal(path) for path in saved}
+    listed = [Checkpoint(name, seal.step, seal.lineage, seal.ledger) for name, seal in seals.items()]
+    kept = [checkpoint for checkpoint in listed if checkpoint.rotates][-run.config.checkpoints_kept :]
+    for folder in run_folders(location(job.place), job.id):
+        settle(folder, kept, run.config.checkpoints_kept)
+        delete(folder / INITIAL)
+
+
+def _process() -> str:
+    return f"{socket.gethostname()} {os.getpid()}"
 
 
 def _agent() -> str:

@@ -9,16 +9,15 @@ import secrets
 import socket
 import tempfile
 import threading
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Final
-
-from msgspec.structs import replace
+from typing import Any, Final, TypeVar
 
 from ftruntime.checkpoints import BadCheckpoint
-from ftruntime.checkpoints.runs import last_saved
 from ftruntime.launch.orders.leader_requests import Teller
-from ftruntime.observe import inform, say
+from ftruntime.observe import inform
 from ftruntime.protocol.config import Timeouts
+from ftruntime.protocol.description import Program
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores.embedded import EmbeddedStore
 from ftruntime.stores.query import Connect
@@ -27,8 +26,10 @@ from ftruntime.train.model.replica_collectives import at_first_rank, first_given
 from ftruntime.wire import Endpoint, Loop, checked_token
 from ftruntime.wire.interface import local_address
 
-from .restarts import DEFAULT_PREFIX, Restarts
+from .environment import Environment, environment
+from .restarts import Begun, Request, Restarts
 
+T = TypeVar("T")
 LOOPBACK: Final = "127.0.0.1"
 ANY_PORT: Final = 9  # for looking up a route; nothing is sent
 DAY_S: Final = 86_400.0
@@ -46,19 +47,47 @@ class Standalone:
     """Serves a store at rank 0, and provides in ``variables`` the environment that a launcher would have set.
 
     All ranks must construct it together. If the job ``saves`` checkpoints and FTHSDP_CHECKPOINTS is not set,
-    they go to a new folder. Raises ConfigError.
+    they go to a new folder. Which job this is stays open until ``begin``. Raises ConfigError.
     """
 
-    def __init__(self, job: str, saves: bool) -> None:
+    def __init__(self, job: str, saves: bool, request: Request | None = None) -> None:
         self._thread: threading.Thread | None = None
         self._job = job
-        restarts = Restarts()
+        self._position = int(os.environ.get("RANK", "0"))
+        self._restarts = Restarts(job, request)
+        self.begun = Begun()
         host = _first_rank_address()
-        own = at_first_rank(
-            int(os.environ.get("RANK", "0")), lambda: _checkpoints(restarts, saves) | self._serve(host)
+        place = self._ask(lambda: self._restarts.likely_place(saves))
+        own = at_first_rank(self._position, lambda: self._serve(host))
+        self.variables = {**os.environ, **own, "FTHSDP_CHECKPOINTS": place}
+
+    def begin(self, script: Mapping[str, str], program: Program | None) -> Environment:
+        """Find or begin the job that has these settings, and return the environment with its checkpoints."""
+        saves = bool(self.variables["FTHSDP_CHECKPOINTS"])
+        self.begun = begun = self._ask(lambda: self._restarts.begin(script, program, saves))
+        self.variables.update(
+            FTHSDP_CHECKPOINTS=begun.place, FTHSDP_JOB_ID=begun.job_id, FTHSDP_BEGIN_WITH=begun.begin_with
         )
-        Restarts.trainers += 1
-        self.variables = {**os.environ, **own}
+        me = environment(self.variables)
+        if me.position == 0:
+            where = (
+                f"checkpoints go to {begun.place}" if begun.place else "give save_every= to get checkpoints"
+            )
+            inform(f"no launcher: training as one replica, with world size {me.ranks}; {where}")
+        return me
+
+    def note(self, **changes: Any) -> None:
+        """Change fields of the job's note. It has no effect at ranks other than 0."""
+        with contextlib.suppress(OSError):  # the checkpoints report such a storage
+            self._restarts.note(**changes)
+
+    def _ask(self, act: Callable[[], T]) -> T:
+        try:
+            return at_first_rank(self._position, act)
+        except (OSError, BadCheckpoint) as error:
+            raise ConfigError(
+                f"the job's checkpoints cannot be used: {error}; see FTHSDP_CHECKPOINTS"
+            ) from None
 
     def _serve(self, host: str) -> dict[str, str]:
         self._loop = Loop()
@@ -104,36 +133,3 @@ def _first_rank_address() -> str:
     own = local_address(interface, Endpoint(name, ANY_PORT))
     other = first_given("" if own == of_first_rank(own) else own)
     return LOOPBACK if other is None else local_address(interface, Endpoint(other.value, ANY_PORT))
-
-
-def _checkpoints(restarts: Restarts, saves: bool) -> dict[str, str]:
-    """Choose the job's folder and first checkpoint, print them, and return them as variables."""
-    try:
-        start = restarts.choose()
-        if saves and not start.place:
-            if not start.begin_with:
-                _mention_earlier_folder()
-            start = replace(start, place=os.path.relpath(tempfile.mkdtemp(prefix=DEFAULT_PREFIX, dir=".")))
-        if start.place:
-            restarts.record(start)
-            start.rotate()
-    except (OSError, BadCheckpoint) as error:
-        raise ConfigError(f"the job's checkpoints cannot be used: {error}; see FTHSDP_CHECKPOINTS") from None
-    where = f"checkpoints go to {start.place}" if start.place else "give save_every= to get checkpoints"
-    inform(
-        f"no launcher: training as one replica, with world size {os.environ.get('WORLD_SIZE', '1')}; {where}"
-    )
-    if restarts.is_restart and not start.begin_with:
-        say("this restart has found no checkpoint of the same command, so it begins at step 0")
-    return {
-        "FTHSDP_CHECKPOINTS": start.place,
-        "FTHSDP_JOB_ID": start.job_id,
-        "FTHSDP_BEGIN_WITH": start.begin_with,
-    }
-
-
-def _mention_earlier_folder() -> None:
-    with contextlib.suppress(OSError, BadCheckpoint, ConfigError):
-        folders = sorted(Path().glob(f"{DEFAULT_PREFIX}*"), key=os.path.getmtime, reverse=True)
-        if path := next(filter(None, map(last_saved, folders)), None):
-            say(f"a new job begins; to continue the previous one, set FTHSDP_BEGIN_WITH={path}")

@@ -20,7 +20,14 @@ from ftruntime.checkpoints import BadCheckpoint, folder_of
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.notes import read_note, write_note
-from ftruntime.checkpoints.phase_ends import PhaseEnd, earlier_ends, own_end, write_earlier_ends, write_end
+from ftruntime.checkpoints.phase_ends import (
+    STOPPED,
+    PhaseEnd,
+    earlier_ends,
+    own_end,
+    write_earlier_ends,
+    write_end,
+)
 from ftruntime.driver.process import AGAIN
 from ftruntime.failure_record import NEXT_PHASE, FailureRecord, write_failure
 from ftruntime.limits import hang_seconds
@@ -33,7 +40,6 @@ from ftruntime.train.model.replica_collectives import at_first_rank, largest
 from ftruntime.train.state.trainee import TorchTrainee
 
 POLL_S: Final = 0.5
-STOPPED: Final = "stopped-by-script.json"  # the step after which the script has stopped the run
 MAIN_IS_THROUGH: Final = "main-rank-is-through"  # an empty file: the main rank has reached the next Trainer
 KEEP_PHASE: Final = "keep the Trainers of ended phases in the script as they were, and their last checkpoints"
 

@@ -27,16 +27,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from ftruntime.checkpoints import BadCheckpoint, folder_of, newest
+from ftruntime.checkpoints import BadCheckpoint, choice, folder_of
 from ftruntime.checkpoints.catalogue import RECORDED, recorded, step_in
 from ftruntime.checkpoints.deadline import JOIN_S, within
-from ftruntime.checkpoints.inventory import are_separate
+from ftruntime.checkpoints.jobs import are_separate, chosen, given_jobs, last_written, next_run_number
 from ftruntime.checkpoints.runs import (
     INITIAL,
     Run,
-    era,
     has_runs,
-    last_saved,
     note_weights,
     noted_weights,
     origin_of,
@@ -141,6 +139,11 @@ class Resumption:
     def load_initial_state(self) -> bool:
         """Load the run's initial state into a stateless process, and return whether it could be read."""
         return self._previous is not None and self._load_initial_state(self._previous, needed=False)
+
+    @property
+    def begins_anew(self) -> bool:
+        """Whether nothing is known of this phase of the job, and no checkpoint was given."""
+        return (self._found.run is None or self._phase.is_new) and self.config.origin == Origin()
 
     @property
     def job_is_running(self) -> bool:
@@ -346,7 +349,9 @@ class Resumption:
         try:
             if path.name != INITIAL and not (path / RECORDED).exists():
                 # A life that starts later might find another one to be the newest.
-                other = at_first_rank(me.position, lambda: str(newest(path, era)))
+                other = at_first_rank(
+                    me.position, lambda: chosen(choice.Start(given=given_jobs(path)), []).checkpoint
+                )
                 raise ConfigError(f"{path} is no checkpoint: name one, the newest there is {other}")
             self._begin_with(path, origin_of(path), run_of(path))
         except BadCheckpoint as error:
@@ -365,6 +370,10 @@ class Resumption:
             if own and (run.config.replicas == 1 or len(programs) > 1) and self._has_tensors_of(run):
                 self._refuse_other_job(run, programs)
         self._continue_from(path, origin, run, own)
+        if own and run is not None:
+            self._number = at_first_rank(
+                position, lambda: next_run_number(path.parent.parent, run.key, run.number)
+            )
 
     def _start(self) -> None:
         head, run, running, _, programs = self._found
@@ -648,5 +657,5 @@ def _mention_checkpoints(checkpoints: Path) -> None:
     """Print how to continue from a checkpoint in ``checkpoints``, if there is one. A new job does not load it
     unasked, because several jobs may share the folder."""
     with contextlib.suppress(OSError):
-        if (path := last_saved(checkpoints)) is not None:
+        if path := last_written(checkpoints):
             say(f"the store knows no job, so a new one begins; to continue, set FTHSDP_BEGIN_WITH={path}")

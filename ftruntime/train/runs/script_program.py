@@ -27,6 +27,8 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.redaction import digested
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.failure_report import MisfitError
+from ftruntime.train.membership.own_code import is_own_module
+from ftruntime.train.membership.script_inputs import CHOSEN_SEED
 from ftruntime.train.model.bucket_groups import local, sampled_elements
 from ftruntime.train.model.layout import ReplicaLayout, dims_of
 from ftruntime.train.model.replica_collectives import (
@@ -39,7 +41,6 @@ from ftruntime.train.model.replica_collectives import (
 from ftruntime.train.model.shards import ShardLayout
 from ftruntime.train.state.buffers import Buffers
 from ftruntime.train.state.objects import same
-from ftruntime.train.state.reachable import is_own_module
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .script_settings import merged_settings
@@ -56,7 +57,6 @@ UNSEEDED: Final = (
 WRITTEN: Final = b"\0"  # stands for the content of a file that the script writes
 MOST_FILE_BYTES: Final = 1 << 20
 MOST_PARTS: Final = 64  # of a sketch, which keeps it at 4 kB
-CHOSEN_SEED: Final = 100_000  # a larger seed may come from the clock or from the system
 # These are secret, or say where a process runs, and so rightly differ between replicas.
 UNSHARED_VARIABLE: Final = re.compile(
     r"^(FTHSDP|SLURM|TORCHELASTIC)_|TOKEN$|KEY|SECRET|PASSWORD|RANK|REPLICA|INDEX|ID$|HOST|NODE|ADDR|PORT|DEVICE"

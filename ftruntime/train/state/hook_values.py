@@ -17,8 +17,9 @@ from torch import nn
 
 from ftruntime.observe import say
 from ftruntime.protocol.description import some
+from ftruntime.train.membership.own_code import is_own_module
 
-from .reachable import is_own_module, reachable_values
+from .reachable import reachable_values
 
 
 class HookValues:

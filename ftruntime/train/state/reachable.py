@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import inspect
 import sys
-import sysconfig
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
@@ -17,14 +16,13 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import Dataset
 
-from ftruntime.copies import PACKAGES
+from ftruntime.train.membership.own_code import is_own_module
 
 MOST_OBJECTS: Final = 100_000  # are searched, the nearest first
 MOST_FOREIGN: Final = 2  # objects of libraries on the way to a tensor, as a framework and its callbacks
 MOST_ITEMS: Final = 2_000  # of one container
 # The objects of these packages hold no tensors of the script, except for modules.
 RUNTIME: Final = ("ftruntime", "_fthsdp", "torch")
-STANDARD: Final = sysconfig.get_path("stdlib")
 PLAIN: Final = (str, bytes, int, float, type(None), Dataset, Optimizer)
 # Attributes of a module that are not the script's: torch's own, and the gradients of a mocked model.
 INTERNAL_ATTRIBUTES: Final = frozenset((*vars(nn.Module()), "_fthsdp_mocked"))
@@ -139,10 +137,3 @@ def _public(attributes: Mapping[str, Any]) -> list[tuple[str, Any]]:
 
 def _is_own_code(module: Mapping[str, Any]) -> bool:
     return is_own_module(module.get("__name__", ""), module.get("__file__"))
-
-
-def is_own_module(name: str, file: object) -> bool:
-    """Return whether a module belongs to the script, and not to Python, to a library or to this package."""
-    if not isinstance(file, str):
-        return name == "__main__"
-    return not ("-packages/" in file or file.startswith(STANDARD) or name.partition(".")[0] in PACKAGES)

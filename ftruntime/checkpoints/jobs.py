@@ -1,0 +1,116 @@
+"""Reads and notes the jobs that keep their checkpoints in one *place*, a folder or a prefix (``choice.py``).
+
+PLACE/job-ID.json   how the job was last started
+PLACE/ROOT/         one of its runs (``runs.py``)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from itertools import dropwhile
+from pathlib import Path
+
+from ftruntime.protocol.config import Origin
+from ftruntime.protocol.errors import ConfigError
+
+from .catalogue import RECORDED, BadCheckpoint, check_format, recorded, step_in, whole
+from .choice import Action, Choice, JobNote, Saved, Start, StoredJob, choose
+from .notes import read_note, write_note
+from .phase_ends import earlier_ends
+from .runs import INITIAL, SKIPS, read_run, run_of
+
+
+def job_notes(place: Path) -> dict[str, JobNote]:
+    """Return the notes in ``place`` by the id of their job. Raises OSError and ConfigError."""
+    notes = {file.name[4:-5]: read_note(file, JobNote) for file in sorted(place.glob("job-*.json"))}
+    return {job_id: note for job_id, note in notes.items() if note is not None}
+
+
+def job_note(place: Path, job_id: str) -> JobNote | None:
+    return read_note(place / f"job-{job_id}.json", JobNote)
+
+
+def note_job(place: Path, job_id: str, note: JobNote) -> None:
+    write_note(place / f"job-{job_id}.json", note)
+
+
+def stored_jobs(place: Path, notes: Mapping[str, JobNote], initial: bool = False) -> list[StoredJob]:
+    """Return the jobs that have a run in ``place``, with their valid checkpoints, which may be damaged. With
+    ``initial``, the state with which a run began counts too. Raises OSError, BadCheckpoint, ConfigError."""
+    paths = recorded(place)
+    unsaved = {file.parent for file in place.glob("*/settings-*.json")} - {path.parent for path in paths}
+    jobs = _grouped([*paths, *(folder / INITIAL for folder in sorted(unsaved))], initial)
+    return [job._replace(place=str(place), note=notes.get(job.id, job.note)) for job in jobs]
+
+
+def given_jobs(path: Path) -> list[StoredJob]:
+    """Return the jobs that have an intact checkpoint at or below ``path``, which a user has named. Raises
+    OSError and ConfigError, and BadCheckpoint if there is none."""
+    if not (paths := recorded(path)):
+        raise BadCheckpoint(f"{path} has no recorded checkpoint: give a folder in which a job has saved some")
+    by_name = {str(one): one for one in paths}
+    for one in paths:  # passing over one that is too new would resume from an older one
+        check_format(one)
+    jobs = []
+    for job in _grouped(paths):
+        if saved := next(dropwhile(lambda one: not whole(by_name[one.path]), reversed(job.saved)), None):
+            jobs.append(job._replace(saved=(saved,)))
+    if not jobs:
+        raise BadCheckpoint(f"{path} has {len(paths)} recorded checkpoints, and all are damaged")
+    return jobs
+
+
+def _grouped(paths: Iterable[Path], initial: bool = False) -> list[StoredJob]:
+    jobs: dict[str, StoredJob] = {}
+    for path in paths:
+        run = run_of(path)
+        ends = earlier_ends(path.parent)
+        job_id, number, key = (run.job_id, run.number, run.key) if run else ("", 0, "")
+        saved = [Saved(True, len(ends), number, step_in(path), str(path))]
+        if path.name == INITIAL:
+            has_skips = (path.parent / SKIPS).exists()
+            is_inherited = run is not None and run.config.origin != Origin()
+            counts = initial and (has_skips or is_inherited) and path.exists()
+            saved = [saved[0]._replace(has_begun=has_skips)] if counts else []
+        job = jobs.get(job_id) or StoredJob(job_id, str(path.resolve().parent.parent))
+        links = job.links | {key, path.parent.name, *(end.run for end in ends)}
+        jobs[job_id] = job._replace(saved=tuple(sorted([*job.saved, *saved])), links=links)
+    return [jobs[job_id] for job_id in sorted(jobs)]
+
+
+def chosen(start: Start, jobs: list[StoredJob]) -> Choice:
+    """Return the choice for ``start``, or raise its refusal as a ConfigError."""
+    choice = choose(start, jobs)
+    if choice.action is Action.REFUSE:
+        raise ConfigError(choice.message)
+    return choice
+
+
+def last_written(place: Path) -> str:
+    """Return the newest checkpoint of the job that has saved last in ``place``, or "". It is only for a
+    hint. Raises OSError, BadCheckpoint and ConfigError."""
+    paths = {str(path): path for path in recorded(place)}
+    newest = [job.saved[-1].path for job in _grouped(paths.values())]
+    return max(newest, key=lambda name: (paths[name] / RECORDED).stat().st_mtime, default="")
+
+
+def run_folders(place: Path, job_id: str) -> list[Path]:
+    """Return the folders of a job's runs. Raises OSError, BadCheckpoint and ConfigError."""
+    folders = sorted({file.parent for file in place.glob("*/settings-*.json")})
+    return [folder for folder in folders if (run := read_run(folder)) and run.job_id == job_id]
+
+
+def next_run_number(place: Path, key: str, after: int) -> int:
+    """Return the number for a run that continues run ``after`` of the job with ``key``. It also follows the
+    runs that it abandons, or a later start would take one of those for the newest. Raises OSError."""
+    runs = filter(None, map(run_of, recorded(place)))
+    return 1 + max([after, *(run.number for run in runs if run.key == key)])
+
+
+def are_separate(place: Path, *jobs: str) -> bool:
+    """Whether the two ``jobs``, given by id, were launched in different folders. Raises ConfigError."""
+    try:
+        one, other = (job_note(place, job) or JobNote() for job in jobs)
+    except OSError as error:
+        raise ConfigError(f"{place} cannot be read: {error}") from None
+    return bool(one.host and other.host) and not one.has_home_of(other)

@@ -1,0 +1,347 @@
+"""Finds the values of a script that reach its training, but that its Trainer is never given.
+
+Two trials of a sweep may differ only in ``penalty``, as in ``step.backward(error + penalty * norm)``. This
+module follows the names in such a call back through the assignments of the file, and reads their present
+values from the stack. It sees only the script's own files that are on the stack, and so may miss an input.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import dataclasses
+import inspect
+import linecache
+import os
+import re
+import sys
+import zlib
+from argparse import Namespace
+from collections.abc import Iterable, Iterator, Mapping
+from types import FrameType, SimpleNamespace
+from typing import Any, Final
+
+import torch
+
+from .own_code import is_own_module
+
+CHOSEN_SEED: Final = 100_000  # a larger seed may come from the clock or from the system
+MOST_PARTS: Final = 6  # of a name such as ``config.loss.penalty``
+MOST_ITEMS: Final = 64
+# These say where the script runs and what it reports, and not what it computes.
+PLACING: Final = ("to", "cuda", "device", "set_device", "autocast", "print", "write", "info")
+PLACING_KEYWORDS: Final = ("rank", "device", "device_id", "map_location", "num_workers")
+TRAINING: Final = re.compile(r"backward|submit|steps|Job|\w*Trainer|\w*seed\w*|chdir")
+DRAW: Final = re.compile(
+    r"(torch|(?:np|numpy)\.random|random)\.(rand|randn|randint|random|normal|uniform|gauss)(_like)?"
+)
+_FUNCTIONS: Final = (ast.FunctionDef, ast.Lambda)
+_UNKNOWN: Final = object()
+Name = tuple[str, ...]
+
+
+class ScriptInputs:
+    """Inspects the script that has called this constructor."""
+
+    def __init__(self) -> None:
+        frames: dict[str, list[FrameType]] = {}
+        frame: FrameType | None = sys._getframe()
+        # A forked process has the stack of its parent, whose loops are not the script's.
+        while frame and (module := frame.f_globals.get("__name__", "")) not in (
+            "runpy",
+            "multiprocessing.process",
+        ):
+            if is_own_module(module, frame.f_globals.get("__file__")):
+                frames.setdefault(frame.f_code.co_filename, []).append(frame)
+            frame = frame.f_back
+        self._files: list[_File] = []
+        for name, own in frames.items():
+            linecache.checkcache(name)
+            with contextlib.suppress(SyntaxError, ValueError):  # it is being edited
+                self._files.append(_File(ast.parse("".join(linecache.getlines(name))), own))
+
+    def loops(self) -> dict[str, str]:
+        """Return digests of the variables of the loops that the script is in."""
+        found = {}
+        for file in self._files:
+            for node in (outer for call in file.running for outer in file.around(call)):
+                for loop in [node] if isinstance(node, ast.For) else getattr(node, "generators", ()):
+                    for target in (one for one in ast.walk(loop.target) if isinstance(one, ast.Name)):
+                        found[target.id] = _text(file.value(file.scope(node), (target.id,)), whole=True)
+        return _digests(found)
+
+    def calls(self) -> dict[str, str]:
+        """Return which of its calls of each function the script is in, as for its second ``Trainer(``."""
+        return {
+            f"the call of {_callee(call)}": str(file.calls(re.escape(_callee(call))).index(call))
+            for file in self._files
+            for call in file.running
+        }
+
+    def of_loss(self) -> dict[str, str]:
+        """Return digests of the values from which the training loop computes its loss."""
+        return _digests(
+            {k: v for f in self._files for k, v in f.inputs(f.calls("backward"), deep=False)[0].items()}
+        )
+
+    def of_model(self) -> dict[str, str]:
+        """Return digests of the values behind the Trainer's first argument, except paths, which may move."""
+        found: dict[str, str] = {}
+        for file in self._files:
+            calls = [ast.Call(call.func, call.args[:1], []) for call in file.calls("Trainer|Job")]
+            found |= file.inputs(calls, deep=True)[0]
+        return _digests({name: text for name, text in found.items() if "/" not in text})
+
+    def of_training(self) -> dict[str, str]:
+        """Return digests of all values behind the loss, the seed and the Trainer's arguments."""
+        return _digests({k: v for f in self._files for k, v in f.inputs(f.training(), deep=True)[0].items()})
+
+    def variables(self) -> list[str]:
+        """Return the environment variables that are set, and from which those values were made."""
+        nodes = (node for file in self._files for node in file.inputs(file.training(), deep=True)[1])
+        texts = {str(node.value) for node in nodes if isinstance(node, ast.Constant)}
+        return sorted(texts & set(os.environ))
+
+    def has_call(self, pattern: str) -> bool:
+        return any(file.calls(pattern) for file in self._files)
+
+    def unseeded_draw(self) -> str:
+        """Return the function that has drawn a DataLoader's data from a generator without a seed, or ""."""
+        seeds = [(file, call) for file in self._files for call in file.calls(r"(?!initial)\w*seed\w*")]
+        for file in self._files:
+            for loader in file.calls(r"\w*DataLoader"):
+                for call in file.inputs([loader], deep=True)[1]:
+                    if not isinstance(call, ast.Call) or any(
+                        word.arg == "generator" for word in call.keywords
+                    ):
+                        continue
+                    if (
+                        _callee(call) == "default_rng"
+                        and not (call.args or call.keywords)
+                        and file.has_run(call)
+                    ):
+                        return ast.unparse(call.func)
+                    drawn = DRAW.fullmatch(ast.unparse(call.func))
+                    if not drawn or not file.has_run(call):
+                        continue
+                    own = [(one, seed) for one, seed in seeds if _seeds(seed, drawn[1])]
+                    comes_later = all(one is file and file.precedes(call, seed) for one, seed in own)
+                    # The system's seeds have 53 bits or more, so a smaller one was set in another file.
+                    if comes_later and (
+                        torch.initial_seed() >> 40 or (own if drawn[1] == "torch" else seeds)
+                    ):
+                        return drawn[0]
+        return ""
+
+
+class _File:
+    """The syntax tree of one file, and those ``frames`` of the stack that run it, the innermost first."""
+
+    def __init__(self, tree: ast.Module, frames: list[FrameType]) -> None:
+        self._tree = tree
+        self._frames = frames
+        self._parents = {child: node for node in ast.walk(tree) for child in ast.iter_child_nodes(node)}
+        self._calls = sorted((n for n in self._parents if isinstance(n, ast.Call)), key=_end)
+        self._defined = {n.name: n for n in self._parents if isinstance(n, ast.FunctionDef)}
+        places = filter(None, (inspect.getframeinfo(frame, 0).positions for frame in frames))
+        ends = {(place.end_lineno, place.end_col_offset) for place in places}
+        self.running = [call for call in self._calls if _end(call) in ends]
+        self._sources: dict[tuple[ast.AST, str], list[tuple[Name, ast.expr]]] = {}
+        for node in self._parents:
+            for scope, name, source in self._assignments(node):
+                self._sources.setdefault((self._owner(scope, name, binds=True), name[0]), []).append(
+                    (name, source)
+                )
+
+    def calls(self, pattern: str) -> list[ast.Call]:
+        return [call for call in self._calls if re.fullmatch(pattern, _callee(call))]
+
+    def training(self) -> list[ast.Call]:
+        return [*self.calls(TRAINING.pattern), *self.running]
+
+    def around(self, node: ast.AST) -> Iterator[ast.AST]:
+        while node in self._parents:
+            node = self._parents[node]
+            yield node
+
+    def scope(self, node: ast.AST) -> ast.AST:
+        return next((outer for outer in self.around(node) if isinstance(outer, _FUNCTIONS)), self._tree)
+
+    def precedes(self, one: ast.expr, other: ast.expr) -> bool:
+        return self.scope(one) is self.scope(other) and _end(one) < _end(other)
+
+    def has_run(self, node: ast.expr, depth: int = MOST_PARTS) -> bool:
+        """Whether ``node`` has certainly run, and not in a dataset's method that reads a sample."""
+        if self._conditions(node, deep=False):
+            return False
+        scope = self.scope(node)
+        if frame := self._frame(scope):
+            return node.lineno <= frame.f_lineno
+        name = getattr(scope, "name", "")
+        if name == "__init__":
+            name = getattr(self._parents[scope], "name", "")
+        return bool(depth and name) and any(self.has_run(call, depth - 1) for call in self.calls(name))
+
+    def value(self, scope: ast.AST, name: Name) -> Any:
+        frames = [frame for frame in self._frames if frame.f_code.co_name.endswith(("comp>", "genexpr>"))]
+        tables = [frame.f_locals for frame in (*frames, self._frame(scope)) if frame]
+        tables += [self._frames[0].f_globals] if scope is self._tree else []
+        found: Any = next((table[name[0]] for table in tables if name[0] in table), _UNKNOWN)
+        for part in name[1:]:  # statically, since a property may do anything
+            is_item = isinstance(found, dict) and part in found
+            found = found[part] if is_item else inspect.getattr_static(found, part, _UNKNOWN)
+        return found
+
+    def inputs(self, calls: Iterable[ast.Call], deep: bool) -> tuple[dict[str, str], list[ast.AST]]:
+        """Return the values that reach ``calls`` by name, and the expressions on the way. A value that the
+        script has computed already is followed further only if the search is ``deep``."""
+        waiting: list[tuple[ast.AST, Name]] = []
+        for call in calls:
+            # The arguments of the script's own function count where that function uses them.
+            parts = [] if getattr(call.func, "id", "") in self._defined else [*call.args, *call.keywords]
+            receiver = [call.func] if deep and isinstance(call.func, ast.Attribute) else []
+            waiting += [(part, ()) for part in (*parts, *receiver, *self._conditions(call, deep))]
+        values, seen = {}, dict[tuple[ast.AST, Name], None]()
+        while waiting:
+            node, rest = item = waiting.pop()
+            if item in seen or len(rest) > MOST_PARTS:
+                continue
+            seen[item] = None
+            if not (name := _name(node)):
+                waiting += [(part, ()) for part in _operands(node)]
+                continue
+            seen |= {(part, ()): None for part in ast.walk(node) if isinstance(part, ast.Constant)}
+            name += rest
+            scope = self._owner(self.scope(node), name)
+            known = self._sources.get((scope, name[0]), [])
+            sources = [(own, source) for own, source in known if own[: len(name)] == name[: len(own)]]
+            value = self.value(scope, name)
+            frame = self._frame(scope)
+            # A name that is assigned further down holds what an earlier trial has left in it.
+            is_final = value is not _UNKNOWN and not any(
+                frame and self.scope(source) is scope and source.lineno >= frame.f_lineno
+                for _, source in sources
+            )
+            if is_final:
+                values[".".join(name)] = _text(value)
+            if deep or not is_final or inspect.isfunction(value):
+                for own, source in sources:
+                    waiting += [
+                        (source, name[len(own) :]),
+                        *((test, ()) for test in self._conditions(source, deep)),
+                    ]
+        return values, [node for node, _ in seen]
+
+    def _assignments(self, node: ast.AST) -> Iterator[tuple[ast.AST, Name, ast.expr]]:
+        """Yield the scope, the name and the source of each value that ``node`` binds."""
+        match node:
+            case ast.Assign(targets=targets, value=value):
+                for target in targets:
+                    yield from ((self.scope(node), *pair) for pair in _unpacked(target, value))
+            case ast.AugAssign() | ast.AnnAssign() | ast.NamedExpr() if node.value is not None:
+                yield from ((self.scope(node), *pair) for pair in _unpacked(node.target, node.value))
+            case ast.For() | ast.comprehension():
+                # A step depends on nothing that the Trainer does not know.
+                value = node.target if ".steps(" in ast.unparse(node.iter) else node.iter
+                yield from ((self.scope(node), *pair) for pair in _unpacked(node.target, value))
+            case ast.withitem(context_expr=value, optional_vars=ast.expr() as target):
+                yield from ((self.scope(node), *pair) for pair in _unpacked(target, value))
+            case ast.Return(value=ast.expr() as value) | ast.Yield(value=ast.expr() as value):
+                function = self.scope(node)
+                named = outer if isinstance(outer := self._parents[function], ast.ClassDef) else function
+                yield self.scope(named), (getattr(named, "name", ""),), value
+            case ast.Call() if isinstance(called := self._defined.get(_callee(node)), ast.FunctionDef):
+                names = [argument.arg for argument in called.args.args if argument.arg != "self"]
+                yield from ((called, (name,), value) for name, value in zip(names, node.args, strict=False))
+                yield from ((called, (word.arg,), word.value) for word in node.keywords if word.arg)
+            case ast.Call(func=ast.Attribute(value=changed, attr="load_state_dict" | "append" | "update")):
+                yield from (
+                    (self.scope(node), name, value) for value in node.args if (name := _name(changed))
+                )
+
+    def _owner(self, scope: ast.AST, name: Name, binds: bool = False) -> ast.AST:
+        """Return the scope that has the variable ``name``, as it is used in ``scope``."""
+        while not binds and isinstance(scope, _FUNCTIONS) and (scope, name[0]) not in self._sources:
+            if name[0] in [argument.arg for argument in (*scope.args.args, *scope.args.kwonlyargs)]:
+                break
+            scope = self.scope(scope)
+        return self._parents.get(scope, scope) if name[0] == "self" else scope  # all methods share it
+
+    def _frame(self, scope: ast.AST) -> FrameType | None:
+        name = "<module>" if scope is self._tree else getattr(scope, "name", "<lambda>")
+        return next((f for f in self._frames if name in f.f_code.co_qualname.split(".")[-2:]), None)
+
+    def _conditions(self, node: ast.AST, deep: bool) -> list[ast.expr]:
+        """Return the tests on which ``node`` depends; only if ``deep`` also those that have been passed."""
+        passed = [] if deep else [outer for call in self.running for outer in self.around(call)]
+        return [
+            one.test
+            for one in self.around(node)
+            if isinstance(one, ast.If | ast.IfExp | ast.While) and one not in passed
+        ]
+
+
+def _name(node: ast.AST) -> Name:
+    match node:
+        case ast.Name(id=name):
+            return (name,)
+        case (
+            ast.Attribute(value=owner, attr=part) | ast.Subscript(value=owner, slice=ast.Constant(str(part)))
+        ):
+            return (*outer, part) if (outer := _name(owner)) else ()
+    return ()
+
+
+def _unpacked(target: ast.expr, value: ast.expr) -> Iterator[tuple[Name, ast.expr]]:
+    if isinstance(target, ast.Tuple | ast.List):
+        values = value.elts if isinstance(value, ast.Tuple) else []
+        for at, part in enumerate(target.elts):
+            yield from _unpacked(part, values[at] if len(values) == len(target.elts) else value)
+    elif name := _name(target):
+        yield name, value
+    elif isinstance(target, ast.Subscript | ast.Attribute | ast.Starred):
+        yield from _unpacked(target.value, value)
+
+
+def _operands(node: ast.AST) -> Iterable[ast.AST]:
+    if isinstance(node, ast.keyword) and node.arg in PLACING_KEYWORDS:
+        return []
+    if isinstance(node, ast.Call) and _callee(node) in PLACING:
+        return [node.func] if _callee(node) in ("to", "cuda") else []
+    return ast.iter_child_nodes(node)
+
+
+def _callee(call: ast.Call) -> str:
+    return getattr(call.func, "attr", "") or getattr(call.func, "id", "")
+
+
+def _end(node: ast.expr) -> tuple[int, int]:
+    return node.end_lineno or 0, node.end_col_offset or 0
+
+
+def _seeds(call: ast.Call, library: str) -> bool:
+    """Whether ``call`` may seed the global generator of ``library``. A helper such as ``set_seed`` may."""
+    own = ast.unparse(call.func).partition(".")[0]
+    return own not in ("torch", "np", "numpy", "random") or library.startswith(own)
+
+
+def _text(value: Any, whole: bool = False, depth: int = MOST_PARTS) -> str:
+    """Return text for a plain value that is the same in every process, or "". A table of settings counts
+    only if the ``whole`` value is asked for, since it may also hold the time of the start."""
+    if value is None or isinstance(value, int | float | str | os.PathLike):
+        return repr(value)
+    if inspect.isroutine(value) or inspect.isclass(value):
+        return getattr(value, "__qualname__", "")
+    if type(value).__module__ == "torch.nn.modules.loss":
+        return repr([type(value), *(_text(one) for key, one in vars(value).items() if key != "training")])
+    if whole and (dataclasses.is_dataclass(value) or isinstance(value, Namespace | SimpleNamespace)):
+        value = getattr(value, "__dict__", {})
+    if whole and isinstance(value, dict):
+        value = list(value.items())
+    if depth and isinstance(value, tuple | list):
+        return repr([_text(one, whole, depth - 1) for one in value[:MOST_ITEMS]])
+    return repr(value.item()) if type(value).__module__ == "numpy" and getattr(value, "ndim", 1) == 0 else ""
+
+
+def _digests(texts: Mapping[str, str]) -> dict[str, str]:
+    return {name: f"{zlib.crc32(text.encode()):08x}" for name, text in sorted(texts.items()) if text}

@@ -1,0 +1,182 @@
+"""Every way to start, against every kind of change. The expected results are the table of docs/resume.md.
+
+A script runs in this process, with a stand-in for the Trainer that asks the real code which job it is.
+"""
+
+from __future__ import annotations
+
+import itertools
+import runpy
+import shutil
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from ftruntime.checkpoints import Manifest
+from ftruntime.checkpoints.catalogue import RECORDED, durable
+from ftruntime.checkpoints.choice import Export
+from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
+from ftruntime.checkpoints.jobs import next_run_number
+from ftruntime.checkpoints.runs import Run, write_run
+from ftruntime.launch.first_checkpoint import first_checkpoint
+from ftruntime.protocol.config import JobConfig
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.membership.restarts import Request, Restarts
+
+SCRIPT = """
+import os
+verbose = os.environ.get("VERBOSE")
+width = os.environ.get("WIDTH")
+penalty = 0.5
+for fold in [0]:
+    for step in Trainer(width, lr=0.1):
+        step.backward(penalty)
+"""
+CHANGES = {
+    "nothing": {},
+    "a comment, or other code": {"edit": ("import os", 'import os, re  # os.getenv("LATER")')},
+    "the number of ranks": {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"},
+    "a setting of the optimizer or the Trainer": {"edit": ("0.1", "0.2")},
+    "a value in the loss": {"edit": ("0.5", "0.6")},
+    "the variable of a loop around the Trainer": {"edit": ("[0]", "[1]")},
+    "the arguments": {"arguments": ["--big"]},
+    "an environment variable that the training uses": {"WIDTH": "8"},
+    "another one that the script reads": {"VERBOSE": "1"},
+}
+PAGE = (Path(__file__).parents[2] / "docs/resume.md").read_text()
+LINES = PAGE[PAGE.index("| what differs") :].partition("\n\n")[0].splitlines()
+(_, *WAYS), _, *ROWS = ([cell.strip() for cell in line.strip("|").split("|")] for line in LINES)
+TABLE = {change: dict(zip(WAYS, cells, strict=True)) for change, *cells in ROWS}
+
+
+def save(place, job_id, step=4, number=0, key=None):
+    path = Path(place, f"{job_id}-{number}", f"step-{step}-a").resolve()
+    run = Run(JobConfig(), number=number, job_id=job_id, key=key or job_id)
+    write_run(path.parent, JobConfig().digest(), run)
+    durable(path / RECORDED, msgspec.json.encode(Manifest(step, "a", (1,))))
+    return path
+
+
+class Starts:
+    """Each method starts the script, and returns the job's place, its id and its first checkpoint."""
+
+    def __init__(self, monkeypatch):
+        self.patch = monkeypatch
+        self.change()
+
+    def change(self, edit=("", ""), arguments=(), **variables):
+        Path("train.py").write_text(SCRIPT.replace(*edit))
+        self.patch.setattr(sys, "argv", ["train.py", *arguments])
+        for name, value in ({"WIDTH": "4"} | variables).items():
+            self.patch.setenv(name, value)
+
+    def launch(self, folder="run", host="a", loses=False, given=None):
+        self.patch.setattr("socket.gethostname", lambda: host)
+        if loses:
+            shutil.rmtree("run")
+        place = choose_checkpoints(Path(folder), "place", sys.argv)
+        return place, job_id_of(Path(folder)), first_checkpoint(Path(folder), place, given)
+
+    def alone(self, request=None, loop="open", **variables):
+        begun = []
+
+        def trainer(model, lr):
+            restarts = Restarts("job", request)
+            restarts.look()
+            begun.append(restarts.begin({"lr": str(lr)}, None, saves=True))
+            restarts.note(loop=loop)
+            return []
+
+        with self.patch.context() as patch:
+            for name, value in variables.items():
+                patch.setenv(name, str(value))
+            runpy.run_path("train.py", {"Trainer": trainer}, "__main__")
+        return begun[0][:3]
+
+    def slurm(self, count, **more):
+        return self.alone(SLURM_JOB_ID=7, SLURM_RESTART_COUNT=count, **more)
+
+    def torchrun(self, count):
+        return self.alone(TORCHELASTIC_RUN_ID="none", TORCHELASTIC_RESTART_COUNT=count)
+
+
+@pytest.fixture
+def starts(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("ftruntime.checkpoints.jobs.whole", bool)  # these checkpoints have no tensors
+    monkeypatch.setattr(
+        "ftruntime.train.membership.script_inputs.is_own_module", lambda name, _: name == "__main__"
+    )
+    return Starts(monkeypatch)
+
+
+@pytest.mark.parametrize(("change", "way"), list(itertools.product(CHANGES, [*WAYS, "torchrun"])))
+def test_each_start_does_what_the_manual_says(starts, change, way):
+    out = Path("out").resolve()
+    first, second = {
+        "same folder": (starts.launch, starts.launch),
+        "new host": (starts.launch, lambda: starts.launch(host="b", loses=True)),
+        "new folder": (starts.launch, lambda: starts.launch("other", loses=True)),
+        "named": (starts.launch, lambda: starts.launch("other", given=Path("place"))),
+        "restart": (lambda: starts.slurm(0), lambda: starts.slurm(1)),
+        "torchrun": (lambda: starts.torchrun(0), lambda: starts.torchrun(1)),
+        "rerun": (lambda: starts.slurm(0), lambda: starts.slurm(0)),
+        "Hugging Face": (
+            lambda: starts.alone(Request(out)),
+            lambda: starts.alone(Request(out, Export(4, job_id))),
+        ),
+    }[way]
+    place, job_id, _ = first()
+    saved = save(place, job_id)
+    starts.change(**CHANGES[change])
+    expected = TABLE[change][way.replace("torchrun", "restart")]
+    if expected == "stops":
+        with pytest.raises(ConfigError, match=f"{saved.parent.name}/{saved.name}.*(begin-with|BEGIN_WITH)"):
+            second()
+    else:
+        _, new_id, found = second()
+        assert (found and Path(found).resolve()) == ("" if expected == "begins" else saved)
+        assert expected == "continues" or new_id != job_id
+    assert (saved / RECORDED).exists()
+
+
+def test_the_manual_has_no_untested_row():
+    assert list(TABLE) == list(CHANGES)
+
+
+def test_a_restart_names_all_jobs_that_it_may_be_and_takes_the_one_that_is_named(starts):
+    one, other = (save(*starts.slurm(0)[:2]) for _ in range(2))
+    with pytest.raises(ConfigError, match="cannot tell") as refusal:
+        starts.slurm(1)
+    assert one.parent.name in str(refusal.value) and other.parent.name in str(refusal.value)
+    assert Path(starts.slurm(1, FTHSDP_BEGIN_WITH=other)[2]).resolve() == other
+
+
+@pytest.mark.parametrize("change", list(CHANGES)[3:-1])
+def test_a_restart_takes_nothing_from_an_ended_trial_that_differs(starts, change):
+    save(*starts.slurm(0, loop="ended")[:2])
+    starts.change(**CHANGES[change])
+    assert not starts.slurm(1)[2]
+
+
+def test_each_task_of_a_requeued_sweep_finds_its_own_job(starts):
+    saved = [save(*starts.slurm(0, SLURM_PROCID=task)[:2]) for task in (0, 1)]
+    assert [Path(starts.slurm(1, SLURM_PROCID=task)[2]).resolve() for task in (1, 0)] == saved[::-1]
+
+
+@pytest.mark.parametrize("given", [None, Path("place")])
+def test_a_launch_does_not_pick_one_of_two_jobs_by_its_step(starts, given):
+    named = save("place", "one", 4)
+    save("place", "other", 9)
+    with pytest.raises(ConfigError, match=r"several jobs.*one-0/step-4-a, .*other-0/step-9-a"):
+        starts.launch(given=given)
+    assert starts.launch(given=named)[2] == str(named)
+
+
+def test_a_run_that_went_back_is_newer_than_the_runs_that_it_abandoned(starts):
+    for number in range(3):
+        save("place", "first", 10 + 10 * number, number)
+    newest = save("place", "back", 15, next_run_number(Path("place"), "first", 0), key="first")
+    assert starts.launch()[2] == str(newest)

@@ -1,0 +1,116 @@
+"""Programs that gave the right model on a release still do. Each names the release that it was right on."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+import torch
+
+from tests.driver.launched import FTHSDP
+from tests.train.alone import Site
+
+pytestmark = pytest.mark.slow
+PROGRAM = """
+import json, os, sys, torch, fthsdp
+from pathlib import Path
+from torch.utils.data import DataLoader
+
+def train(name, penalty=0.0, rows=torch.ones(64, 1), dies=False):
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    job = fthsdp.Trainer(model, torch.optim.SGD(model.parameters(), 0.1), DataLoader(rows, 2), save_every=2)
+    first = job.step
+    for step in job.steps(until=6):
+        if dies and step.number == 4:
+            sys.exit(1)
+        for x in step:
+            step.backward((model(x) - 1).square().mean() + penalty * model.weight.square().sum())
+    Path(f"result-{name}").write_text(json.dumps([job.me.ranks, first, model.weight.item()]))
+
+task = int(os.environ.get("SLURM_PROCID", 0))
+"""
+SRUN = {
+    "SLURM_JOB_ID": "7",
+    "SLURM_STEP_NUM_TASKS": "2",
+    "SLURM_STEP_NUM_NODES": "1",
+    "SLURM_STEP_NODELIST": "localhost",
+}
+
+
+def plain_loop(penalty):
+    weight = torch.zeros((), requires_grad=True)
+    for _ in range(6):
+        weight = weight - 0.1 * torch.autograd.grad((weight - 1) ** 2 + penalty * weight**2, weight)[0]
+    return pytest.approx(weight.item())
+
+
+@pytest.fixture
+def site(tmp_path):
+    with contextlib.closing(Site(tmp_path, GLOO_SOCKET_IFNAME="lo")) as made:
+        yield made
+
+
+def command(site, main):
+    (site.folder / "train.py").write_text(PROGRAM + main)
+    return sys.executable, "train.py"
+
+
+def results(site):
+    return [json.loads(file.read_text()) for file in sorted(site.folder.glob("result-*"))]
+
+
+@pytest.mark.parametrize(
+    ("main", "ranks", "penalties"),
+    [
+        pytest.param("train(task, penalty=(0.0, 1.0)[task])", 1, (0, 1), id="57def889: by task"),
+        pytest.param(
+            "train(task, penalty=float(os.environ['PENALTY']))", 1, (0, 1), id="57def889: by wrapper"
+        ),
+        pytest.param("fthsdp.job_size(); train(task)", 2, (0, 0), id="2782de28: one program"),
+    ],
+)
+def test_the_tasks_of_srun_form_a_replica_only_if_they_are_one_program(site, main, ranks, penalties):
+    words = command(site, main)
+    for task in "01":
+        site.start(*words, **SRUN, SLURM_PROCID=task, SLURM_LOCALID=task, PENALTY=task)
+    assert site.statuses() == [0, 0], site.output
+    assert results(site) == [[ranks, 0, plain_loop(penalty)] for penalty in penalties]
+
+
+def test_a_script_in_an_interactive_shell_of_srun_trains_alone_as_on_57def889(site):
+    shell = {
+        "SLURM_PROCID": "0",
+        "SLURM_LOCALID": "0",
+        "SLURM_PTY_PORT": "1",
+        "SLURM_TASK_PID": str(os.getpid()),
+    }
+    ours, theirs = os.openpty()
+    with open(ours), open(theirs) as terminal:
+        words = command(site, "fthsdp.replica_mesh(); train(0)")
+        subprocess.run(words, cwd=site.folder, env=site.variables | SRUN | shell, stdin=terminal, timeout=240)
+    assert results(site) == [[1, 0, plain_loop(0)]]
+
+
+def test_a_requeued_sweep_is_right_as_on_57def889_and_resumes_as_on_2782de28(site):
+    main = """
+for penalty in (0, 1, 2):
+    if not Path(f"result-{penalty}").exists():
+        train(penalty, penalty, dies=(penalty, os.environ["SLURM_RESTART_COUNT"]) == (1, "0"))
+"""
+    for count, status in (("0", 1), ("1", 0)):
+        site.start(*command(site, main), SLURM_JOB_ID="7", SLURM_RESTART_COUNT=count)
+        assert site.statuses() == [status], site.output
+    assert results(site) == [[1, first, plain_loop(penalty)] for penalty, first in enumerate((0, 4, 0))]
+
+
+def test_data_without_a_seed_trains_as_on_57def889_and_gets_a_warning(site):
+    _, script = command(site, "train(os.environ['FTHSDP_REPLICA'], rows=torch.randn(64, 1))")
+    site.start(*FTHSDP, "launch", "--replicas=2", "--", script)
+    assert site.statuses() == [0] and "exactly-once data cannot be promised" in site.output, site.output
+    one, other = results(site)
+    assert one[2] == other[2] != 0
