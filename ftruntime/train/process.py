@@ -42,7 +42,7 @@ from .admission.self_test import SelfTest
 from .arguments import Arguments, check_agrees
 from .checkpoints.dcp_storage import TorchShelf
 from .checkpoints.initial_state import adopt_initial_state, keep_initial_state
-from .configure import job_config, state_digest
+from .configure import fallbacks, job_config, state_digest
 from .execution import Execution
 from .feeds import Feed, Share
 from .feeds.indexed import IndexedFeed
@@ -363,6 +363,7 @@ class RankProcess:
             description=self._description,
             stateless=self._stateless,
             place=me.place,
+            fallbacks=fallbacks(me, config, self._script.settings),
         )
 
     def works(self, until: int) -> Iterator[Work]:
