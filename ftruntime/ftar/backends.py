@@ -21,6 +21,7 @@ from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import AllReduce, AllReduceFactory, AllReduceOptions
 
 from .device.cuda_driver import Flush, gpu_uuid, remote_write_flush, require_supported
+from .device.flags import BLOCKS
 from .transport import libfabric, ucx
 from .transport.wire import Wire, WireError
 from .waiting import first_line
@@ -194,7 +195,7 @@ class Platform:
         from .device.stream import CudaStream, InterpreterStream
 
         if device != "cpu":
-            return CudaStream(device), 2
+            return CudaStream(device), BLOCKS
         return (InterpreterStream(1) if INTERPRETED else CpuStream()), 1
 
     def flush(self, device: str) -> Flush | None:

@@ -23,6 +23,7 @@ from triton.compiler import ASTSource
 
 from .device import kernels
 from .device.engine import DTYPES, TILE_BYTES, kernel_constants
+from .device.flags import BLOCKS
 
 WARPS: Final = 16  # 512 threads, as the paper's kernel has
 POINTER: Final = {"float32": "*fp32", "bfloat16": "*bf16", "float16": "*fp16"}
@@ -44,7 +45,7 @@ class Built(NamedTuple):
     ptx: str
 
 
-def build(dtype: str, arch: int, blocks: int = 2, queue: int = 64) -> Built:
+def build(dtype: str, arch: int, blocks: int = BLOCKS, queue: int = 64) -> Built:
     """Compile the kernel with the arguments that an ``Engine`` would use. ``dtype`` is one of
     ``VARIANTS``."""
     gradients = dtype.split("/")[0]

@@ -169,7 +169,8 @@ class Communicator:
         if buffer is not None and self.grants.is_exposed(buffer):
             raise ValueError("a failed round may still write to these sums: call sum_buffers for each round")
         self._round = wanted.round
-        shape = geometry(wanted.sizes, len(members), self.engine.chunk_bytes, self.engine.slots)
+        on_gpu = self.engine.device.type != "cpu"
+        shape = geometry(wanted.sizes, len(members), self.engine.chunk_bytes, self.engine.slots, on_gpu)
         self.engine.begin(shape, members.index(self.me), wanted.grads, wanted.sums)
         if len(members) == 1:
             self._reduce_alone(wanted)
@@ -257,7 +258,7 @@ class Communicator:
         self._hand_over_late_writes(exchange)
         broken = self._connect(exchange)
         exchange.start(self._clock())
-        self._kernel_launcher.begin(wanted, exchange.launch)
+        self._kernel_launcher.begin(wanted, exchange.launch, wakes=isinstance(exchange, PythonExchange))
         events: list[WireEvent] = [*broken, *self._early]
         self._early.clear()
         idle = 0

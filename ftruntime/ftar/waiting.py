@@ -76,7 +76,7 @@ def as_they_come(wanted: Summing) -> Iterator[int]:
         yield bucket
 
 
-def await_gradient(wanted: Summing, bucket: int, idle: int) -> int:
+def await_gradient(wanted: Summing, bucket: int, idle: int, most_s: float = DOZE_S) -> int:
     """Sleep briefly while the gradient of ``bucket`` is not ready. ``idle`` counts the empty polls so far and
     sets the back-off; its new value is returned for the next call.
 
@@ -87,7 +87,7 @@ def await_gradient(wanted: Summing, bucket: int, idle: int) -> int:
     if wanted.news is None or wanted.ready == len(wanted.sums):
         return rest(idle)
     is_queued = bucket < wanted.ready
-    sleep_s = min(IDLE_S * (1 + idle / 4), DOZE_S) if is_queued else DOZE_S
+    sleep_s = min(IDLE_S * (1 + idle / 4), most_s) if is_queued else most_s
     wanted.news.wait(max(sleep_s, Pace.idle_s))
     wanted.news.clear()
     return idle + 1 if is_queued and wanted.ready < len(wanted.sums) else 0

@@ -30,6 +30,7 @@ from .errors import ConfigError
 
 # Partitions begin at multiples of this (if S allows), so that no element is cut in two.
 ALIGNMENT: Final = 16
+PIPELINED_BYTES: Final = 128 << 10  # a smaller chunk takes less time than handing it to a kernel
 
 
 class Piece(NamedTuple):
@@ -64,6 +65,8 @@ class Geometry:
     members:          N, members of the ring
     chunk_bytes:      S, the most bytes that a chunk has
     slots:            C, send slots and receive slots of a link
+    pipelined:        whether a partition is cut into full pieces of equal chunks. A ring step begins with the
+                      chunks of the step before, so with only one or two, a GPU and its NIC would take turns
     pieces:           in order of their numbers
     total:            chunks on each link in a round; 0 when N == 1
     bucket_end:       per bucket, how many chunks a member has consumed when the bucket is complete
@@ -84,17 +87,21 @@ class Geometry:
         "members",
         "needs_completions",
         "pieces",
+        "pipelined",
         "slots",
         "steps",
         "total",
     )
 
-    def __init__(self, buckets: tuple[int, ...], members: int, chunk_bytes: int, slots: int) -> None:
+    def __init__(
+        self, buckets: tuple[int, ...], members: int, chunk_bytes: int, slots: int, pipelined: bool = False
+    ) -> None:
         _check(buckets, members, chunk_bytes, slots)
         self.buckets: Final = buckets
         self.members: Final = members
         self.chunk_bytes: Final = chunk_bytes
         self.slots: Final = slots
+        self.pipelined: Final = pipelined
         self.steps: Final = 2 * (members - 1)
         self.needs_completions: Final = slots < 2
         pieces: list[Piece] = []
@@ -122,14 +129,21 @@ class Geometry:
 
     def chunks_per_partition(self, bucket: int) -> int:
         """Return the number of chunks in every partition of ``bucket``. An empty bucket has one."""
-        return max(1, -(-self.partition_bytes(bucket) // self.chunk_bytes))
+        size = self.partition_bytes(bucket)
+        fewest = max(1, -(-size // self.chunk_bytes))
+        if not self.pipelined:
+            return fewest
+        return max(fewest, min(_rounded_up(fewest, max(1, self.slots // 2)), size // PIPELINED_BYTES))
 
     def byte_range(self, bucket: int, partition: int, chunk: int) -> tuple[int, int]:
         """Return the bytes [start, end) of a partition's ``chunk`` within ``bucket``. It may be empty."""
         size = self.partition_bytes(bucket)
         last = min((partition + 1) * size, self.buckets[bucket])
-        start = min(partition * size + chunk * self.chunk_bytes, last)
-        return start, min(start + self.chunk_bytes, last)
+        each = self.chunk_bytes
+        if self.pipelined:
+            each = min(each, _rounded_up(-(-size // self.chunks_per_partition(bucket)), ALIGNMENT))
+        start = min(partition * size + chunk * each, last)
+        return start, min(start + each, last)
 
     def sent_partition(self, index: int, step: int) -> int:
         return (index - step) % self.members
@@ -160,6 +174,10 @@ class Geometry:
         return Place(piece.bucket, at, self.members - 2 + step, piece.chunk + chunk)
 
 
+def _rounded_up(number: int, unit: int) -> int:
+    return -(-number // unit) * unit
+
+
 def _cut(chunks: int, most: int) -> list[tuple[int, int]]:
     """Cut ``chunks`` chunks into pieces of at most ``most``, and return each one's first chunk and count."""
     return [(chunk, min(most, chunks - chunk)) for chunk in range(0, chunks, most)]
@@ -175,6 +193,8 @@ def _check(buckets: tuple[int, ...], members: int, chunk_bytes: int, slots: int)
 
 
 @functools.lru_cache(maxsize=256)
-def geometry(buckets: tuple[int, ...], members: int, chunk_bytes: int, slots: int) -> Geometry:
+def geometry(
+    buckets: tuple[int, ...], members: int, chunk_bytes: int, slots: int, pipelined: bool = False
+) -> Geometry:
     """Return the one shared ``Geometry`` of these sizes. Raises ConfigError for impossible sizes."""
-    return Geometry(buckets, members, chunk_bytes, slots)
+    return Geometry(buckets, members, chunk_bytes, slots, pipelined)

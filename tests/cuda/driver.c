@@ -139,14 +139,14 @@ UNSUPPORTED(cuStreamAddCallback)
 // The words of ftruntime/ftar/device/flags.py. The test passes them to the compiler.
 enum { IDLE = DEADLINE + 1, OVER };
 enum { RECEIVED, OWN, SENT, KEPT, ELEMENTS };
-enum { ARGUMENTS = 10, FLOATS_IN_UNIT = UNIT / sizeof(float), QUEUE_LENGTH = 64, BLOCKS = 2 };
+enum { ARGUMENTS = 10, FLOATS_IN_UNIT = UNIT / sizeof(float), QUEUE_LENGTH = 64 };
 
 // The arguments of reduce_bucket, and the number of the launch.
 typedef struct {
   volatile long *queue, *flags, *checksums;
   float *received, *sent, *own, *kept;
   long first, end, epoch;
-  long number;
+  long number, blocks;
 } Launch;
 
 static volatile long launches_ended;
@@ -183,7 +183,7 @@ static void* reduce_bucket(void* argument) {
   for (; launch->first <= number && number < launch->end && await_operation(launch, number); number++) {
     carry_out(launch, launch->queue + number % QUEUE_LENGTH * FIELDS);
     __sync_synchronize();
-    for (int block = 0; block < BLOCKS; block++) launch->flags[HEADS + block * LINE] = number + 1;
+    for (int block = 0; block < launch->blocks; block++) launch->flags[HEADS + block * LINE] = number + 1;
   }
   launches_ended = launch->number;
   free(launch);
@@ -197,6 +197,7 @@ int cuLaunchKernelEx(void** config, void* function, long** arguments) {
   Launch* launch = malloc(sizeof(Launch));
   for (int i = 0; i < ARGUMENTS; i++) memcpy((long*)launch + i, arguments[i], sizeof(long));
   launch->number = ++launches;
+  launch->blocks = *(unsigned*)config;
   marker_of(config[STREAM])->last = enqueue((Work){.counters = &launches_ended, .size = 1, .count = launches});
   pthread_t thread;
   return pthread_create(&thread, NULL, reduce_bucket, launch) || pthread_detach(thread);

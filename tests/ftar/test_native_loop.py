@@ -204,6 +204,7 @@ def test_without_a_compiler_a_cpu_falls_back_unless_the_loop_is_asked_for(monkey
     for value, message in (("native", "no compiler"), ("c++", "write native or python")):
         monkeypatch.setenv("FTHSDP_FTAR_LOOP", value)
         with pytest.raises(ConfigError, match=message):
+            backends._check_variables()
             backends._check_system("cpu")
 
 

@@ -14,6 +14,7 @@ work, as when other members still compute, and ``feed`` launches it again.
 
 from __future__ import annotations
 
+import time
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -159,6 +160,7 @@ class Engine:
         self._ready: list[tuple[torch.Tensor, torch.Tensor]] = []
         self._current = 0
         self._in_stream = 0  # the bucket after the last launch that may still run; 0 if none does
+        self._fed_at_s = 0.0  # when a launch last found the stream empty
         self.first = [self.flags.published]
         for count in operations(geometry):
             self.first.append(self.first[-1] + count)
@@ -212,10 +214,18 @@ class Engine:
             return False
         current = bisect_right(self.first, done) - 1
         due = range(max(current, self._in_stream), min(current + LAUNCHES_AHEAD, len(self._ready)))
+        if not self._in_stream:
+            self._fed_at_s = time.monotonic()
         for bucket in due:
             self.launch(bucket)
             self._in_stream = bucket + 1
         return bool(due)
+
+    def fed_for_s(self, idle_limit_s: float) -> float:
+        """Return how long ``feed`` has nothing to do, unless a bucket becomes ready. Kernels end by
+        themselves only after ``idle_limit_s`` without work."""
+        has_all = 0 < self._in_stream == len(self._ready)
+        return max(0.0, self._fed_at_s + idle_limit_s - time.monotonic()) if has_all else 0.0
 
     def put(self, take: int, give: int) -> int:
         """Queue a kernel operation that consumes received chunk ``take`` and produces outgoing chunk
@@ -372,7 +382,7 @@ def operation(
 def kernel_constants(
     dtype: str, wire_dtype: str, queue: int, blocks: int, threads: int, tile_bytes: int
 ) -> dict[str, Any]:
-    """Return the compile-time arguments of ``kernels.reduce_bucket``."""
+    """Return the compile-time arguments of ``kernels.reduce_bucket``, in its order."""
     item = DTYPES[dtype][1]
     return {
         "QUEUE": queue,

@@ -39,6 +39,7 @@ HEADS: Final = LINE  # the HEAD of block 0; each block has its own cache line
 EXPIRED: Final = HEADS + 1
 DEFAULT_DEADLINE_S: Final = 60.0
 
+BLOCKS: Final = 4  # thread blocks of the kernel on a GPU: in a model, two fall behind 400 Gbit/s
 FIELDS: Final = 8  # words of an operation in the queue
 UNIT: Final = 16  # bytes: offsets in the queue count these, so that the kernel may load whole vectors
 EXACT_BYTES: Final = 64 << 10  # buckets up to this size, which may hold counts, keep their type on the wire

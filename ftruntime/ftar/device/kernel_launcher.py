@@ -44,8 +44,10 @@ class KernelLauncher:
             engine.flags.set_idle_limit(IDLE_POLLS * Pace.idle_s)
             RankThread(target=self._run, name="ftar-launch", daemon=True).start()
 
-    def begin(self, wanted: Summing, launch: Callable[[int], object]) -> None:
-        """Have ``launch`` called for each bucket, in order, once the device has computed its gradient."""
+    def begin(self, wanted: Summing, launch: Callable[[int], object], wakes: bool = True) -> None:
+        """Have ``launch`` called for each bucket, in order, once the device has computed its gradient.
+        Without ``wakes``, only the last one ends a ``doze`` on a GPU."""
+        self._wakes = wakes
         self._round = (wanted, launch)
         self.launched = 0
         if not self._engine.on_host:
@@ -120,13 +122,15 @@ class KernelLauncher:
             is_last = self._launch_ready()
             if self._engine.feed() or before != self.launched:
                 idle = unfed = 0
-            if not self._engine.complete_up_to(self.launched - 1):
+            is_summing = not self._engine.complete_up_to(self.launched - 1)
+            most_s = self._engine.fed_for_s(IDLE_POLLS * Pace.idle_s) if is_summing else DOZE_S
+            if not most_s:
                 self._stopping.wait(Pace.sleep_s(unfed, FEED_BACKOFF_S))
                 unfed += 1
             elif is_last:
-                self._stopping.wait(max(WATCH_S, Pace.idle_s))
+                self._stopping.wait(max(min(WATCH_S, most_s), Pace.idle_s))
             else:
-                idle = await_gradient(self._round[0], self.launched, idle)
+                idle = await_gradient(self._round[0], self.launched, idle, most_s)
         self._await_kernels()
 
     def _launch_ready(self) -> bool:
@@ -136,7 +140,8 @@ class KernelLauncher:
         while self.launched < len(wanted.sums) and is_there(wanted, self.launched):
             launch(self.launched)
             self.launched += 1
-            self._has_launched.set()
+            if self._wakes or self.launched == len(wanted.sums):
+                self._has_launched.set()
         if (error := self._engine.broken) is not None:
             raise failure(ErrorClass.LOCAL_FATAL, f"a kernel failed: {first_line(error)}")
         return self.launched == len(wanted.sums)

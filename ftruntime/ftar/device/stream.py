@@ -106,6 +106,7 @@ class CudaStream:
         self._warps = warps
         self._failure: BaseException | None = None
         self._look_at = 0.0
+        self._compiled: dict[tuple[Any, ...], Callable[..., object]] = {}
         cuda: Any = torch.cuda  # its constructors are not typed
         self.stream = cuda.Stream(device, priority=-1)
         self._last = cuda.Event()
@@ -116,8 +117,16 @@ class CudaStream:
     def launch(
         self, kernel: Any, blocks: int, arguments: tuple[Any, ...], constants: Mapping[str, Any]
     ) -> None:
-        with torch.cuda.stream(self.stream):
-            kernel[(blocks,)](*arguments, 0, **constants, num_warps=self._warps)
+        """Launch ``kernel``. Arguments must keep the types and the alignment of its first launch with these
+        ``constants``, because later ones skip Triton's search for a variant."""
+        variant = (blocks, *constants.values())
+        if (run := self._compiled.get(variant)) is not None:
+            run(*arguments, 0, *constants.values(), stream=self.stream.cuda_stream)
+        else:
+            with torch.cuda.stream(self.stream):
+                compiled = kernel[(blocks,)](*arguments, 0, **constants, num_warps=self._warps)
+            if compiled is not None:
+                self._compiled[variant] = compiled[(blocks, 1, 1)]
         record(self._last, self.stream)
 
     def follow(self) -> None:

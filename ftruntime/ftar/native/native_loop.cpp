@@ -12,15 +12,13 @@
 #include "memory_transport.h"
 #include "native_round.h"
 #include "nixl_transport.h"
+#include "pacing.h"
 #include "ucx_log.h"
 
 namespace ftar {
 
 using namespace std::chrono_literals;
 
-// After a move the thread spins briefly, then sleeps for a quarter of the time that it has been idle. That
-// adds little to any wait, and leaves the core to a neighbour or a data loader that needs it.
-constexpr auto SPIN = 40us;
 // The longest sleep also holds between rounds: over TCP a neighbour's writes land only in a turn.
 std::atomic<std::chrono::nanoseconds> longest_sleep{1ms};
 // While the rank's own gradient is missing, nothing that arrives can be used, and add_bucket ends the sleep.
@@ -51,8 +49,8 @@ struct Costs {  // as in loop.py
 
 class Loop {
  public:
-  explicit Loop(std::unique_ptr<Transport> transport)
-      : links_(std::in_place, std::move(transport)), thread_([this, context = CudaContext()] {
+  Loop(std::unique_ptr<Transport> transport, bool beside_gpu)
+      : beside_gpu_(beside_gpu), links_(std::in_place, std::move(transport)), thread_([this, context = CudaContext()] {
           pthread_setname_np(pthread_self(), "ftar-loop");
           prctl(PR_SET_TIMERSLACK, 1000UL);  // nanoseconds; the default is longer than a short sleep
           context.enter();
@@ -149,12 +147,13 @@ class Loop {
     std::unique_lock lock(mutex_);
     while (links_) {
       auto idle = timed_turn();
+      auto longest = longest_sleep.load();
       if (waiting_ || !round_ || round_->finished())
-        wake_.wait_for(lock, longest_sleep.load());
+        wake_.wait_for(lock, longest);
       else if (round_->waits_for_gradient())
-        wake_.wait_for(lock, std::max(std::min<Clock::duration>(idle / 4, DOZE), longest_sleep.load()));
-      else if (idle > SPIN)
-        wake_.wait_for(lock, std::min<Clock::duration>(idle / 4, longest_sleep.load()));
+        wake_.wait_for(lock, std::max(std::min<Clock::duration>(beside_gpu_ ? 4 * idle : idle / 4, DOZE), longest));
+      else if (auto sleep = sleep_after(idle, longest, beside_gpu_ * round_->setup.chunk_bytes); sleep > 0ns)
+        wake_.wait_for(lock, sleep);
     }
   }
 
@@ -216,6 +215,7 @@ class Loop {
     if (report_.finished) finished_.notify_all();
   }
 
+  const bool beside_gpu_;
   std::mutex mutex_, report_mutex_;
   std::condition_variable wake_, finished_;
   std::atomic<int> waiting_{0};
@@ -240,14 +240,14 @@ extern "C" {
 Loop* ftar_on_nixl(const char* library, const char* name, int64_t device, int64_t handshake_ms, char* error,
                    int64_t error_bytes) {
   try {
-    return new Loop(std::make_unique<NixlTransport>(library, name, device, handshake_ms));
+    return new Loop(std::make_unique<NixlTransport>(library, name, device, handshake_ms), device >= 0);
   } catch (const std::exception& exception) {
     std::snprintf(error, error_bytes, "%s", exception.what());
     return nullptr;
   }
 }
 Loop* ftar_in_memory(const char* name, int64_t* budget) {
-  return new Loop(std::make_unique<MemoryTransport>(name, budget));
+  return new Loop(std::make_unique<MemoryTransport>(name, budget), false);
 }
 void ftar_close(Loop* loop) { loop->close(); }
 void ftar_free(Loop* loop) { delete loop; }

@@ -83,6 +83,7 @@ class Round {
 
   void on_bucket(int64_t own, int64_t kept) {
     ready_.push_back({setup.receive_slots, own, setup.send_slots, kept});
+    if (!setup.on_host) give_own_share();  // so that the caller finds work for a kernel without polling
   }
 
   void advance() {
