@@ -70,6 +70,7 @@ class Cluster:
         self.ranks: list[Rank] = []
         self._nodes: dict[Host, Process | None] = {}
         self._pool: list[Host] = []
+        self._added = 0  # hosts, in place of broken ones
         self._back_s: dict[Host, float] = {}
         self._submissions: list[int] = []  # the experiment of each
         processes.interpreter.on_start = self._child_started
@@ -96,7 +97,7 @@ class Cluster:
             return
         self.main = [self.command(*self.launch_command(), name="launcher")]
         if launch.way == "nodes" and not self._nodes:
-            count = launch.replicas * launch.hosts + launch.spares
+            count = launch.replicas * launch.hosts + launch.spares + self._added
             self._pool += [self._new_host() for _ in range(count - len(self._pool))]
             self._nodes = dict.fromkeys(self._pool[:count])
             for host in self._pool[count - launch.hosts : count] if launch.elastic else ():
@@ -119,6 +120,7 @@ class Cluster:
 
     def add_node(self) -> None:
         if self._nodes:
+            self._added += 1
             self._pool.insert(0, host := self._new_host())
             self._nodes[host] = None
             self._start_node(host)
@@ -126,6 +128,7 @@ class Cluster:
     def release(self) -> None:
         """End the allocation, so that no node is restarted until the next submission."""
         self._nodes = {}
+        self._back_s = {}
 
     def kill(self, doomed: Iterable[Process]) -> None:
         for process in list(doomed):

@@ -44,6 +44,9 @@ LAUNCHED: Final = {
     "launcher_down": 1,
     "store_away": 2,
     "store_restart": 3,
+    "store_slow": 1,
+    "store_empty": 0.5,
+    "corrupt_range": 1,
     "link_flap": 3,
     "checkpoint_damaged": 2,
     "order": 6,
@@ -165,6 +168,8 @@ def kinds_for(script: Script, way: Way) -> dict[str, float]:
 def _faults(r: Random, history: History, launch: Launch, first_step: int) -> tuple[Injection, ...]:
     weights = kinds_for(history.script, launch.way)
     kinds = r.choices(list(weights), list(weights.values()), k=r.randint(1, 4))
+    if "store_empty" in kinds:  # nothing is promised if a replica is lost along with the store
+        return (Injection(KINDS["store_empty"](point="compute.launch", step=first_step + 1)),)
     faults: list[Injection] = []
     for index in range(r.choice((1, 2, 2, 3, 3, 4) if len(history.launches) == 1 else (0, 1, 2, 3))):
         follows = bool(faults) and r.random() < 0.7
@@ -209,7 +214,8 @@ def _fields(r: Random, kind: str, launch: Launch, at_leader: bool) -> dict[str, 
         "notice": [{"seconds": 30.0}, {"seconds": 30.0}, {"seconds": _spread(r, 0.1, 120)}],
         "drain": [{"replica": replica, "sigterm": True} | lasts],
         "disk_slow": [{"seconds": _spread(r, 0.01, LONGEST_OUTAGE_S)} | lasts],
-        "checkpoint_unreadable": [lasts],
+        "checkpoint_unreadable": [lasts, {"replica": replica} | lasts],
+        "store_slow": [{"factor": 1e6} | lasts],
         "checkpoint_damaged": [{"position": 0, "damage": how} for how in ("torn", "truncated", "missing")],
         "order": [{"replica": replica, "order": word} for word in ("save", "leave", "go_back", "stop")],
     }

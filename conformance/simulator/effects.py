@@ -226,6 +226,7 @@ class Effects:
 
     def notice(self, fault: job.Notice) -> None:
         """Send SIGTERM to all processes, as Slurm does, or only to the first, as Kubernetes does."""
+        self._excuses.is_preempted = not self._excuses.failure
         self._ends_job()
         self._excuses.lost_steps |= fault.seconds < NOTICE_S
         everything = self._cluster.living()
@@ -243,8 +244,12 @@ class Effects:
         self._preempt(warned, warned, NOTICE_S)
 
     def node_lost(self, fault: job.NodeLost) -> None:
+        """Kill a node. It returns at once, unless a spare can take its place."""
+        host = self._host(fault)
+        if self._launch.spares and not self._failures:
+            self._cluster.keep_away(host, CLOSE_S)
         self._loses([fault.rank[0]])
-        self._cluster.kill(self._cluster.living(f"node {self._host(fault).name}")[:1])
+        self._cluster.kill(process for process in self._on([host]) if process.name.startswith("node"))
 
     def job_killed(self, fault: job.JobKilled) -> None:
         self._excuses.failure = True
@@ -274,6 +279,19 @@ class Effects:
 
     def store_restart(self, fault: Fault) -> None:
         self._cluster.kill(self._cluster.living("store"))
+
+    def store_slow(self, fault: store.StoreSlow) -> None:
+        """Let the run's folder stall for the store and the launcher, as a network mount can."""
+        until_s = kernel.now + fault.duration
+
+        def wait(operation: Operation, path: str) -> None:
+            if kernel.process.name in ("store", "launcher") and path.startswith(RUN):
+                self._excuses.failure |= not self._cluster.living("store")  # a launch has a time limit
+                kernel.sleep(until_s - kernel.now)
+
+        self._excuses.stall(fault.duration)
+        self._excuses.storage_away_s += fault.duration
+        _for_a_while(disk.hazards, wait, fault.duration)
 
     def store_empty(self, fault: store.StoreEmpty) -> None:
         if self._judge.witness.newest.step and self._cluster.living("store"):
@@ -317,6 +335,20 @@ class Effects:
 
         _for_a_while(wires.delays, delay_s, fault.duration)
 
+    def corrupt_range(self, fault: transfer.CorruptRange) -> None:
+        """Kill a rank, and flip a bit of the first weights that its replica is then sent."""
+
+        def spoilt(end: Socket, data: bytes) -> bytes:
+            if end.peer is not None and end.peer.process.name.startswith(f"rank {fault.rank[0]}/"):
+                for weights in self._judge.witness.known_weights():
+                    if b"RangeData" in data and (at := data.find(weights[:4])) >= 0 and any(weights[:4]):
+                        wires.spoils = [other for other in wires.spoils if other is not spoilt]
+                        return data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
+            return data
+
+        wires.spoils.append(spoilt)
+        self.all_replicas_crash(fault)
+
     # -- the storage of checkpoints ------------------------------------------------------------
 
     def _disturb_storage(
@@ -345,10 +377,15 @@ class Effects:
         self._disturb_storage(refuse, fault.duration, fault.duration)
 
     def checkpoint_unreadable(self, fault: job.CheckpointUnreadable) -> None:
-        """Let the file server answer every call with an error."""
+        """Let the file server answer one host's calls with an error. Without a replica it answers all so,
+        and since the samples lie there too, every script fails."""
+        hosts = list(kernel.hosts.values()) if fault.replica is None else [self._host(fault)]
+        if fault.replica is None:
+            self._raise(fault, "the samples cannot be read")
 
         def refuse(operation: Operation, path: str) -> None:
-            raise failure(errno.EIO, path)
+            if kernel.process.host in hosts:
+                raise failure(errno.EIO, path)
 
         self._disturb_storage(refuse, fault.duration, fault.duration)
 

@@ -22,6 +22,7 @@ class Excuses:
     calm_s:          until then it may stall
     healed_s:        by then all faults are over
     failure:         the present submission may end with a status other than 0
+    is_preempted:    that is only because it has got SIGTERM
     early_end:       it may end with 0 before its last step
     lost_steps:      it may roll back to its newest checkpoint
     storage_away_s:  for how long saves have been failing or delayed, in all
@@ -32,6 +33,7 @@ class Excuses:
     calm_s: float = 0.0
     healed_s: float = 0.0
     failure: bool = False
+    is_preempted: bool = False
     early_end: bool = False
     lost_steps: bool = False
     storage_away_s: float = 0.0

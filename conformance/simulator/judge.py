@@ -65,7 +65,7 @@ class Judge:
 
     def submitted(self) -> None:
         self._submitted_s = kernel.now + (LATE_NODES_S if self.cluster.launch.elastic else 0.0)
-        self.excuses.failure = False
+        self.excuses.failure = self.excuses.is_preempted = False
 
     def started(self, rank: Rank) -> None:
         self.witness.started(rank)
@@ -136,6 +136,12 @@ class Judge:
                 witness.ordered or self.excuses.healed_s > kernel.now - 5
             ):
                 self.report("last line", f"step {witness.saved_step} is saved: {found.string}")
+            elif (
+                found[1] and step < witness.newest.step and not (witness.ordered or witness.may_lose_steps())
+            ):
+                self.report("last line", f"the job has reached step {witness.newest.step}: {found.string}")
+            elif found[2] and status == 1 and self.excuses.is_preempted:
+                self.report("status", f"the status is 1 after SIGTERM, but steps are lost: {found.string}")
             elif found[1] and status == STEPS_LOST:
                 self.report("status", f"the status is {STEPS_LOST}, but no step is lost: {found.string}")
 
@@ -184,6 +190,9 @@ class Judge:
         for save in ordinary[: -kept - 1] if is_calm and saves[-1].whole_s > self._submitted_s else ():
             if save.exists:
                 self.report("rotation", f"{save.path} was not deleted, although only {kept} are kept")
+        every = self.history.settings.get("milestone_every", math.inf)
+        if is_calm and not wanted and len(ordinary) > 1 and ordinary[0].step < every <= ordinary[-1].step:
+            self.report("rotation", f"there is no milestone, although milestone_every is {every}")
         for path in self.foreign_files:
             if disk.find(path) is None:
                 self.report("rotation", f"{path} was deleted, although the job did not write it")
@@ -204,7 +213,11 @@ class Judge:
 
     def check_folder(self) -> None:
         """Run the commands with which a user would examine the job's folder."""
-        if self._run("checkpoints", CHECKPOINTS, "--verify").status and not self.damaged:
+        if (
+            self._run("checkpoints", CHECKPOINTS, "--verify").status
+            and self.witness.saves
+            and not self.damaged
+        ):
             self.report("check", "fthsdp checkpoints --verify fails")
         if self.cluster.launch.way == "alone":
             self.excuses.unexamined = "a job without the launcher has no journals"

@@ -89,6 +89,9 @@ class Witness:
     def saved_step(self) -> int:
         return max((save.step for save in self.saves if save.counts), default=0)
 
+    def known_weights(self) -> list[bytes]:
+        return [weights for _, weights in self._states]
+
     def started(self, rank: Rank) -> None:
         rank.step = self.newest.step
         self._ranks.append(rank)
@@ -159,7 +162,7 @@ class Witness:
             # A save that has ended since this rank was last heard may have come after the decision.
             if lost := [save for save in cut_off if save.whole_s < rank.step_at_s and not _is_given_up(save)]:
                 self._report("lost save", f"{went}, although {lost[-1].path} was written whole")
-            elif not (cut_off or self._may_lose_steps()):
+            elif not (cut_off or self.may_lose_steps()):
                 self._report("lost steps", f"{went}, although a replica could keep or save step {rank.step}")
         self.take_back(state.step)
         for save in cut_off:
@@ -169,7 +172,7 @@ class Witness:
         self.newest = state
         self.rollbacks.append((kernel.now, state.step))
 
-    def _may_lose_steps(self) -> bool:
+    def may_lose_steps(self) -> bool:
         excuses, history = self._excuses, self._history
         # The step and a save may have just begun when the last save is asked for.
         needed_s = excuses.storage_away_s + 2 * history.save_s + history.step_s

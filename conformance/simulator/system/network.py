@@ -32,12 +32,14 @@ class Network:
 
     cuts:    each returns whether it keeps two hosts apart
     delays:  each returns the seconds that it adds to what a socket sends
+    spoils:  each returns the bytes that arrive in place of those that a socket sends
     """
 
     def boot(self) -> None:
         self.listeners: dict[tuple[Host, Address], Socket] = {}
         self.cuts: list[Callable[[Host, Host], bool]] = []
         self.delays: list[Callable[[Socket], float]] = []
+        self.spoils: list[Callable[[Socket, bytes], bytes]] = []
 
     def connects(self, one: Host, other: Host) -> bool:
         if not (one.has_power and other.has_power):
@@ -52,6 +54,8 @@ class Socket(Descriptor):
     """Replaces a non-blocking ``socket.socket``."""
 
     def __init__(self, *kind: int, process: Process | None = None) -> None:
+        if kind[:1] == (socket.AF_NETLINK,):
+            raise failure(errno.EAFNOSUPPORT)
         super().__init__(process)
         self.host = self.process.host
         self.peer: Socket | None = None
@@ -196,6 +200,8 @@ class Socket(Descriptor):
         delay_s = kernel.about(LATENCY_S)
         for added_s in network.delays:
             delay_s += added_s(self)
+        for spoilt in network.spoils:
+            data = spoilt(self, data)
         self._in_flight.append((kernel.now + delay_s, data))
         if len(self._in_flight) == 1:
             kernel.after(delay_s, self._deliver)
