@@ -38,9 +38,16 @@ from .checker.going_back import GoingBack
 from .checker.run import ALL
 from .checker.same_program import SameProgram
 from .checker.shrinking import Shrinking
+from .checker.whole_checkpoints import WholeCheckpoints
 from .processes import Pool
 
-_LATER_GUARANTEES: Final = (ConstantBatch.name, Shrinking.name, GoingBack.name, SameProgram.name)
+_LATER_GUARANTEES: Final = (
+    ConstantBatch.name,
+    Shrinking.name,
+    GoingBack.name,
+    SameProgram.name,
+    WholeCheckpoints.name,
+)
 GUARANTEES: Final = dict(enumerate([*(one.name for one in ALL), *_LATER_GUARANTEES], 1))
 RUN_AGAIN: Final = ": run the test again"  # ends the reason of a skip that a certificate cannot rest on
 NOT_RUN: Final = "not run: "  # prefix of the reason of a skip that the environment caused

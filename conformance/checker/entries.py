@@ -344,6 +344,17 @@ class Shard(_Entry, frozen=True, array_like=True, tag="shard", forbid_unknown_fi
     state_digest: int
 
 
+class Sealed(_Entry, frozen=True, array_like=True, tag="sealed", forbid_unknown_fields=True):
+    """A leader has sealed checkpoint ``name``, all of whose shards are written."""
+
+    replica: int
+    incarnation: int
+    position: int
+    name: str
+    step: int
+    lineage: str
+
+
 class Checkpoint(_Entry, frozen=True, array_like=True, tag="checkpoint", forbid_unknown_fields=True):
     name: str
     step: int
@@ -415,6 +426,7 @@ AnyEntry = (
     Meta | Start | Crash | RankHangs | Exit | Fault | Heal | Head | Register | Fenced | Computed | Reused
     | Applied | Dropped | Installed | Initial | Shard | Checkpoint | Resources | Refold | Final | GoesOn
     | Over | End | LastFault | Shrunk | Grows | Listed | Audited | Parts | Samples | Fed | Overwritten
+    | Sealed
 )  # fmt: skip
 
 TYPES: dict[str, type[_Entry]] = {str(t.__struct_config__.tag): t for t in AnyEntry.__args__}

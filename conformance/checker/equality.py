@@ -21,25 +21,23 @@ PINNED = 8  # recorded checkpoints whose digests are kept
 
 
 class _Shards:
-    """Tracks which shards of the newest checkpoints were written. Only the last writer's shards count."""
+    """Tracks which shards of the newest checkpoints were written. One writer must have written all."""
 
     def __init__(self) -> None:
-        self._written: dict[str, tuple[tuple[int, int], set[int], int]] = {}
+        self._written: dict[str, dict[tuple[int, int], tuple[set[int], int]]] = {}
 
     def add(self, e: Entry, width: int) -> None:
         """Record that one shard was written of a checkpoint that needs ``width`` shards."""
         writer, name = (e[2], e[3]), e[5]
-        known = self._written.get(name)
-        if known is None or known[0] != writer:
-            known = self._written[name] = (writer, set(), width)
-        known[1].add(e[4])
+        positions, _ = self._written.setdefault(name, {}).setdefault(writer, (set(), width))
+        positions.add(e[4])
         if len(self._written) > PINNED:
             del self._written[next(iter(self._written))]
 
     def missing(self, name: str) -> int | str:
         """How many shards of checkpoint ``name`` were not written."""
         known = self._written.get(name)
-        return "all" if known is None else known[2] - len(known[1])
+        return "all" if known is None else min(width - len(at) for at, width in known.values())
 
 
 class Equality(Invariant):

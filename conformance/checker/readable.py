@@ -122,6 +122,7 @@ _TEXTS: dict[str, Callable[[Entry], str]] = {
     "checkpoint": lambda e: f"checkpoint {e[2]} of step {e[3]} {short(e[4])} is recorded",
     "shard": lambda e: f"{_rank(e)} writes its shard of {e[5]}: step {e[6]} {short(e[7])}, state {e[8]}",
     "resources": lambda e: f"{_rank(e)} uses {e[7]}",
+    "sealed": lambda e: f"{_rank(e)} seals checkpoint {e[5]}: step {e[6]} {short(e[7])}",
     "listed": lambda e: f"the head lists checkpoints of the steps {e[2]}",
     "final": lambda e: f"the job is over with step {e[2]} {short(e[3])}",
     "goes_on": lambda e: f"the job is to go on to step {e[2]}",

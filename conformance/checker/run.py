@@ -33,6 +33,7 @@ from .resources import Resources
 from .same_program import SameProgram
 from .shrinking import Shrinking
 from .single_lineage import SingleLineage
+from .whole_checkpoints import WholeCheckpoints
 from .world import HeadView, World
 
 ALL: tuple[type[Invariant], ...] = (
@@ -108,7 +109,7 @@ class Checker:
         self.invariants = [kind(self.world) for kind in ALL]
         if meta.config.batch == "constant":
             self.invariants.append(ConstantBatch(self.world))
-        self.invariants += [Shrinking(self.world), SameProgram(self.world)]
+        self.invariants += [Shrinking(self.world), SameProgram(self.world), WholeCheckpoints(self.world)]
         if meta.config.on_unreadable == "wait":
             self.invariants.append(GoingBack(self.world))
         self.entries = 1
@@ -222,8 +223,9 @@ class Checker:
         found = {v.name: InvariantResult(v.checked, v.violated, v.violations) for v in self.invariants}
         if not self.world.shrunk:
             del found[Shrinking.name]
-        if not found[SameProgram.name].checked:
-            del found[SameProgram.name]
+        for name in (SameProgram.name, WholeCheckpoints.name):
+            if not found[name].checked:
+                del found[name]
         durability = next(v for v in self.invariants if isinstance(v, Durability))
         result = Result(found, self.expected(), [], self.entries, self.world.commits, durability.lost_steps)
         gradient = next(v for v in self.invariants if isinstance(v, Gradient))

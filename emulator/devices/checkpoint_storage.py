@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from ftruntime.protocol.head import Written
 from ftruntime.protocol.ids import Position
 
 from .fingerprint import FingerprintDevice
@@ -12,10 +13,12 @@ Shard = tuple[Any, int]  # (state, or None when it cannot be read whole; its che
 
 
 class Storage(dict[str, dict[Position, Shard]]):
-    """Maps each checkpoint's name to its shards, with the oldest checkpoint first."""
+    """Maps each checkpoint's name to its shards, with the oldest checkpoint first. ``seals`` has the whole
+    ones, at the worker that runs the leaders."""
 
     def __init__(self) -> None:
         super().__init__()
+        self.seals: dict[str, Written] = {}
         self._to_damage: list[tuple[Position, str]] = []
         self._missing: set[tuple[str, Position]] = set()
 
@@ -62,4 +65,5 @@ class Storage(dict[str, dict[Position, Shard]]):
     def delete(self, name: str) -> None:
         """Delete the checkpoint and the record of its missing shards."""
         del self[name]
+        self.seals.pop(name, None)
         self._missing = {(other, position) for other, position in self._missing if other != name}

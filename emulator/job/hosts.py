@@ -15,8 +15,10 @@ from ftruntime.protocol import events as e
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ids import Address, Incarnation, Position, Replica
 from ftruntime.protocol.rank import Rank
+from ftruntime.protocol.save_turns import SaveLimits
 
 from .commands import AskToGrow, AskToLeave, Detach, Died, End, Forget, HubMessage, Inject, Left, Life, Start
+from .earlier_saving import EarlierLeader
 from .interface import EmulatedJob
 from .process import Process
 from .process_faults import faults_of
@@ -53,9 +55,14 @@ class Hosts:
         layout = command.layout
         job.network.rings_per_nic[replica] = 1 if layout is None else 2  # at most half its GPUs are missing
         place = job.network.topology.place(replica) if job.settings.ring_by_place else ()
+        nonce = f"{replica}/{life}"
+        limits = SaveLimits(transfer_s=job.storage_s, can_search=True)
         for position in job.positions:
             address = (replica, position)
-            rank = Rank(config, replica, position, f"{replica}/{life}", life, layout, place=place)
+            rank = Rank(config, replica, position, nonce, life, layout, place=place, limits=limits)
+            if config.revision < 4 and position == 0:
+                rank.leader = EarlierLeader(config, replica, nonce, life, layout)
+                rank.leader.place = place
             process = Process(job, rank, job.make_device(replica, position), address, command.life)
             process.mates = team
             if layout is not None:

@@ -33,6 +33,7 @@ from .resending import send_again
 from .ring_buffers import RingBuffers, RingLink
 from .shard_effects import (
     attest,
+    find_checkpoints,
     free_sums,
     install,
     keep_sums,
@@ -40,6 +41,7 @@ from .shard_effects import (
     recompute,
     restore,
     save_shard,
+    seal_checkpoint,
     sum_up,
 )
 
@@ -595,6 +597,8 @@ CARRY_OUT: Final[dict[type[f.Effect], Callable[[Process, Any, float], None]]] = 
     f.InstallStaged: install,
     f.WarmUp: Process.warm_up,
     f.SaveShard: save_shard,
+    f.SealCheckpoint: seal_checkpoint,
+    f.FindCheckpoints: find_checkpoints,
     f.Checksum: sum_up,
     f.Recompute: recompute,
     f.Try: prove,

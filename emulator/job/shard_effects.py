@@ -87,3 +87,16 @@ def save_shard(process: ProcessState, effect: f.SaveShard, now: float) -> None:
     shard = [effect.name, device.step, device.lineage, device.digest()]
     process.job.log(["shard", now, member.replica, member.incarnation, process.address[1], *shard])
     process.job.kernel.at(now + process.job.storage_s, process.handler, e.Saved(effect.name, True))
+
+
+def seal_checkpoint(process: ProcessState, effect: f.SealCheckpoint, now: float) -> None:
+    checkpoint, member = effect.written.checkpoint, process.member
+    if checkpoint.name in process.job.storage:  # or newer ones have overtaken it, and it is deleted
+        process.job.storage.seals[checkpoint.name] = effect.written
+        who = [member.replica, member.incarnation, process.address[1]]
+        process.job.log(["sealed", now, *who, checkpoint.name, checkpoint.step, checkpoint.lineage])
+
+
+def find_checkpoints(process: ProcessState, effect: f.FindCheckpoints, now: float) -> None:
+    found = tuple(one for one in process.job.storage.seals.values() if one.checkpoint.step > effect.after)
+    process.job.kernel.at(now, process.handler, e.CheckpointsFound(found))

@@ -1,14 +1,16 @@
 """The layout of the checkpoint folder, and the functions that write, find and verify checkpoints.
 
-A checkpoint is valid once the head has listed it. It then gets a marker file, its *seal*, and is deleted when
-it is obsolete (``rotation.py``).
+A checkpoint is *valid* if it has the marker file that its writer adds last, its *seal*, and has neither been
+withdrawn nor cut off by a rollback (``is_valid``). It is deleted when it is obsolete (``rotation.py``).
 
     checkpoints/JOB/step-40-1f2e3d4c/            written under another name, and renamed when complete
                                      sums-RANK.json  the checkpoint's name, and checksums of a rank's files
                                      format.json     the number of the format; the first release wrote none
-                                     recorded.json   the seal, added once the head lists the checkpoint
-                                     withdrawn       added if an operator gives the checkpoint up
+                                     recorded.json   the seal
+                                     withdrawn       added if the checkpoint is given up
                     step-50-9a8b7c6d-milestone/  never deleted
+                    step-53-5e6f7a8b-candidate/  saved after an error
+                    rollback-ROUND-to-STEP       an empty file for each fork (``protocol/timeline.py``)
                     initial/                     the state with which the job began
                     settings-DIGEST.json, skips.json   see ``runs.py``
 
@@ -39,14 +41,16 @@ import msgspec
 import xxhash
 
 from ftruntime.formats import refusal, refusal_of_json
-from ftruntime.protocol.ids import Lineage, Step
+from ftruntime.protocol.head import Fork
+from ftruntime.protocol.ids import Lineage, Round, Step
 from ftruntime.protocol.ledger import SampleRange
+from ftruntime.protocol.timeline import is_cut_off
 from ftruntime.threads import thread_pool
 
 from .object_path import Write, as_object
 
 RECORDED = "recorded.json"
-SEAL_FORMAT = 2  # 1 has only the manifest, without a checksum
+SEAL_FORMAT = 3  # 1 has only the manifest, without a checksum; 2 lacks the round and the timeline
 WITHDRAWN = "withdrawn"
 METADATA = ".metadata"
 PART = ".part-"  # in the name of a folder that is being written
@@ -69,7 +73,8 @@ FAST = "xxh3:"  # begins a checksum since format 6; earlier ones are BLAKE2b
 HASHED_BYTES = 4 << 30  # a larger checkpoint is chosen by its files' names; its readers compare the checksums
 READ_BYTES = 8 << 20  # read at once: S3 is slower with less, and each thread needs a buffer of this size
 THREADS = 8  # that read or delete at once
-NAME = re.compile(r"step-(?P<step>\d+)-(?P<lineage>[0-9a-f]{1,8})(?P<kind>-milestone|-skipping)?")
+NAME = re.compile(r"step-(?P<step>\d+)-(?P<lineage>[0-9a-f]{1,8})(?P<kind>-milestone|-skipping|-candidate)?")
+DRAFT = re.compile(r"\.(part|by)-\d+-\d+$")
 _OWN_FILE = re.compile(
     r"((recorded|files|format|layout|sums-\d+)\.json|withdrawn|(__\d+|index-\d+)?\.metadata|__\d+_\d+\.distcp"
     r"|rank-\d+\.shard|offer-[0-9a-f]{16})(\.tmp|\.\w+\.new)?"
@@ -100,6 +105,7 @@ class Seal(Manifest, frozen=True, forbid_unknown_fields=True):
     files:     the hash of rank 0's checksum file. All ranks' checksum files must name the same checkpoint
     settings:  the description of its run (``runs.Run``), if there is one
     skips:     the samples that the job had been told to skip
+    round, timeline:  see ``Written``
     """
 
     name: str = ""
@@ -108,6 +114,8 @@ class Seal(Manifest, frozen=True, forbid_unknown_fields=True):
     settings: str = ""
     skips: tuple[SampleRange, ...] = ()
     format: int = 1
+    round: Round = 0
+    timeline: Round = 0
 
 
 class Sums(msgspec.Struct, frozen=True):
@@ -328,16 +336,48 @@ def files_of(path: Path) -> Path:
 
 
 def recorded(path: Path) -> list[Path]:
-    """Return the checkpoints at or below ``path`` that are marked as valid. Raises OSError.
+    """Return the valid checkpoints up to two levels below ``path``. Raises OSError.
 
-    If ``path`` is such a checkpoint, only it is returned. Otherwise two levels below it are searched, and
-    withdrawn checkpoints are left out. Copied or renamed checkpoints count only if there are no originals.
+    Copied or renamed checkpoints count only if there are no originals. If ``path`` is itself a sealed
+    checkpoint, the user has chosen it, and it is returned even if its job has given it up.
     """
     if (path / RECORDED).exists():
         return [path]
-    sealed = [one for one in below(path, 2) if holds(one, RECORDED)]
+    sealed = [one for one in below(path, 2) if not DRAFT.search(one.name) and holds(one, RECORDED)]
     originals = [one for one in sealed if is_original(one)]
-    return [one for one in originals or sealed if not (one / WITHDRAWN).exists()]
+    forks = {folder: forks_in(folder) for folder in dict.fromkeys(one.parent for one in sealed)}
+    return [one for one in originals or sealed if not _is_given_up(one, forks[one.parent])]
+
+
+def is_valid(path: Path) -> bool:
+    """Whether the job may continue from its checkpoint at ``path``. Raises OSError."""
+    is_sealed = not DRAFT.search(path.name) and holds(path, RECORDED)
+    return is_sealed and not _is_given_up(path, forks_in(path.parent))
+
+
+def newest_valid(folder: Path) -> Path | None:
+    """Return the newest valid checkpoint of the run in ``folder``, even if it is damaged. All valid ones lie
+    on one history, so their steps order them. Raises OSError."""
+    return max(sorted(recorded(folder), key=str), key=step_in, default=None)
+
+
+def _is_given_up(path: Path, forks: Sequence[Fork]) -> bool:
+    if (path / WITHDRAWN).exists():
+        return True
+    try:
+        return bool(forks) and is_cut_off(step_in(path), read_seal(path).timeline, forks)
+    except BadCheckpoint:  # it is reported if it is used, and must not be passed over in silence
+        return False
+
+
+def forks_in(folder: Path) -> list[Fork]:
+    """Return the rollbacks of the run in ``folder``. Raises OSError."""
+    named = (re.fullmatch(r"rollback-(\d+)-to-(\d+)", file.name) for file in folder.glob("rollback-*"))
+    return [Fork(int(one[1]), int(one[2])) for one in named if one]
+
+
+def fork_file(folder: Path, fork: Fork) -> Path:
+    return folder / f"rollback-{fork.round}-to-{fork.step}"
 
 
 def is_original(path: Path) -> bool:

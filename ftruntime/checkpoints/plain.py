@@ -23,11 +23,11 @@ class PlainStorage:
     own ``folder``."""
 
     def __init__(self, folder: Path, position: Position) -> None:
-        self._folder = folder
+        self.folder = folder
         self._position = position
 
     def _path(self, name: str) -> Path:
-        return self._folder / name / f"rank-{self._position:05d}.shard"
+        return self.folder / name / f"rank-{self._position:05d}.shard"
 
     def write(self, name: str, state: Bytes | None, why: str = "") -> None:
         if state is None:
@@ -46,10 +46,10 @@ class PlainStorage:
         return np.frombuffer(state, np.uint8)
 
     def seal_listed(self, recorded: Sequence[Checkpoint]) -> None:
-        seal_all(self._folder, recorded)
+        seal_all(self.folder, recorded)
 
     def settle(self, recorded: Sequence[Checkpoint], kept: int) -> None:
-        settle(self._folder, recorded, kept)
+        settle(self.folder, recorded, kept)
 
 
 PlainShelf = PlainStorage  # the released name

@@ -1,5 +1,5 @@
-"""Seals the checkpoints that the head lists, which marks them as valid (``catalogue.py``), and deletes the
-job's obsolete ones and nothing else."""
+"""Seals checkpoints, which marks them as valid (``catalogue.py``), notes the rollbacks that cut them off, and
+deletes the job's obsolete ones and nothing else."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from ftruntime.protocol.head import MILESTONE, SKIPPING, Checkpoint
+from ftruntime.protocol.head import CANDIDATE, MILESTONE, SKIPPING, Checkpoint, Fork, Written
 
 from .catalogue import (
     NAME,
@@ -28,6 +28,8 @@ from .catalogue import (
     draft_of,
     durable,
     files_of,
+    fork_file,
+    forks_in,
     is_original,
     publish,
     read_into,
@@ -49,7 +51,8 @@ def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
     checkpoint do not count towards ``kept``:
 
     - Milestones, which are never deleted.
-    - Checkpoints made while updates were being skipped. Each is deleted as soon as a newer one is listed.
+    - Candidates, and checkpoints made while updates were being skipped. Each is deleted as soon as a newer
+      one is listed.
 
     Raises OSError.
     """
@@ -62,14 +65,33 @@ def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
     for path in sorted(folder.glob("step-*")):  # a checkpoint before its upload
         if named := NAME_OR_DRAFT.fullmatch(path.name):
             stays = named["kind"] == MILESTONE and PART not in path.name
-            if not stays and int(named["step"]) < (newest if named["kind"] == SKIPPING else oldest):
+            is_doubtful = named["kind"] in (SKIPPING, CANDIDATE)
+            if not stays and int(named["step"]) < (newest if is_doubtful else oldest):
                 obsolete.append(partial(_delete_if_own, path))
     _do_all(obsolete)
 
 
 def seal_all(folder: Path, listed: Sequence[Checkpoint]) -> None:
-    """Mark the checkpoints in ``folder`` that the head has ``listed`` as valid. Raises OSError."""
-    _do_all([partial(seal, folder / checkpoint.name, checkpoint) for checkpoint in listed])
+    """Seal those checkpoints in ``folder`` that the head has ``listed`` although their writers could not seal
+    them. Raises OSError."""
+    if unsealed := [one for one in listed if not (folder / one.name / RECORDED).exists()]:
+        timeline = max((fork.round for fork in forks_in(folder)), default=0)
+        _do_all([partial(seal, folder / one.name, Written(one, timeline=timeline)) for one in unsealed])
+
+
+def note_forks(folder: Path, forks: Sequence[Fork]) -> None:
+    """Store the head's ``forks`` in the run's ``folder``, for a start without the store. Raises OSError."""
+    noted = forks_in(folder)
+    for fork in forks:
+        if fork not in noted and folder.exists():  # creating it would hide that its volume is not mounted
+            durable(fork_file(folder, fork))
+
+
+def clear_forks(folder: Path) -> None:
+    """Delete the forks that an earlier job has left in ``folder``. A new job counts its rounds from 1 again,
+    so they would cut its checkpoints off. Raises OSError."""
+    for fork in forks_in(folder):
+        fork_file(folder, fork).unlink(missing_ok=True)
 
 
 def _do_all(tasks: Sequence[Callable[[], None]]) -> None:
@@ -84,10 +106,11 @@ def _do_all(tasks: Sequence[Callable[[], None]]) -> None:
         raise OSError(str(errors[0]))
 
 
-def seal(path: Path, listed: Checkpoint) -> None:
+def seal(path: Path, written: Written) -> None:
     """Mark the checkpoint at ``path`` as valid, if it exists. Raises OSError."""
     if (path / RECORDED).exists() or not path.is_dir():
         return
+    listed = written.checkpoint
     run = read_run(path.parent)
     content = Seal(
         listed.step,
@@ -99,6 +122,8 @@ def seal(path: Path, listed: Checkpoint) -> None:
         settings="" if run is None else msgspec.json.encode(run).decode(),
         skips=read_skips(path.parent),
         format=SEAL_FORMAT,
+        round=written.round,
+        timeline=written.timeline,
     )
     durable(path / RECORDED, with_checksum(content))
 

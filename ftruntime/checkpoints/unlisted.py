@@ -1,10 +1,9 @@
-"""Keeps track of checkpoints that a replica saved while the store could not list them (design 3.7).
+"""Finds the valid checkpoints that the head does not list, because their writer or the store died first.
+
+Release 0.4 did not seal those, and left two kinds of note instead, which are still read:
 
     checkpoints/ROOT/unlisted-REPLICA.json   names the last such checkpoint of a replica
     checkpoints/ROOT/rollback.json           the job's latest rollback
-
-Such a checkpoint is not sealed, because the job may have rolled back while its writer was cut off. The head
-decides that at the next start. If the head is lost too, ``rollback.json`` does.
 """
 
 from __future__ import annotations
@@ -16,10 +15,14 @@ from typing import Final
 
 import msgspec
 
-from ftruntime.protocol.head import Checkpoint, Rollback
+from ftruntime.protocol.config import JobConfig
+from ftruntime.protocol.going_back import saved_step
+from ftruntime.protocol.head import Checkpoint, Head, Rollback, Written
+from ftruntime.protocol.ids import Step
+from ftruntime.protocol.timeline import with_listed
 
-from .catalogue import WITHDRAWN, BadCheckpoint, is_published
-from .notes import read_note, write_note
+from .catalogue import WITHDRAWN, BadCheckpoint, is_original, is_published, is_valid, read_seal, step_in
+from .notes import read_note
 from .rotation import seal
 from .runs import job_of
 
@@ -33,13 +36,29 @@ class Unlisted(msgspec.Struct, frozen=True):
     rollback: Rollback | None
 
 
-def note_unlisted(folder: Path, replica: int, unlisted: Unlisted) -> None:
-    write_note(folder / f"unlisted-{replica}.json", unlisted)
+def written_after(folder: Path, step: Step) -> tuple[Written, ...]:
+    """Return the valid checkpoints beyond ``step`` of the run in ``folder``. Raises OSError, ConfigError."""
+    try:
+        paths = sorted(folder.iterdir(), key=str)  # ``glob`` would hide an outage
+    except (FileNotFoundError, NotADirectoryError):
+        return ()
+    found = [Written(note.checkpoint) for note in unlisted_in(folder) if note.checkpoint.step > step]
+    for path in paths:
+        if step_in(path) > step and is_valid(path) and is_original(path):
+            with contextlib.suppress(BadCheckpoint):
+                # A seal without a round was added after the head had listed it, so the head has dropped it.
+                if (one := read_seal(path)).round:
+                    checkpoint = Checkpoint(one.name, one.step, one.lineage, one.ledger)
+                    found.append(Written(checkpoint, one.round, one.timeline))
+    return tuple(found)
 
 
-def note_rollback(folder: Path, rollback: Rollback | None) -> None:
-    if folder.exists():  # creating it would hide that its volume is not mounted
-        write_note(folder / ROLLBACK, rollback)
+def with_unlisted(config: JobConfig, head: Head, folder: Path) -> Head:
+    """Return ``head`` as if it listed the newest valid checkpoint in its run's ``folder``, as it will before
+    any rollback. Raises OSError and ConfigError."""
+    for written in () if head.stored(head.end.lineage) else written_after(folder, saved_step(head)):
+        head = with_listed(config, head, written) or head
+    return head
 
 
 def unlisted_in(folder: Path) -> list[Unlisted]:
@@ -54,10 +73,10 @@ def unlisted_in(folder: Path) -> list[Unlisted]:
 
 
 def seal_unlisted(checkpoints: Path, others: Collection[str]) -> None:
-    """Seal the unlisted checkpoints of a job that has lost its store, unless it has rolled back since. Those
+    """Seal the noted checkpoints of a job that has lost its store, unless it has rolled back since. Those
     of the jobs with the ids ``others`` are left alone. Raises OSError, BadCheckpoint and ConfigError."""
     for folder in {file.parent for file in checkpoints.glob("*/unlisted-*.json")}:
         for note in unlisted_in(folder):
             path = folder / note.checkpoint.name
             if job_of(path) not in others and read_note(folder / ROLLBACK, Rollback) in (None, note.rollback):
-                seal(path, note.checkpoint)
+                seal(path, Written(note.checkpoint))

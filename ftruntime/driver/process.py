@@ -28,7 +28,7 @@ from ftruntime.checkpoints import PlainShelf, Shelf, folder_of
 from ftruntime.exit_status import FOR_GOOD as FOR_GOOD
 from ftruntime.failure_record import COMPUTES_DIFFERENTLY, FailureRecord, write_failure
 from ftruntime.gpu_health import gpu_fault
-from ftruntime.limits import hang_seconds, notice_seconds
+from ftruntime.limits import NOTICE_S, hang_seconds, notice_seconds
 from ftruntime.observe import Observer, Sinks, echo, inform, reworded, say, say_error
 from ftruntime.observe.observer import NOTICES
 from ftruntime.observe.start_phases import failed_at
@@ -43,6 +43,7 @@ from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.protocol.ids import Address, Incarnation, MemberId, Step
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.rank import Rank
+from ftruntime.protocol.save_turns import SaveLimits
 from ftruntime.seams import AllReduce, AllReduceOptions
 from ftruntime.threads import RankThread
 from ftruntime.wire import Connection, Loop, PeerIdentity, checked_token
@@ -52,7 +53,7 @@ from ftruntime.wire.interface import confine_libraries
 from .compute_memory import ComputeMemory, OnHost
 from .device.rank_device import RankDevice
 from .device.staged_state import check_ranges
-from .handlers.checkpoint_writer import CheckpointWriter
+from .handlers.checkpoint_writer import USUAL_BPS, CheckpointWriter
 from .handlers.chunks import Chunks
 from .handlers.driver_parts import DriverParts, Handlers
 from .handlers.event_journal import EventJournal
@@ -87,7 +88,7 @@ def exit_at_once(status: int) -> None:
     os._exit(status)
 
 
-def _rank_of(settings: Settings) -> Rank:
+def _rank_of(settings: Settings, limits: SaveLimits) -> Rank:
     return Rank(
         settings.config,
         settings.replica,
@@ -98,6 +99,7 @@ def _rank_of(settings: Settings) -> Rank:
         description=settings.description or packed({"config": settings.config}),
         stateless=settings.stateless,
         place=settings.place,
+        limits=limits,
     )
 
 
@@ -124,7 +126,6 @@ class Driver:
         self.settings = settings
         self.config = settings.config
         self.address: Address = (settings.replica, settings.position)
-        self.rank = _rank_of(settings)
         self.loop = loop or Loop()
         inline = loop is not None
         # A failed handshake ends the replica, so a job that allows its ranks more time allows it there too.
@@ -142,7 +143,6 @@ class Driver:
             failed=self._failed,
             inline=inline,
         )
-        self.device.state.lineage = self.rank.member.lineage
         check_ranges(self.device.state.size_bytes, self.config.catch_up)
         self.device.snapshots.reserve()
         if shelf is None and settings.checkpoints is not None:
@@ -150,6 +150,11 @@ class Driver:
         self.checkpoint_writer = CheckpointWriter(
             self.loop, self.device.snapshots, shelf, self.config.checkpoints_kept, self._storage_alert, inline
         )
+        writer = self.checkpoint_writer
+        transfer_s = self.device.state.size_bytes / USUAL_BPS
+        limits = SaveLimits(notice_seconds() or NOTICE_S, transfer_s, writer.keeps, writer.folder is not None)
+        self.rank = _rank_of(settings, limits)
+        self.device.state.lineage = self.rank.member.lineage
         self.journal = EventJournal(settings, self.device, self.rank)
         disconnect_libraries_in_children()
         self._token = checked_token(settings.token)
@@ -172,7 +177,7 @@ class Driver:
         )
         self.state_damage: Callable[[], str] = lambda: ""  # why the state is not that of a committed step
         self.after_notice: Callable[[], object] = lambda: None
-        self._create_handlers(shelf)
+        self._create_handlers()
 
     def _create_links(self) -> Links:
         links = Links(
@@ -217,7 +222,7 @@ class Driver:
         offer = backends.offer(options, self.settings.fallbacks, "{}/{}".format(*self.address))
         return lambda me: Verified(me, offer, self.links.lives.card, publish)
 
-    def _create_handlers(self, shelf: Shelf | None) -> None:
+    def _create_handlers(self) -> None:
         """Create the objects that carry out effects, and map each type of effect to its handler."""
         parts = DriverParts(
             self.settings,
@@ -228,10 +233,10 @@ class Driver:
             self.journal,
             lambda event: self.handle(event),
         )
-        self._hand_over = HandOver(parts, self.checkpoint_writer, getattr(shelf, "folder", None))
+        self._hand_over = HandOver(parts, self.checkpoint_writer)
         self.chunks = Chunks(parts)
         self.rounds = Rounds(parts, self.chunks, self.sums)
-        self.states = StateTransfers(parts, self.checkpoint_writer, self.sums)
+        self.states = StateTransfers(parts, self.checkpoint_writer, self.sums, self._hand_over)
         self.store = StoreRequests(
             parts,
             self.checkpoint_writer,
@@ -503,7 +508,7 @@ class Driver:
         self._has_joined.set()
         self.journal.initial()
         if self.checkpoint_writer.keeps and not self.settings.stateless:
-            self.checkpoint_writer.save("initial", lambda reason: None)
+            self.checkpoint_writer.save("initial", lambda reason: self._hand_over.saved())
 
         def warm() -> None:
             self._is_warm = True

@@ -32,7 +32,7 @@ class HeadLog:
         if last is not None and (after.epoch > last.epoch or before is None):
             before = last
         self._last = after
-        changed = before is None or after.round != before.round or after.chain != before.chain
+        changed = before is None or after.round != before.round or after.end != before.end
         head = [_head(before, after, live, now)] if changed else []
         if self._lists_checkpoints and after.checkpoints != (() if before is None else before.checkpoints):
             by = _member(after.by) if after.by else None

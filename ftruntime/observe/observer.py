@@ -42,6 +42,7 @@ PHASES: Final[dict[type[f.Effect], str]] = {
 # Notes about problems that fail no round -> whether this replica is the culprit.
 NOTICES: Final = {
     "unsaved": True,
+    "slow-save": False,
     "unreadable": True,
     "rollback": False,
     "until": False,

@@ -294,13 +294,17 @@ def _trim(config: JobConfig, head: Head, members: Members, chain: tuple[Commit, 
         needed = [c.step for c in head.checkpoints] + [s for r in records for s in _steps_of(r) if s > 0]
     else:
         needed = [step for step in _steps_in_use(head, records, chain) if step >= oldest]
+    if config.revision in (2, 3):  # they could list only a checkpoint whose commit was on the chain
+        request = head.steering.save
+        if request and request.step >= oldest and not any(map(request.met_by, head.checkpoints)):
+            needed.append(request.step)
         stored |= {c.lineage for c in _maybe_being_saved(config, head) if c.step >= oldest}
     recent = max(min([*needed, chain[-1].step - MIN_CHAIN]), oldest)
     return (chain[0], *(c for c in chain[1:] if c.step >= recent or c.lineage in stored))
 
 
 def _steps_in_use(head: Head, records: list[Record], chain: tuple[Commit, ...]) -> list[int]:
-    """Return the steps whose states replicas may still hold, be fetching, or be saving for an operator.
+    """Return the steps whose states replicas may still hold or be fetching.
 
     Healthy contributors do not update their records, so a record may be of any age. A member that has
     contributed to a commit since it wrote its record holds at least the base of that commit.
@@ -315,15 +319,11 @@ def _steps_in_use(head: Head, records: list[Record], chain: tuple[Commit, ...]) 
                 del unseen[member]
                 steps.append(commit.step - 1)
     steps += [step for record in unseen.values() for step in _steps_of(record) if step > chain[0].step]
-    request = head.steering.save
-    if request is not None and not any(map(request.met_by, head.checkpoints)):
-        steps.append(request.step)
     return steps
 
 
 def _maybe_being_saved(config: JobConfig, head: Head) -> list[Commit]:
-    """Return the commits whose checkpoint may still be being written. They must stay on the chain, or the
-    head could not list that checkpoint (!)."""
+    """Return the commits whose checkpoint may still be being written."""
     every = config.checkpoint_every
     rotating = [c.step for c in head.checkpoints if c.rotates]
     after = rotating[0] if len(rotating) >= config.checkpoints_kept else 0

@@ -27,6 +27,7 @@ LrScaling: TypeAlias = Literal["none", "linear", "sqrt"]
 GradientRetention: TypeAlias = Literal["device", "host", "none"]
 Batch: TypeAlias = Literal["elastic", "constant"]
 StragglerPolicy: TypeAlias = Literal["ignore", "name", "ease", "replace"]
+SAVE_MINUTES: Final = 10.0
 
 
 class Timeouts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -190,14 +191,13 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                          differ; 0 means never. Needs deterministic kernels
     on_unreadable:       if no replica can read the newest checkpoint, ``wait`` for it, or ``skip`` it and
                          roll back further
-    save_last:           whether the last step is saved, with retries; None: one attempt is made if
-                         ``checkpoint_every`` is set
+    save_last:           whether the last step is saved; None means that it is if ``checkpoint_every`` is set
     replaces:            the stopped job that this process may take over (``registry.identity``)
     random_key:          seeds the random numbers of steps in place of ``initial_digest``, so that a job draws
                          the same ones after it has continued from a checkpoint
     commit_wait:         the seconds that a leader waits for the last contributor's leader to commit a round,
                          before it tries to commit the round itself
-    revision:            the version of the protocol's rules; 1 and 2 only replay earlier releases' runs
+    revision:            the version of the protocol's rules; 1 to 3 only replay earlier releases' runs
     prove:               whether a newly started replica must reproduce another replica's gradients before it
                          contributes (design 3.13); None means False
     save_minutes:        a Trainer asks for a checkpoint after this long without one; 0 means never.
@@ -238,15 +238,15 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     stream_ends: Annotated[tuple[int, ...], Setting(derived=True)] = ()
     compare_every: Annotated[int, Setting(Scope.SHARED, least=0, unhashed=True)] = 0
     duplicate_every: Annotated[int, Setting(least=0)] = 0
-    milestone_every: Annotated[int, Setting(Scope.OWN, least=0)] = 0
+    milestone_every: Annotated[int, Setting(Scope.SHARED, least=0, unhashed=True)] = 0
     on_unreadable: Annotated[Literal["wait", "skip"], Setting(Scope.OWN)] = "wait"
-    save_last: Annotated[bool | None, Setting(Scope.OWN)] = None
+    save_last: Annotated[bool | None, Setting(Scope.SHARED, unhashed=True)] = None
     replaces: Annotated[str, Setting(Scope.OWN, derived=True)] = ""
     random_key: Annotated[str, Setting(derived=True)] = ""
     commit_wait: Annotated[float, Setting(Scope.OWN)] = 0.5
-    revision: Annotated[Literal[1, 2, 3], Setting(Scope.OWN, derived=True)] = 3
+    revision: Annotated[Literal[1, 2, 3, 4], Setting(Scope.OWN, derived=True)] = 4
     prove: Annotated[bool | None, Setting(Scope.OWN)] = None
-    save_minutes: Annotated[float | None, Setting(Scope.OWN)] = None
+    save_minutes: Annotated[float | None, Setting(Scope.SHARED, unhashed=True)] = None
 
     def duplicates(self, step: int) -> bool:
         """Whether ``step`` is computed twice."""
@@ -255,6 +255,12 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def compares(self) -> bool:
         return bool(self.checksum_every or self.compare_every or self.recompute_every)
+
+    @property
+    def minutes_between_saves(self) -> float:
+        if self.save_minutes is None:
+            return SAVE_MINUTES if self.save_last and not self.checkpoint_every else 0.0
+        return self.save_minutes
 
     @property
     def stream_count(self) -> int:

@@ -193,7 +193,9 @@ def differences(own: bytes, of_job: bytes, only_unhashed: bool = False) -> str:
     for name, value in _settings(own):
         setting = setting_of(name)
         counts = setting.unhashed if only_unhashed else setting.scope is not Scope.OWN
-        if counts and theirs.get(name, value) != value and name != "initial_digest":
+        # None leaves the choice to the job, as at a host without a folder of checkpoints.
+        is_open = value is None or theirs.get(name) is None
+        if counts and not is_open and theirs[name] != value and name != "initial_digest":
             values = f"{_shown(value)} here and {_shown(theirs[name])} in the job"
             found[name] = f"{setting.argument or name} is {values}"
     return ", ".join([text for name, text in found.items() if not setting_of(name).follows] or found.values())

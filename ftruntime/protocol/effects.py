@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
+from .head import Written
 from .ids import Address, Lineage, Replica, Round, Step
 from .ledger import SampleRange
 from .messages import Message, Scalars
@@ -213,6 +214,18 @@ class SaveShard(Effect, frozen=True, array_like=True, tag=True, gc=False):
     name: str
     step: Step
     lineage: Lineage
+
+
+class SealCheckpoint(Effect, frozen=True, array_like=True, tag=True):
+    """All ranks have saved their shards: store ``written`` with them, so that FindCheckpoints finds it."""
+
+    written: Written
+
+
+class FindCheckpoints(Effect, frozen=True, array_like=True, tag=True, gc=False):
+    """Search the storage for sealed checkpoints of steps ``after`` this one. Answered by CheckpointsFound."""
+
+    after: Step
 
 
 class Checksum(Effect, frozen=True, array_like=True, tag=True, gc=False):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from .errors import ErrorReport
+from .head import Written
 from .ids import Address, Lineage, Replica, Round, Step
 from .messages import Message, Scalars, Settings
 from .plan import Plan
@@ -172,6 +173,7 @@ class Saved(Event, frozen=True, array_like=True, tag=True, gc=False):
     name: str
     ok: bool
     reason: str = ""
+    seconds: float = 0.0
 
 
 class StoreAnswer(Event, frozen=True, array_like=True, tag=True):
@@ -220,13 +222,11 @@ class Notice(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 class TrainingStopped(Event, frozen=True, array_like=True, tag=True, gc=False):
     """This rank trains no more, because its script has left the loop or hangs. Its process should stay until
-    the note ``DISMISSED``, since the job may need its state (``last_save.py``)."""
+    the note ``DISMISSED``, since the job may need its state (``leaving.py``)."""
 
 
-class SaveIsSlow(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """Tells a leader that a save is taking unusually long, or with False, that the storage has answered."""
-
-    is_slow: bool
+class CheckpointsFound(Event, frozen=True, array_like=True, tag=True):
+    checkpoints: tuple[Written, ...]
 
 
 class Confirmed(Event, frozen=True, array_like=True, tag=True, gc=False):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from .effects import Effect, Note
-from .head import SKIPPING, Head
+from .head import Head
 from .ids import Round, Step
 
 SOURCES = {"live": "the state that a replica still holds", "initial": "its initial state"}
@@ -76,7 +76,7 @@ def describe_skipping(head: Head) -> str:
     """
     if head.skipped < 2:
         return ""
-    good = [checkpoint.name for checkpoint in head.checkpoints if not checkpoint.name.endswith(SKIPPING)]
+    good = [checkpoint.name for checkpoint in head.checkpoints if checkpoint.rotates or checkpoint.milestone]
     last_good = good[-1] if good else "the initial one"
     return (
         f"the gradients of the last {head.skipped} steps were not finite, so no update has been made since "

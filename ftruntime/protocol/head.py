@@ -18,6 +18,7 @@ from .plan import Plan
 TRAIL = 64  # number of ancestors in a head's trail
 MILESTONE = "-milestone"  # ends the name of a checkpoint that is never deleted
 SKIPPING = "-skipping"  # ends the name of one that was made while updates were being skipped
+CANDIDATE = "-candidate"  # ends the name of one that was made because the script had left its loop
 RELEASED_FIELDS = 18  # the fields that a head had in the first release
 
 
@@ -59,7 +60,23 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
     @property
     def rotates(self) -> bool:
         """Whether it is an ordinary checkpoint, of which only the newest ``checkpoints_kept`` are kept."""
-        return not self.name.endswith((MILESTONE, SKIPPING))
+        return not self.name.endswith((MILESTONE, SKIPPING, CANDIDATE))
+
+
+class Written(msgspec.Struct, frozen=True, array_like=True):
+    """A ``checkpoint`` of the state that ``round`` has committed, and that was on the chain of ``timeline``.
+    ``round`` is 0 if it is unknown, so that only the chain can vouch for the state."""
+
+    checkpoint: Checkpoint
+    round: Round = 0
+    timeline: Round = 0
+
+
+class Fork(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Says that in ``round`` the job gave up all states beyond ``step``. The round names the new timeline."""
+
+    round: Round
+    step: Step
 
 
 Quarrel: TypeAlias = tuple[Replica, Replica]  # two replicas that could not talk, the lower one first
@@ -143,6 +160,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
                 (``blame.py``)
     skipped:    consecutive commits whose gradients were not finite, so that the update was left out
     steering:   the operator's commands that are in force
+    forks:      the latest rollbacks and rebuilds (``timeline.py``)
     """
 
     version: int
@@ -164,6 +182,11 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
     quarrels: tuple[Quarrel, ...] = ()
     skipped: int = 0
     steering: Steering = Steering()
+    forks: tuple[Fork, ...] = ()
+
+    @property
+    def timeline(self) -> Round:
+        return self.forks[-1].round if self.forks else 0
 
     @property
     def end(self) -> Commit:

@@ -15,7 +15,7 @@ from .advance import Advance, NotYet, advance
 from .advice import should_close
 from .client import StoreClient
 from .config import JobConfig
-from .head import Checkpoint, Fate
+from .head import Fate, Written
 from .ids import MemberId, Round, Step
 from .planner import Members
 from .recovery import record_checkpoint, recover
@@ -38,7 +38,7 @@ class Intent(msgspec.Struct, frozen=True):
     want: Want
     round: Round
     grace_over: bool = False
-    checkpoint: Checkpoint | None = None
+    checkpoint: Written | None = None
     waited: bool = True
     rested: bool = True
     finite: bool = True

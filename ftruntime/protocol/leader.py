@@ -33,11 +33,10 @@ from .effects import Effect, Exit, Note, SetTimer
 from .ending import Ending
 from .ending import EndingState as End
 from .going_back import Announcer
-from .head import Checkpoint, Fate, Head, Status
-from .ids import MemberId, Replica, Round, Step
+from .head import Fate, Head, Status, Written
+from .ids import Replica, Round, Step
 from .intent import Intent, Want
-from .last_save import STOPPED
-from .leaving import TAKEN_OUT, Departure, Leaving, Standing, Then
+from .leaving import STOPPED, TAKEN_OUT, Departure, Leaving, Then
 from .orders import Orders, without_fault
 from .pacing import Pacing
 from .plan import Plan
@@ -45,6 +44,8 @@ from .proof import Result
 from .proximity import Place
 from .record import Record, Stance
 from .run import RunState
+from .save_turns import SaveLimits
+from .saving import Saving, Standing
 from .session import Phase
 from .shrink import ShrunkLayout
 
@@ -66,6 +67,7 @@ class Leader(Orders):
         "layout",
         "leaving",
         "place",
+        "saving",
     )
 
     def __init__(
@@ -75,6 +77,7 @@ class Leader(Orders):
         nonce: str,
         attempt: int,
         layout: ShrunkLayout | None = None,
+        limits: SaveLimits | None = None,
     ) -> None:
         super().__init__(config, replica, nonce, attempt)
         self.layout = layout
@@ -87,6 +90,7 @@ class Leader(Orders):
         self._readers: tuple[int, ...] | None = None
         self._awaited = False
         self.leaving = Leaving()
+        self.saving = Saving(config, limits or SaveLimits())
         self.announcer = Announcer()
         self.ending = Ending()
         self._pacing = Pacing(config)
@@ -97,6 +101,7 @@ class Leader(Orders):
         other.ending = self.ending.clone()
         other.announcer = copy.copy(self.announcer)
         other.leaving = copy.copy(self.leaving)
+        other.saving = self.saving.clone()
         other._pacing = self._pacing.clone()
         return other
 
@@ -108,7 +113,7 @@ class Leader(Orders):
         for notice in ("_due", "_grace_over", "_rested", "_refused", "_broken"):
             if getattr(self, notice) < opened:
                 setattr(self, notice, 0)
-        waits = self._order is not None or self._roll > 0
+        waits = self._order is not None or self._roll > 0 or self.saving.writing is not None
         if not waits and not self._config.checkpoint_every:  # ranks store a checkpoint's order number
             self._next_order = 0
         return self.session.simplify(unawaited)
@@ -162,18 +167,9 @@ class Leader(Orders):
             out.append(SetTimer("alone", 0, 2 * self._config.timeouts.store))
             self.pause(True, out)
 
-    def save_is_slow(self, is_slow: bool, out: list[Effect]) -> None:
-        """Give this replica's turns at saving to the others, or take them again."""
-        self.saving.last.is_slow = is_slow
+    def checkpoints_found(self, checkpoints: tuple[Written, ...], out: list[Effect]) -> None:
+        self.saving.found(checkpoints)
         self._reconcile(out)
-        if self.session.phase is Phase.ACTIVE and self.session.draft is not None:
-            self.session.publish(self.session.draft, out)
-
-    @property
-    def unlisted(self) -> Checkpoint | None:
-        """The checkpoint that this replica has written, if it has not seen the head list it."""
-        head = self.session.client.head
-        return None if head is None or self.saving.written in head.checkpoints else self.saving.written
 
     def pause(self, paused: bool, out: list[Effect]) -> None:
         """Record that the script pauses or resumes. A pause aborts the round, so that peers do not wait."""
@@ -225,7 +221,7 @@ class Leader(Orders):
             self.run.waits = False
             self._repeat_settings(out)
         elif name == "save":
-            self.saving.last.pausing = False
+            self.saving.turns.timer(tag)
         elif name == "close":
             self._due = max(self._due, tag)
         elif name == "grace":
@@ -268,6 +264,8 @@ class Leader(Orders):
             return tag in self.way.rounds or (run is not None and run.round == tag)
         if name == "order":
             return self._order is not None and self._order.number == tag
+        if name == "save":
+            return self.saving.turns.awaits(tag)
         if name == "alone":
             return self.leaving.departure is Departure.STOPPED
         if name == "tap":
@@ -309,7 +307,7 @@ class Leader(Orders):
 
     def done(self, number: int, failure: str, out: list[Effect], stalled: bool = False) -> None:
         """Handle the ranks' reply to command ``number``: all completed it, or a checkpoint write failed."""
-        is_save = self.saving.done(number, failure, self._begun, out) or bool(failure)
+        is_save = self.saving.done(number, failure, self._standing(), out) or bool(failure)
         if not is_save and number == self._roll:
             self._roll_answered(stalled, out)
         elif not is_save and self._order is not None and self._order.number == number:
@@ -370,12 +368,14 @@ class Leader(Orders):
             self._watch_peers(head, out)
             if self.run is not None:
                 self.updates.review(self.run.plan, out)
-            self._save_last(head)
+            self._save_if_due(head, out)
             self._review_pace(head, out)
             self._report(head, out)
-            self.leaving.exit_if_spare(head, self.session.me, self.held, self.run is not None, out)
+            # SIGTERM may be on its way to the others too, so a save that has begun is finished.
+            is_running = self.run is not None or (self.leaving.must_end and self.saving.is_busy(head))
+            self.leaving.exit_if_spare(head, self.session.me, self.held, is_running, out)
             waits = self._gives_time(head, out) or self._is_waiting(head)
-            self.session.pursue(None if waits else self._intent(head), out)
+            self.session.pursue(None if waits else self._intent(head, out), out)
             self._end(head, out)
             self._stop(head, out)
         elif self.session.draft is not None and self.session.draft.held != self.held:
@@ -384,12 +384,17 @@ class Leader(Orders):
         if self.leaving.must_end:
             self._depart(out)
 
+    def _standing(self) -> Standing:
+        is_complete = self.run is not None and self.run.state is RunState.COMPLETE
+        is_committing = is_complete and self.session.client.busy("cas")
+        return Standing(self.held, self._begun, self._order is not None, is_committing)
+
     def _depart(self, out: list[Effect]) -> None:
-        is_committing = self.run is not None and self.run.state is RunState.COMPLETE
-        ranks = Standing(self.held, self._begun, self._order is not None, is_committing)
-        then = self.leaving.depart(self.session, self.saving, ranks, out)
+        if self.session.phase is Phase.HEADLESS:
+            self._review_saves(self._head(), out)
+        then = self.leaving.depart(self.session, self.saving, self._standing(), out)
         if then is Then.SAVE:
-            self._attempt_last_save()
+            self._save()
         elif then is Then.DISMISS:
             self.down.append(m.Dismiss())
             if self.session.phase is Phase.ACTIVE:
@@ -407,9 +412,7 @@ class Leader(Orders):
         ):
             return
         if self.held.lineage == head.end.lineage:
-            is_overtaken = self.saving.last.is_slow and bool(head.stored(head.end.lineage))
-            busy = (self.saving.is_busy() and not is_overtaken) or self._last_writer(head) is not None
-            if ending.part(head, self._config, members, me, busy):
+            if ending.part(head, self._config, members, me, self._awaits_save(head)):
                 self._finish(out)
         elif not self.way.staged and self.way.pending(head, self.held.lineage) is None:
             if ending.stranded(head, self._config, members, me):
@@ -447,27 +450,38 @@ class Leader(Orders):
             if evict is not None:
                 self.down.append(evict)
 
-    def _last_writer(self, head: Head) -> MemberId | None:
-        return self.saving.last_writer(head, self.session, self.leaving.nobody_stays(head, self.session))
+    def _review_saves(self, head: Head, out: list[Effect]) -> None:
+        is_last = self.leaving.nobody_stays(head, self.session) or self.leaving.saves_alone(self.session)
+        self.saving.see(head, self.session, self._standing(), is_last, out)
 
-    def _save_last(self, head: Head) -> None:
-        """Save the newest state if it is this replica's turn, once its ranks have that state."""
-        idle = self._order is None and not self.saving.last.pausing
-        if idle and self.held.lineage == head.end.lineage and self._last_writer(head) == self.session.me:
-            self._attempt_last_save()
-
-    def _attempt_last_save(self) -> None:
-        self.saving.last.begin(self.held.lineage)
-        if not self.saving.is_busy(self.held.lineage):
+    def _save_if_due(self, head: Head, out: list[Effect], between_steps: bool = False) -> None:
+        """Begin a save if it is this replica's turn. Only the last save cannot wait for the end of a step."""
+        self._review_saves(head, out)
+        is_time = self.saving.is_last_save or (between_steps and not self.leaving.must_end)
+        if is_time and not self._unsaved() and self.saving.has_turn(head, self.session):
             self._save()
+
+    def _save(self) -> None:
+        self._next_order += 1
+        after_error = self.leaving.departure is Departure.STOPPED
+        self.down.append(self.saving.begin(self._next_order, self._head(), self.held, after_error))
+
+    def _awaits_save(self, head: Head) -> bool:
+        return self.saving.is_pending(head, self.session)
+
+    def _unsaved(self) -> int:
+        return int(self.session.done and not self.leaving.must_end)
+
+    def _may_commit(self, head: Head) -> bool:
+        """Whether the job goes on. If all replicas leave, one more step would need a second save."""
+        return not self.leaving.nobody_stays(head, self.session)
 
     def _step(self, head: Head, out: list[Effect]) -> bool:
         """Send the ranks the next command that ``head`` requires. Return False if none is due."""
         if self._settle(head, out) or self._prove(head) or self._walk(head, out):
             return True
-        is_current = self.run is None and self.held.lineage == head.end.lineage
-        if is_current and self.saving.takes_request(head, self.session):
-            self._save()
+        if self.run is None:
+            self._save_if_due(head, out, between_steps=True)
         return not self.leaving.nobody_stays(head, self.session) and self._begin(head, out)
 
     def _prove(self, head: Head) -> bool:
@@ -528,7 +542,6 @@ class Leader(Orders):
         """Publish this replica's record when required. Healthy contributors write nothing."""
         stance, accuses = self._stance(head)
         suspect = has_penalty(head, self.session.me) or head.plan.contributors == (self.session.me,)
-        may_be_gone = self.session.done and not self.leaving.must_end
         record = Record(
             member=self.session.me,
             held=self.held,
@@ -547,13 +560,13 @@ class Leader(Orders):
             growing=self.leaving.grow_after is not None,
             stalled=self._stalled if suspect else 0,
             lagging=self.tap_lag.is_awaited(head.round),
-            unsaved=self.saving.last.failures_at(self.held.lineage)
-            + (self.saving.last.is_slow or may_be_gone),
+            unsaved=self._unsaved(),
             description=self.session.description,
             proof=self.admission.proof,
             readers=self._readers,
             awaited=(self._awaited and self._paused) or self._asks_for_halt(head),
             place=self.place,
+            saving=self.saving.status,
         )
         self.session.draft = record
         said = self.session.said
@@ -567,7 +580,7 @@ class Leader(Orders):
             self.session.publish(record, out)  # or nobody would close the round early
         if said is not None and (said.growing, said.stalled) != (record.growing, record.stalled):
             self.session.publish(record, out)
-        if said is not None and said.readers != record.readers:
+        if said is not None and (said.readers, said.saving) != (record.readers, record.saving):
             self.session.publish(record, out)
         if said is not None and said.proof != record.proof:
             self.session.publish(record, out)
@@ -604,21 +617,23 @@ class Leader(Orders):
         self._wait_for(run.round, out, time_to_spare(self._config.timeouts))
         return True
 
-    def _intent(self, head: Head) -> Intent | None:
+    def _intent(self, head: Head, out: list[Effect]) -> Intent | None:
         """Return the change to the head that this leader should request now. Safety never depends on it."""
         client, me, run = self.session.client, self.session.me, self.run
         if head.status is Status.RUNNING:
             mine = (
                 run is not None and head.fate_of(run.plan) is Fate.OPEN and not self.updates.blocks(run.plan)
             )
-            if run is not None and mine and run.state is RunState.COMPLETE:
+            if run is not None and mine and run.state is RunState.COMPLETE and self._may_commit(head):
                 return Intent(Want.COMMIT, run.round, finite=all(map(math.isfinite, run.scalars)))
             waited = self._due >= head.round
             rested = self._rested >= head.round or not rest(self._config, head)
             if client.leased(me) and should_close(self._config, head, me, client.members, waited, rested):
                 return Intent(Want.CLOSE, head.round, waited=waited, rested=rested)
         elif head.status is Status.RECOVERING and client.leased(me):
-            return Intent(Want.RECOVER, head.round, grace_over=self._grace_over >= head.round)
-        if (checkpoint := self.saving.to_list(head)) is not None:
-            return Intent(Want.CHECKPOINT, head.round, checkpoint=checkpoint)
+            grace_over = self._grace_over >= head.round
+            if not self.saving.search(head, self.session, grace_over, out):
+                return Intent(Want.RECOVER, head.round, grace_over=grace_over)
+        if self.saving.unlisted:
+            return Intent(Want.CHECKPOINT, head.round, checkpoint=self.saving.unlisted[0])
         return None

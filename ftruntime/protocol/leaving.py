@@ -7,23 +7,26 @@ gets no answer, from the store or from the other holders of that state, saves *a
 from __future__ import annotations
 
 import enum
-from typing import NamedTuple
 
 from .effects import Effect, Exit, Note
 from .going_back import describe_saved, saved_step
 from .head import Head, Status
 from .ids import MemberId, Round
-from .last_save import LAST_HOLDER, holders_of
 from .plan import Kind
 from .planner import Members
 from .record import Held
-from .saving import Saving
+from .save_turns import holders_of
+from .saving import Saving, Standing
 from .session import Phase, Session
 
 TAKEN_OUT = "the operator takes this replica out"
 NOT_NEEDED = "it was given notice, and the job does not need its state"
 GROWS = "this replica restarts with more GPUs"
 ENDED = "all replicas were given notice"
+# The notes that a driver acts on.
+STOPPED = "stopped"
+LAST_HOLDER = "last-holder"
+DISMISSED = "dismissed"
 
 
 class Departure(enum.Enum):
@@ -41,20 +44,6 @@ class Then(enum.Enum):
     NOTHING = 0
     SAVE = 1
     DISMISS = 2
-
-
-class Standing(NamedTuple):
-    """Where the ranks of a replica are.
-
-    round:          the newest that they have begun
-    is_changing:    an order that may change ``held`` is pending
-    is_committing:  they have completed a round, whose commit may be on the way
-    """
-
-    held: Held
-    round: Round
-    is_changing: bool
-    is_committing: bool
 
 
 class Leaving:
@@ -85,6 +74,9 @@ class Leaving:
         holders = holders_of(head, members)
         return bool(holders) and not any(map(members.stays, holders))
 
+    def saves_alone(self, session: Session) -> bool:
+        return self.must_end and (self.is_alone or session.phase is Phase.HEADLESS)
+
     def exit_if_spare(
         self, head: Head, me: MemberId, held: Held, is_running: bool, out: list[Effect]
     ) -> None:
@@ -110,25 +102,25 @@ class Leaving:
         if head is None or session.phase in (Phase.REGISTERING, Phase.GONE):
             return self._dismiss() if is_stopped else Then.NOTHING
         is_stored = bool(head.stored(head.end.lineage))
-        is_idle = not ranks.is_committing and (is_stored or not saving.is_busy())
-        if is_idle and self.nobody_stays(head, session) and saving.last_writer(head, session, True) is None:
+        if self.nobody_stays(head, session) and not (ranks.is_committing or saving.is_pending(head, session)):
             return self._depart_as_last(describe_saved(head), ranks.round, out)
         if is_stopped and (is_stored or others_hold_state(head, session.client.members, session.me)):
             return self._dismiss()
-        if (self.is_alone or session.phase is Phase.HEADLESS) and not ranks.is_changing:
+        if self.saves_alone(session) and not ranks.is_changing:
             return self._save_alone(head, saving, ranks, out)
         return Then.NOTHING
 
     def _save_alone(self, head: Head, saving: Saving, ranks: Standing, out: list[Effect]) -> Then:
-        """Make one attempt to save the state that the ranks hold, without the store, and then depart."""
+        """Save the state that the ranks hold, without the store, and then depart."""
         held = ranks.held
         is_needed = head.on_chain(held.lineage) and held.step > saved_step(head)
-        if not is_needed or saving.last.failures_at(held.lineage):
+        if not is_needed or saving.turns.has_given_up:
             return self._depart_as_last(describe_saved(head), ranks.round, out)
-        if saving.written is not None and saving.written.lineage == held.lineage:
-            saved = f"step {held.step} is saved for the next start ({saving.written.name})"
-            return self._depart_as_last(saved, ranks.round, out)
-        return Then.SAVE
+        for checkpoint in (one.checkpoint for one in saving.unlisted):
+            if checkpoint.lineage == held.lineage:
+                saved = f"step {held.step} is saved for the next start ({checkpoint.name})"
+                return self._depart_as_last(saved, ranks.round, out)
+        return Then.SAVE if saving.turns.may_try and saving.writing is None else Then.NOTHING
 
     def _depart_as_last(self, saved: str, round: Round, out: list[Effect]) -> Then:
         if self.departure is Departure.STOPPED:

@@ -20,7 +20,7 @@ from .errors import ErrorClass, ErrorReport
 from .external_sum import ExternalSum
 from .geometry import Geometry
 from .ids import Address, Lineage, MemberId, Position, Replica, Round
-from .last_save import DISMISSED
+from .leaving import DISMISSED
 from .ledger import SampleRange
 from .ring import Ring
 from .ring_lag import RingLag

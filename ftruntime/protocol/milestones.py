@@ -6,7 +6,8 @@ remain in the storage, where a new job can begin with them.
 
 If an update was skipped for non-finite gradients, the weights may be non-finite too. A checkpoint of such a
 state preserves the position in the data, but never causes another to be deleted (!), and is listed only until
-there is a newer one.
+there is a newer one. The same holds for a *candidate*, which was saved after an error that its state may have
+caused.
 """
 
 from __future__ import annotations
@@ -15,22 +16,23 @@ from collections.abc import Iterable
 from typing import Final
 
 from .config import JobConfig
-from .head import MILESTONE, SKIPPING, Checkpoint, Head
+from .head import CANDIDATE, MILESTONE, SKIPPING, Checkpoint, Head
 from .record import Held
 
 MILESTONES_LISTED: Final = 16
 
 
-def checkpoint_of(config: JobConfig, head: Head | None, held: Held) -> Checkpoint:
+def checkpoint_of(config: JobConfig, head: Head, held: Held, is_candidate: bool = False) -> Checkpoint:
     """Return the head's entry for a new checkpoint of the state ``held``. A suffix in its name marks a
-    permanent checkpoint, or one made while updates were being skipped."""
+    candidate, a permanent checkpoint, or one made while updates were being skipped."""
+    is_skipping = head.skipped > head.end.step - held.step >= 0 and config.revision > 1
     suffix = ""
-    if head is not None:
-        is_skipping = head.skipped > head.end.step - held.step >= 0 and config.revision > 1
-        if _milestone_is_due(config, head, held, is_skipping):
-            suffix = MILESTONE
-        elif is_skipping:
-            suffix = SKIPPING
+    if is_candidate:
+        suffix = CANDIDATE
+    elif _milestone_is_due(config, head, held, is_skipping):
+        suffix = MILESTONE
+    elif is_skipping:
+        suffix = SKIPPING
     return Checkpoint(f"step-{held.step}-{held.lineage[:8]}{suffix}", held.step, held.lineage, held.ledger)
 
 

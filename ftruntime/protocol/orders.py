@@ -27,7 +27,6 @@ from .ledger import SampleRange
 from .plan import Base, Catcher, Plan, Target, beginning
 from .record import Held, held_at
 from .run import WHOLE, Run, RunState
-from .saving import Saving
 from .session import Session
 from .stragglers import Stragglers
 from .tap_lag import Lag, TapLag
@@ -80,7 +79,6 @@ class Orders:
         "down",
         "held",
         "run",
-        "saving",
         "session",
         "updates",
         "tap_lag",
@@ -93,7 +91,6 @@ class Orders:
         self.held = held_at(beginning(config))
         self.run: Run | None = None
         self.way = CatchUpPath()
-        self.saving = Saving(config)
         self.updates = UpdateCheck()
         self.admission = Admission(config)
         self.tap_lag = TapLag()
@@ -121,7 +118,6 @@ class Orders:
         other.session = self.session.clone()
         other.run = copy.copy(self.run)
         other.way = self.way.clone()
-        other.saving = self.saving.clone()
         other.admission = self.admission.clone()
         other.updates = self.updates.clone()
         other.down = list(self.down)
@@ -422,15 +418,6 @@ class Orders:
             self.way.done(order.round)
         elif run is not None and run.round == order.round and run.state is not RunState.DROPPED:
             self.run = None
-            if run.state is RunState.APPLYING and self.saving.takes_turn(
-                run.plan, self.held.step, self.session
-            ):
-                self._save()
-
-    def _save(self) -> None:
-        """Tell the ranks to write a checkpoint of their current state."""
-        self._next_order += 1
-        self.down.append(self.saving.begin(self._next_order, self.session.client.head, self.held))
 
     # -- begin -------------------------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ Any leader may run it, and equal inputs give equal plans; the compare-and-set de
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from functools import cached_property
 
 import msgspec
@@ -84,11 +84,6 @@ class Members(msgspec.Struct, frozen=True, dict=True):
         """Whether ``member`` has neither asked to leave nor left its training loop."""
         record = self.record(member)
         return record is None or not (record.leaving or record.done)
-
-    def next_writer(self, turns: Sequence[MemberId]) -> MemberId | None:
-        """Return the first of ``turns`` whose saves do not hang, or the very first if all do."""
-        able = (one for one in turns if (record := self.record(one)) is None or not record.unsaved)
-        return next(able, next(iter(turns), None))
 
     def paused(self, member: MemberId) -> bool:
         record = self.record(member)

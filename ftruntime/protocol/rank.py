@@ -20,6 +20,7 @@ from .member import HEARD, Member
 from .plan import NO_STATE
 from .proximity import Place
 from .record import Held
+from .save_turns import SaveLimits
 from .shrink import ShrunkLayout
 
 LEADER_TIMERS = frozenset(
@@ -52,6 +53,7 @@ class Rank:
     description:     the process's settings, which the leader puts into its records (``description.py``)
     stateless:       the replica does not hold the job's initial state, and must fetch or restore even that
     place:           where the replica lies in the network (``proximity.py``)
+    limits:          what the driver knows about its storage
     """
 
     __slots__ = ("leader", "member")
@@ -67,9 +69,10 @@ class Rank:
         description: bytes = b"",
         stateless: bool = False,
         place: Place = (),
+        limits: SaveLimits | None = None,
     ) -> None:
         self.member = Member(config, replica, position)
-        self.leader = Leader(config, replica, nonce, attempt, layout) if position == 0 else None
+        self.leader = Leader(config, replica, nonce, attempt, layout, limits) if position == 0 else None
         if stateless:
             self.member.lineage = NO_STATE
         if self.leader is not None:
@@ -198,6 +201,8 @@ class Rank:
         self.member.warm(out)
 
     def _saved(self, event: e.Saved, now: float, out: list[Effect]) -> None:
+        if self.leader is not None and event.ok:
+            self.leader.saving.seconds = event.seconds
         self.member.saved(event.name, event.ok, event.reason, out)
 
     def _store_answer(self, event: e.StoreAnswer, now: float, out: list[Effect]) -> None:
@@ -233,9 +238,9 @@ class Rank:
     def _stopped(self, event: e.TrainingStopped, now: float, out: list[Effect]) -> None:
         self.member.stopped(out)
 
-    def _save_is_slow(self, event: e.SaveIsSlow, now: float, out: list[Effect]) -> None:
-        if self.leader is not None:  # a save is collective, so the leader's is slow if any is
-            self.leader.save_is_slow(event.is_slow, out)
+    def _checkpoints_found(self, event: e.CheckpointsFound, now: float, out: list[Effect]) -> None:
+        assert self.leader is not None, "only leaders look for checkpoints"
+        self.leader.checkpoints_found(event.checkpoints, out)
 
     def _confirmed(self, event: e.Confirmed, now: float, out: list[Effect]) -> None:
         assert self.leader is not None, "the operator speaks to leaders"
@@ -271,7 +276,7 @@ _EVENTS: Final[dict[type[e.Event], Callable[..., None]]] = {
     e.Reading: Rank._reading,
     e.Notice: Rank._noticed,
     e.TrainingStopped: Rank._stopped,
-    e.SaveIsSlow: Rank._save_is_slow,
+    e.CheckpointsFound: Rank._checkpoints_found,
     e.Confirmed: Rank._confirmed,
 }
 _UP: Final[dict[type[m.Message], Callable[..., None]]] = {

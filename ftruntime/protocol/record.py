@@ -38,6 +38,38 @@ def held_at(state: Base) -> Held:
     return Held(state.step, state.lineage, state.ledger)
 
 
+class Reason(enum.IntEnum):
+    """Why the job needs a checkpoint (``saving.py``)."""
+
+    ROUTINE = 1
+    EXIT = 2
+    END = 3
+
+
+class Need(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One occasion to save. ``number`` tells occasions apart, and ``turn`` picks the first writer."""
+
+    reason: Reason
+    number: int = 0
+    turn: int = 0
+
+
+class SaveStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a member says about its saves (``save_turns.py``).
+
+    writing:  the step that it is saving, until the head lists that. Once ``is_whole``, its ranks are free
+    need:     the occasion for which it is ready, or at which it has had ``failures``
+    seconds:  how long its last successful save took
+    """
+
+    writing: Step | None = None
+    need: Need | None = None
+    failures: int = 0
+    has_given_up: bool = False
+    seconds: float = 0.0
+    is_whole: bool = False
+
+
 class Record(msgspec.Struct, frozen=True, array_like=True):
     """One member's published status, keyed by (replica, incarnation) and overwritten in place.
 
@@ -57,8 +89,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     paused:    its script does other work: it neither trains nor catches up, but still serves its state
     layout:    which GPUs its replica lacks; None if it has all
     growing:   it restarts with more GPUs as soon as a round is planned without it
-    unsaved:   how often it has failed to save ``held`` before it exits, plus 1 while it cannot save
-               (``last_save.py``)
+    unsaved:   not 0 if it can save no more, because a rank may have exited
     stalled:   a dropped round whose gradients one of its ranks is still computing; 0 if there is none
     description: the settings of its process (``description.py``); empty in an emulation
     lagging:   its tap is slower than the steps, so commits wait until its ``stance`` is yes (``tap_lag.py``)
@@ -68,6 +99,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     awaited:   the job should not train without it: it is ``paused`` for a seek in its data, or it is fetching
                the state and has no room for more sums
     place:     where its replica lies in the network (``proximity.py``); empty if that is unknown
+    saving:    its part in the job's saves
     """
 
     member: MemberId
@@ -95,6 +127,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     readers: tuple[int, ...] | None = None
     awaited: bool = False
     place: Place = ()
+    saving: SaveStatus = SaveStatus()
 
     def holds(self, lineage: Lineage) -> bool:
         return self.held.lineage == lineage

@@ -15,13 +15,13 @@ import msgspec
 from .advance import Advance, Next, NotYet, Settled, unreachable_holders
 from .config import JobConfig
 from .ending import is_final, readable
-from .head import Checkpoint, Fate, Head, Rollback, Status, successor
+from .head import Fate, Head, Rollback, Status, Written, successor
 from .ids import MemberId, Round, Step
 from .ledger import exhausted
-from .milestones import listed
 from .plan import Base, beginning
 from .planner import Members, make_plan
 from .record import Record
+from .timeline import forked, with_listed
 
 
 def recover(
@@ -44,7 +44,7 @@ def recover(
         return Settled(head.fate(round) if round < head.round else Fate.OPEN)
     if not head.current(by):
         return NotYet(f"{by} was succeeded by a later life")
-    waiting = _waiting_for(config, head, members, grace_over or head.sent_back)
+    waiting = waiting_for(config, head, members, grace_over or head.sent_back)
     if waiting:
         return NotYet(waiting)
     promises = [r for r in members.live_records(head) if r.as_of >= head.round]
@@ -64,7 +64,7 @@ def recover(
     return Next(msgspec.structs.replace(opened, plan=plan))
 
 
-def _waiting_for(config: JobConfig, head: Head, members: Members, grace_over: bool) -> str:
+def waiting_for(config: JobConfig, head: Head, members: Members, grace_over: bool) -> str:
     """Return why a rollback must still wait for members to report their states, or "" if it need not."""
     leased = sorted(m for m in members.leased if head.current(m))
     for member in leased:
@@ -125,9 +125,10 @@ def _cut(head: Head, base: Base, source: str, by: MemberId) -> Head:
     """Return the next round's head, rolled back to the state ``base``. The caller must replace its plan."""
     chain = tuple(c for c in head.chain if c.step <= base.step)
     assert chain[-1].lineage == base.lineage, "a rollback target must be on the chain"
-    rollback = head.rollback
+    rollback, forks = head.rollback, head.forks
     if len(chain) < len(head.chain):
         rollback = Rollback(head.round + 1, head.end.step, base.step, base.lineage, source)
+        forks = forked(head, head.round + 1, base.step)
     return successor(
         head,
         round=head.round + 1,
@@ -138,17 +139,19 @@ def _cut(head: Head, base: Base, source: str, by: MemberId) -> Head:
         fruitless=0,
         skipped=max(0, head.skipped - (head.end.step - base.step)),
         rollback=rollback,
+        forks=forks,
         by=by,
     )
 
 
-def record_checkpoint(config: JobConfig, head: Head, checkpoint: Checkpoint, by: MemberId) -> Advance:
-    """List a checkpoint in the head if its state is still on the chain, and drop the oldest ones."""
-    if any(c.name == checkpoint.name for c in head.checkpoints):
+def record_checkpoint(config: JobConfig, head: Head, written: Written, by: MemberId) -> Advance:
+    """List a checkpoint in the head unless a rollback has cut it off, and drop the oldest ones."""
+    if any(c.name == written.checkpoint.name for c in head.checkpoints):
         return Settled(Fate.COMMITTED)
-    if not head.on_chain(checkpoint.lineage) or not head.current(by):
+    listing = with_listed(config, head, written)
+    if listing is None or not head.current(by):
         return Settled(Fate.CLOSED)
-    return Next(successor(head, checkpoints=listed(config, (*head.checkpoints, checkpoint)), by=by))
+    return Next(successor(head, chain=listing.chain, checkpoints=listing.checkpoints, by=by))
 
 
 def suspend(stands: Head) -> Head:
@@ -195,6 +198,7 @@ def rebuild(config: JobConfig, records: Sequence[Record], stands: Head | None, c
             epoch=max(h.epoch for h in seen) + 1,
             round=max(h.round for h in seen) + 1,
             status=Status.RECOVERING,
+            forks=forked(newest, max(h.round for h in seen) + 1, newest.end.step),
             by=None,
         )
     )

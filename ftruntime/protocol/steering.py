@@ -23,16 +23,13 @@ from typing import Final
 
 import msgspec
 
-from .config import JobConfig
 from .errors import ConfigError
-from .going_back import saved_step
 from .head import Checkpoint, Head, Rollback, SaveRequest, Status, successor
-from .ids import MemberId, Replica, Step
+from .ids import Replica, Step
 from .ledger import SampleRange
-from .milestones import listed
 from .plan import Kind
-from .planner import Members
 from .skips import ahead, merged
+from .timeline import forked
 
 SKIPS_PER_STREAM: Final = 32  # on average; bounds the size of the head, which every commit rewrites
 
@@ -42,22 +39,6 @@ def save(head: Head, keep: bool = False) -> Head:
     if head.finished:
         raise ConfigError(f"the job has ended at step {head.end.step}: it writes no further checkpoint")
     return _steered(head, save=SaveRequest(head.version, head.end.step, keep))
-
-
-def save_asked_of(config: JobConfig, head: Head, me: MemberId, members: Members) -> SaveRequest | None:
-    """Return the operator's pending request for a checkpoint if ``me`` must write it, or else None.
-
-    The writer is the first contributor or, while nobody trains, the first holder of the newest state. The
-    result is also None if a periodic checkpoint is due, or if the job has finished.
-    """
-    request = head.steering.save
-    if request is None or any(map(request.met_by, head.checkpoints)):
-        return None
-    every = config.checkpoint_every
-    if head.finished or (head.plan.contributors and every and head.end.step % every == 0):
-        return None
-    holders = (r.member for r in members.live_records(head) if r.holds(head.end.lineage))
-    return request if me == members.next_writer(head.plan.contributors or list(holders)) else None
 
 
 def stop(head: Head, step: Step | None = None) -> Head:
@@ -108,6 +89,7 @@ def go_back(head: Head, step: Step) -> Head:
         checkpoints=tuple(c for c in head.checkpoints if c.step <= step),
         skipped=max(0, head.skipped - (head.end.step - step)),
         rollback=Rollback(head.round + 1, head.end.step, step, lineage, source),
+        forks=forked(head, head.round + 1, step),
         until=head.goal if was_stopped else head.until,
     )
 
@@ -118,16 +100,6 @@ def forget(head: Head, step: Step) -> Head:
     if kept == head.checkpoints:
         raise ConfigError(f"the job lists no checkpoint of step {step}; it lists {_steps(kept) or 'none'}")
     return msgspec.structs.replace(_steered(head, save=None), checkpoints=kept)
-
-
-def adopt(config: JobConfig, head: Head, checkpoint: Checkpoint) -> Head:
-    """List a ``checkpoint`` that a replica saved without the store. The job may have rolled back without that
-    replica's knowledge, so the state must still be on the chain (!)."""
-    if not head.on_chain(checkpoint.lineage) or checkpoint.step <= saved_step(head):
-        raise ConfigError(f"the job has rolled back from {checkpoint.name}, or has saved since")
-    return msgspec.structs.replace(
-        _steered(head), checkpoints=listed(config, (*head.checkpoints, checkpoint))
-    )
 
 
 def skip(head: Head, samples: Iterable[SampleRange]) -> Head:

@@ -56,7 +56,7 @@ from .membership.environment import Environment, under_torchrun
 from .membership.failure_report import MisfitError, final_refusals
 from .membership.main_rank import is_last_to_leave, trained_last
 from .membership.restarts import Request
-from .membership.save_clock import DEFAULT_MINUTES, SaveClock
+from .membership.save_clock import SaveClock
 from .membership.script_inputs import ScriptInputs
 from .membership.standalone import Standalone
 from .model.accelerator import room_for_sums
@@ -381,9 +381,7 @@ class RankProcess:
         yield from self._warming_up(until)
         for driver in self.drivers:  # the first one gets SIGTERM, which only a leader acts on
             driver.start(until)
-        minutes = self.config.save_minutes
-        if minutes is None and self.config.save_last and not self.config.checkpoint_every:
-            minutes = DEFAULT_MINUTES
+        minutes = self.config.minutes_between_saves
         if minutes and self.drivers[0].rank.leader is not None and self.drivers[0].checkpoint_writer.keeps:
             SaveClock(self.drivers[0], minutes)
         works = self._ordered()

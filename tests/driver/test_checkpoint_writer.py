@@ -11,6 +11,8 @@ import numpy as np
 from ftruntime.checkpoints import PlainShelf, rotation
 from ftruntime.driver.handlers.checkpoint_writer import CheckpointWriter
 from ftruntime.protocol.head import Checkpoint
+from tests.protocol.builders import after
+from tests.protocol.chair import HEAD
 
 
 def test_a_replica_marks_another_writers_recorded_checkpoint_before_it_exits(tmp_path):
@@ -20,13 +22,13 @@ def test_a_replica_marks_another_writers_recorded_checkpoint_before_it_exits(tmp
     )
     for count, checkpoint in enumerate(recorded, start=1):
         (tmp_path / checkpoint.name).mkdir()
-        keeper.seen(SimpleNamespace(checkpoints=tuple(recorded[:count])))
+        keeper.seen(after(HEAD, checkpoints=tuple(recorded[:count])))
     keeper.close()
     keeper._disk.join()  # as the end of a process does
     assert all((tmp_path / checkpoint.name / "recorded.json").exists() for checkpoint in recorded)
 
 
-def test_a_save_that_hangs_is_an_alert_and_then_a_failure():
+def test_a_save_that_hangs_is_an_alert_and_counts_when_it_ends():
     timers, alerts, results = [], [], []
     is_back = threading.Event()
     loop = SimpleNamespace(after=lambda seconds, act: timers.append((seconds, act)), call=lambda act: act())
@@ -34,13 +36,12 @@ def test_a_save_that_hangs_is_an_alert_and_then_a_failure():
     shelf = SimpleNamespace(write=lambda name, state, why: is_back.wait())
     keeper = CheckpointWriter(loop, snapshots, shelf, 3, alerts.append)
     keeper.save("step-4-ab", results.append)
-    (_, overdue), (_, give_up) = sorted(timers)
+    ((_, overdue),) = timers
     overdue()
     assert alerts == ["checkpoint step-4-ab is overdue: it is not written after 60 s"] and not results
-    give_up()
     is_back.set()
     keeper.flush(60)
-    assert results == ["the storage has not answered within 300 s"]
+    assert results == [""]
 
 
 def leader(shelf):
@@ -56,7 +57,7 @@ def save_and_list(writer, step, *others):
     writer.save(f"step-{step}-0123abcd", results.put)
     assert results.get(timeout=60) == ""
     for one in (writer, *others):
-        one.seen(SimpleNamespace(checkpoints=(Checkpoint(f"step-{step}-0123abcd", step, "ab", (step,)),)))
+        one.seen(after(HEAD, checkpoints=(Checkpoint(f"step-{step}-0123abcd", step, "ab", (step,)),)))
 
 
 def steps_in(folder):
@@ -69,7 +70,7 @@ def test_only_the_leader_that_has_saved_deletes_and_the_next_one_finishes_its_wo
     first.flush(60)
     first.save("step-2-0123abcd", print)  # and dies before the head lists it
     first.flush(60)
-    second.seen(SimpleNamespace(checkpoints=(Checkpoint("step-2-0123abcd", 2, "ab", (2,)),)))
+    second.seen(after(HEAD, checkpoints=(Checkpoint("step-2-0123abcd", 2, "ab", (2,)),)))
     second.flush(60)
     assert steps_in(tmp_path) == [1, 2] and (tmp_path / "step-2-0123abcd/recorded.json").exists()
     (tmp_path / "step-1-0123abcd/recorded.json").unlink()  # where a deletion begins
@@ -100,7 +101,7 @@ def test_a_failed_save_deletes_what_a_dead_leader_has_left_on_the_disk(tmp_path)
         shelf.write(f"step-{step}-0123abcd", np.zeros(8, np.uint8))
     (tmp_path / "step-3-0123abcd").touch()  # so that the folder cannot be made
     writer, results = leader(shelf), queue.SimpleQueue()
-    writer.seen(SimpleNamespace(checkpoints=(Checkpoint("step-2-0123abcd", 2, "ab", (2,)),)))
+    writer.seen(after(HEAD, checkpoints=(Checkpoint("step-2-0123abcd", 2, "ab", (2,)),)))
     writer.save("step-3-0123abcd", results.put)
     assert results.get(timeout=60)
     writer.flush(60)

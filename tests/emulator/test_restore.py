@@ -5,7 +5,7 @@ import json
 import pytest
 
 from emulator.config.settings_file import make_settings
-from faultinject.vocabulary import CheckpointDamaged, Crash, Partition, Pause
+from faultinject.vocabulary import CheckpointDamaged, Crash, Partition, Pause, StoreAway
 
 from .whole_job import run
 
@@ -80,3 +80,20 @@ def test_every_replica_reads_in_a_run_that_an_earlier_release_stored(tmp_path):
     (tmp_path / "settings.json").write_text(json.dumps({"run_schema": 2}))
     revision = make_settings({}, tmp_path / "settings.json").revision
     assert set(readers(rolled_back(revision=revision))) == set(range(REPLICAS))
+
+
+@pytest.mark.parametrize("searches", [True, False])
+def test_a_checkpoint_counts_if_its_writer_dies_before_it_lists_it(monkeypatch, searches):
+    if not searches:
+        monkeypatch.setattr("ftruntime.protocol.saving.Saving.search", lambda *unused: False)
+    faults = [StoreAway(step=3, phase="backward", duration=150.0), Crash(replica=0, point="timer.close")]
+    ran = run(faults, replicas=1, **JOB)
+    assert first_after_rollback(ran)[0] == 3 * searches
+    assert ran.result.invariants["whole_checkpoints"].violated == (not searches)
+
+
+def test_a_save_counts_that_outlasts_the_chain_and_many_intervals():
+    short = {"chain_limit": 8, "catch_up": {"window": 4}}
+    faults = [Crash(replica=0, step=50, phase="backward")]
+    ran = run(faults, replicas=1, **JOB | {"steps": 52}, step_seconds=0.5, overrides=short)
+    assert ran.result.ok and first_after_rollback(ran)[0] == 3

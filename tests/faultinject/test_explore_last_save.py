@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from fthsdp.selftest.explore import Bounds, explore
-from ftruntime.protocol import leaving, steering
+from ftruntime.protocol import leaving, timeline
 from ftruntime.protocol.head import successor
 
 pytestmark = pytest.mark.slow
@@ -16,7 +16,7 @@ TOGETHER = replace(CALM, stops=2, rounds=2, pace="quickest-first")
 def test_a_save_without_the_store_never_revives_a_state_that_was_rolled_back(monkeypatch):
     assert not explore(CUT_OFF).violation
     monkeypatch.setattr(
-        steering, "adopt", lambda _, head, checkpoint: successor(head, checkpoints=(checkpoint,))
+        timeline, "with_listed", lambda _, head, written: successor(head, checkpoints=(written.checkpoint,))
     )
     assert "was rolled back" in str(explore(CUT_OFF).violation)
 

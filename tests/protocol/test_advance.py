@@ -491,11 +491,11 @@ def test_a_recorded_checkpoint_keeps_its_own_commit_in_the_chain(revision, kept)
     assert steps(ended(head, COMMIT, QUIET, config=job(revision=revision))) == [0, *kept]
 
 
-def test_the_commit_of_a_slow_checkpoint_stays_until_it_can_be_listed():
-    new = ended(long_head(CONFIG, 20), COMMIT, QUIET, config=job(checkpoint_every=7))
+def test_revision_3_keeps_the_commit_of_a_slow_checkpoint():
+    new = ended(long_head(CONFIG, 20), COMMIT, QUIET, config=job(checkpoint_every=7, revision=3))
     assert steps(new) == [0, 7, *range(13, 22)]
     asked = long_head(CONFIG, 20, steering=Steering(save=SaveRequest(1, 8, False)))
-    assert steps(ended(asked, COMMIT, QUIET)) == [0, *range(8, 22)]
+    assert steps(ended(asked, COMMIT, QUIET, config=job(revision=3))) == [0, *range(8, 22)]
 
 
 def test_an_old_checkpoint_stays_a_rollback_target_however_long_the_chain_grows():

@@ -224,7 +224,7 @@ def test_a_leader_does_not_exit_while_its_ranks_apply_the_last_update():
     assert over(c)
 
 
-def test_the_writer_of_the_last_checkpoint_stays_until_it_is_recorded():
+def test_with_periodic_checkpoints_one_replica_saves_the_last_step_and_all_wait_for_it():
     config = job(checkpoint_every=50)
     head = head_at(config, LAST - 1, until=LAST)
     have = tuple(word(config, who, LAST, ROUND) for who in ALL)
@@ -238,7 +238,7 @@ def test_the_writer_of_the_last_checkpoint_stays_until_it_is_recorded():
         c.done()
         writes = c.asked(m.WriteCheckpoint)
         c.hear(word(config, c.me, LAST, ROUND))
-        assert bool(c.asked(m.Finish)) is not bool(writes)
+        assert not c.asked(m.Finish)
         writers += len(writes)
     assert writers == 1
 

@@ -9,7 +9,7 @@ from ftruntime.protocol import store
 from ftruntime.protocol.advance import Next, NotYet, Settled
 from ftruntime.protocol.advice import should_close
 from ftruntime.protocol.client import StoreClient
-from ftruntime.protocol.head import Fate, Status
+from ftruntime.protocol.head import Fate, Status, Written
 from ftruntime.protocol.intent import Intent, Want, evaluate
 
 from .builders import committed, everyone, head_at, job, life, recovering, stored, word
@@ -31,7 +31,7 @@ def seen(*heads):
 
 @pytest.mark.parametrize("want", list(Want))
 def test_an_intent_waits_until_a_head_has_been_seen(want):
-    intent = Intent(want, 4, checkpoint=stored(CONFIG, 2))
+    intent = Intent(want, 4, checkpoint=Written(stored(CONFIG, 2)))
     assert evaluate(CONFIG, seen(), intent, life(1)) == NotYet("no head has been seen")
 
 
@@ -41,7 +41,13 @@ def test_an_intent_waits_until_a_head_has_been_seen(want):
         (HEAD, Intent(Want.COMMIT, 4), 5, Status.RUNNING, Fate.COMMITTED),
         (HEAD, Intent(Want.CLOSE, 4), 5, Status.RUNNING, Fate.CLOSED),
         (ASKS, Intent(Want.RECOVER, 5), 6, Status.RUNNING, Fate.CLOSED),
-        (HEAD, Intent(Want.CHECKPOINT, 4, checkpoint=stored(CONFIG, 2)), 4, Status.RUNNING, Fate.OPEN),
+        (
+            HEAD,
+            Intent(Want.CHECKPOINT, 4, checkpoint=Written(stored(CONFIG, 2))),
+            4,
+            Status.RUNNING,
+            Fate.OPEN,
+        ),
     ],
 )
 def test_each_kind_of_intent_produces_the_expected_next_head(head, intent, round, status, fate):

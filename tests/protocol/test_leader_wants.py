@@ -194,7 +194,7 @@ def test_a_checkpoint_is_recorded_when_all_ranks_have_written_it():
     assert checkpoint.ledger == stored(KEEPING, 3).ledger
     known = after(committed(KEEPING, head_at(KEEPING, 2)), checkpoints=(checkpoint,))
     c.answer(store.Cas, store.CasDone(True, known))
-    assert c.requests() == []
+    assert c.requests(store.Cas) == []
 
 
 def test_a_failed_checkpoint_is_reported_and_no_longer_awaited():
@@ -223,7 +223,7 @@ def test_a_checkpoint_of_a_rolled_back_state_is_not_recorded():
     c.see(
         after(cut, round=cut.round + 1, status=HEAD.status, plan=train_plan(KEEPING, 2, round=cut.round + 1))
     )
-    assert c.leader.saving.written is None and recorded(c) == []
+    assert not c.leader.saving.unlisted and recorded(c) == []
 
 
 # -- timers that still mean something ----------------------------------------------------------

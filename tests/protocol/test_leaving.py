@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import pytest
-
 from ftruntime.protocol import messages as m
 from ftruntime.protocol import store
-from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.leader import Leader
 from ftruntime.protocol.leaving import ENDED, TAKEN_OUT
 from ftruntime.protocol.plan import Catcher, Kind
 from ftruntime.protocol.planner import make_plan
-from ftruntime.protocol.steering import adopt, go_back
+from ftruntime.protocol.record import Need, Reason, SaveStatus
+from ftruntime.protocol.steering import go_back
+from ftruntime.protocol.timeline import with_listed
 
 from .builders import (
     base,
@@ -32,6 +31,7 @@ from .chair import APPLY, CONFIG, HEAD, ROUND, Chair, chair
 
 FIVE = job(replicas=5, min_replicas=3)
 STEP = 6
+READY = SaveStatus(need=Need(Reason.EXIT))
 
 
 def planned(leaving, holders=(0, 1, 2, 3, 4)):
@@ -108,7 +108,7 @@ def notice(c):
 def leaving(c, *replicas):
     """The watch shows that these say so."""
     for replica in replicas:
-        c.hear(word(CONFIG, life(replica), HEAD.plan.base.step, ROUND, leaving=True))
+        c.hear(word(CONFIG, life(replica), HEAD.plan.base.step, ROUND, leaving=True, saving=READY))
 
 
 def test_notice_to_some_replicas_makes_them_leave_without_a_checkpoint():
@@ -140,39 +140,20 @@ def test_a_step_committed_after_the_notice_is_saved_and_no_new_step_begins():
     c = chair("COMPLETE")
     notice(c)
     leaving(c, 0, 1, 2)
-    (early,) = c.asked(m.WriteCheckpoint)
+    assert not c.asked(m.WriteCheckpoint), "its commit is on the way"
     c.see(committed(CONFIG, HEAD))
     c.done()  # it applies
     (late,) = c.asked(m.WriteCheckpoint)
-    assert late.name != early.name and not c.asked(m.Begin)
+    assert late.name.startswith("step-3-") and not c.asked(m.Begin)
 
 
-def test_a_replica_does_not_exit_with_a_saved_step_while_it_commits_the_next():
+def test_no_step_is_committed_while_the_last_save_runs():
     c = chair()
     notice(c)
     leaving(c, 0, 1, 2)
-    c.done(c.asked(m.WriteCheckpoint)[0].order)
-    (listing,) = c.requests(store.Cas)
+    assert c.asked(m.WriteCheckpoint)
     c.yes(ROUND)
-    c.see(listing.head)
-    assert not c.exits()
-    c.see(committed(CONFIG, listing.head))
-    c.done()
-    assert c.asked(m.WriteCheckpoint)[0].name.startswith("step-3-")
-
-
-def test_on_notice_each_holder_tries_once_and_then_all_say_what_is_lost():
-    first, second = chair(), Chair(CONFIG, HEAD, replica=1)
-    for c in (first, second):
-        notice(c)
-        leaving(c, 0, 1, 2)
-    first.done(failure="the disk is full")
-    second.hear(first.puts()[-1])
-    assert second.asked(m.WriteCheckpoint) and not first.exits()
-    for replica in (1, 2):
-        first.hear(word(CONFIG, life(replica), 2, ROUND, leaving=True, unsaved=1))
-    (end,) = first.exits()
-    assert "steps 1 to 2 are not saved: the newest saved state is step 0" in end.reason
+    assert not c.requests(store.Cas)
 
 
 def test_replicas_stay_if_an_operator_asks_all_of_them_to_leave():
@@ -213,7 +194,7 @@ def test_replicas_that_stop_together_save_before_they_are_dismissed():
     c = chair()
     stop(c)
     for replica in (1, 2):
-        c.hear(word(CONFIG, life(replica), 2, ROUND, done=True))
+        c.hear(word(CONFIG, life(replica), 2, ROUND, done=True, saving=READY))
     (written,) = c.asked(m.WriteCheckpoint)
     c.done(written.order)
     assert not c.asked(m.Dismiss)
@@ -236,21 +217,6 @@ def test_a_checkpoint_saved_without_the_store_is_adopted_unless_the_job_has_roll
     notice(c)
     c._happens(lambda out: c.leader.timer("store", max(c.leader.session.client._calls), out))
     c.done(c.asked(m.WriteCheckpoint)[0].order)
-    saved = c.leader.unlisted
-    assert c.exits() and adopt(CONFIG, HEAD, saved).stored(HEAD.end.lineage) == saved.name
-    with pytest.raises(ConfigError):
-        adopt(CONFIG, go_back(HEAD, 0), saved)
-
-
-def test_a_replica_whose_save_hangs_gives_up_its_turns():
-    first, second = chair(), Chair(CONFIG, HEAD, replica=1)
-    for c in (first, second):
-        notice(c)
-        leaving(c, 0, 1, 2)
-    first._happens(lambda out: first.leader.save_is_slow(True, out))
-    second.hear(first.puts()[-1])
-    assert second.asked(m.WriteCheckpoint) and not first.exits()
-    assert second.leader.session.client.members.next_writer(lives(0, 1, 2)) == life(1)
-    first._happens(lambda out: first.leader.save_is_slow(False, out))
-    second.hear(first.puts()[-1])
-    assert second.leader.session.client.members.next_writer(lives(0, 1, 2)) == life(0)
+    (saved,) = c.leader.saving.unlisted
+    assert c.exits() and with_listed(CONFIG, HEAD, saved).stored(HEAD.end.lineage) == saved.checkpoint.name
+    assert with_listed(CONFIG, go_back(HEAD, 0), saved) is None

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ftruntime.protocol.advance import Next, NotYet, Settled, advance
-from ftruntime.protocol.head import Fate, Rollback, Status
+from ftruntime.protocol.head import Fate, Fork, Rollback, Status, Written
 from ftruntime.protocol.plan import Base, Kind
 from ftruntime.protocol.record import Held, Stance
 from ftruntime.protocol.recovery import rebuild, record_checkpoint, recover, suspend
@@ -260,15 +260,15 @@ def test_no_rollback_goes_past_a_state_that_a_live_member_holds(steps, checkpoin
 
 def test_a_checkpoint_is_recorded_if_its_state_is_on_the_chain():
     head = head_at(CONFIG, 4)
-    result = record_checkpoint(CONFIG, head, stored(CONFIG, 3), life(0))
+    result = record_checkpoint(CONFIG, head, Written(stored(CONFIG, 3)), life(0))
     assert result.head == after(head, checkpoints=(stored(CONFIG, 3),), by=life(0))
 
 
 def test_the_oldest_checkpoints_are_dropped_from_the_head():
     head = head_at(CONFIG, 6, checkpoints=tuple(stored(CONFIG, s) for s in (2, 4, 5)))
-    kept = record_checkpoint(CONFIG, head, stored(CONFIG, 6), life(0)).head.checkpoints
+    kept = record_checkpoint(CONFIG, head, Written(stored(CONFIG, 6)), life(0)).head.checkpoints
     assert [c.step for c in kept] == [4, 5, 6]
-    late = record_checkpoint(CONFIG, head, stored(CONFIG, 3), life(0)).head.checkpoints
+    late = record_checkpoint(CONFIG, head, Written(stored(CONFIG, 3)), life(0)).head.checkpoints
     assert [c.step for c in late] == [3, 4, 5]
 
 
@@ -282,7 +282,7 @@ def test_the_oldest_checkpoints_are_dropped_from_the_head():
     ids=["known", "cut off", "succeeded"],
 )
 def test_a_checkpoint_that_cannot_be_recorded_leaves_the_head_unchanged(head, checkpoint, fate):
-    assert record_checkpoint(CONFIG, head, checkpoint, life(0)) == Settled(fate)
+    assert record_checkpoint(CONFIG, head, Written(checkpoint), life(0)) == Settled(fate)
 
 
 # -- the store is lost ---------------------------------------------------------------------------
@@ -315,6 +315,7 @@ def test_the_head_is_rebuilt_from_the_newest_one_that_any_replica_has_seen():
         version=newest.version + 1,
         epoch=2,
         round=newest.round + 1,
+        forks=(Fork(newest.round + 1, 4),),
         status=Status.RECOVERING,
         by=None,
     )

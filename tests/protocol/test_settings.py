@@ -87,12 +87,18 @@ def two_replicas(first, second, later=False):
 def test_two_replicas_that_differ_in_a_setting_train_without_a_stall_or_one_exits_and_names_it(path):
     other = varied(BASE, path)
     for world in (two_replicas(BASE, other), two_replicas(other, BASE, later=True)):
-        if SETTINGS[path].scope is Scope.OWN:
+        if SETTINGS[path].scope is Scope.OWN or getattr(BASE, path, 0) is None:
             assert not world.exits and world.head.end.step == STEPS and len(world.head.end.contributors) == 2
             continue
         ((replica, reason, restart),) = world.exits
         name = "initial parameters" if path == "initial_digest" else SETTINGS[path].argument or path
         assert (replica, restart) == (1, False) and name in reason
+
+
+@pytest.mark.parametrize(("name", "one", "other"), [("save_last", True, False), ("save_minutes", 1.0, 2.0)])
+def test_replicas_that_both_choose_a_setting_for_saves_must_agree(name, one, other):
+    ((_, reason, _),) = two_replicas(replace(BASE, **{name: one}), replace(BASE, **{name: other})).exits
+    assert name in reason
 
 
 def test_a_replica_with_a_lower_number_yields_to_the_one_that_was_there():

@@ -7,7 +7,8 @@ import sys
 import pytest
 
 from ftruntime.checkpoints.catalogue import WITHDRAWN, recorded
-from ftruntime.checkpoints.unlisted import Unlisted, note_rollback, note_unlisted, seal_unlisted
+from ftruntime.checkpoints.notes import write_note
+from ftruntime.checkpoints.unlisted import Unlisted, seal_unlisted
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe import Report, stderr
 from ftruntime.observe.report import HUNG, JOB
@@ -63,12 +64,14 @@ def test_an_event_loop_goes_on_while_nobody_reads_its_messages():
 
 
 @pytest.mark.parametrize("since", ["nothing", "rollback", "withdrawal"])
-def test_without_any_store_an_unlisted_checkpoint_counts_only_if_nothing_has_undone_it(tmp_path, since):
+def test_without_any_store_a_checkpoint_noted_by_0_4_counts_only_if_nothing_has_undone_it(tmp_path, since):
     path = tmp_path / "root/step-9-ab"
     path.mkdir(parents=True)
     known = Rollback(3, 2, 0, "root", "initial")
-    note_unlisted(path.parent, 1, Unlisted(Checkpoint(path.name, 9, "ab", (9,)), known))
-    note_rollback(path.parent, Rollback(20, 9, 0, "root", "initial") if since == "rollback" else known)
+    write_note(path.parent / "unlisted-1.json", Unlisted(Checkpoint(path.name, 9, "ab", (9,)), known))
+    write_note(
+        path.parent / "rollback.json", Rollback(20, 9, 0, "root", "initial") if since == "rollback" else known
+    )
     if since == "withdrawal":
         (path / WITHDRAWN).touch()
     seal_unlisted(tmp_path, ())
@@ -88,8 +91,8 @@ def test_the_status_names_a_crash_loop_a_hung_replica_and_the_goodput():
 
 SCRIPT = """
 import glob, time, torch, fthsdp
-from ftruntime.train import process
-process.DEFAULT_MINUTES = 0.02
+from ftruntime.protocol import config
+config.SAVE_MINUTES = 0.02
 model = torch.nn.Linear(2, 2)
 data = fthsdp.RandomBatches(lambda: torch.ones(1, 2), 1)
 job = fthsdp.Trainer(model, torch.optim.SGD(model.parameters()), data)

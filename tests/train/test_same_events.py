@@ -19,7 +19,6 @@ ONLY_REAL = {
     "Reading": "emulated ranks have no loader that must seek",
     "SelfTested": "emulated ranks have no script; tests/train/test_admission.py has real ones",
     "TrainingStopped": "emulated ranks have no script; the explorer sends it",
-    "SaveIsSlow": "tests/protocol/test_leaving.py sends it",
 }
 SCRIPT = """
 import torch

@@ -14,12 +14,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeAlias
 
-from ftruntime.protocol import steering
 from ftruntime.protocol import store as s
-from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol import timeline
+from ftruntime.protocol.head import Status, successor
 from ftruntime.protocol.ids import Lineage, MemberId, Replica
-from ftruntime.protocol.last_save import DISMISSED
-from ftruntime.protocol.leaving import GROWS
+from ftruntime.protocol.leaving import DISMISSED, GROWS
 
 from .bounds import Bounds
 from .invariants import Invariants
@@ -295,10 +294,10 @@ class Carrier(UnderWay):
     def _adopt(self, row: Row, new: list[int], index: int, free: bool) -> Wrong:
         if (head := self.head(row)) is None:
             return ()
-        try:
-            adopted = steering.adopt(self.config, head, self.queues.items[row[self.unlisted]][index])
-        except ConfigError:
+        listing = timeline.with_listed(self.config, head, self.queues.items[row[self.unlisted]][index])
+        if listing is None or head.status is Status.LOST:
             return ()
+        adopted = successor(head, chain=listing.chain, checkpoints=listing.checkpoints, by=None)
         request = self.nodes.requests.number(s.Cas(*head.order, adopted))
         return self._publish(row, new, self._serve(row, 0, request))
 

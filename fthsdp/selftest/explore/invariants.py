@@ -163,7 +163,7 @@ class Invariants:
             return ()
         lineage = head.end.lineage
         is_saved = head.stored(lineage) or any(
-            c.lineage == lineage for c in job.queues.items[row[job.unlisted]]
+            one.checkpoint.lineage == lineage for one in job.queues.items[row[job.unlisted]]
         )
         others = {job.nodes.table[number].member for number in row[: job.size] if number} - {node.member}
         if is_saved or any(member and self._holds(row, member, lineage) for member in others):

@@ -20,9 +20,9 @@ from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
 from ftruntime.protocol import store as s
 from ftruntime.protocol.config import JobConfig
-from ftruntime.protocol.head import Checkpoint, Status
+from ftruntime.protocol.head import Status, Written
 from ftruntime.protocol.ids import Address, MemberId, Round, Step
-from ftruntime.protocol.last_save import DISMISSED
+from ftruntime.protocol.leaving import DISMISSED
 from ftruntime.protocol.plan import Target
 from ftruntime.protocol.rank import Rank
 from ftruntime.protocol.session import Phase
@@ -89,7 +89,7 @@ class EventOutcome(NamedTuple):
     requests: tuple[tuple[int, int], ...]  # (call, number of the request)
     wrong: tuple[str, ...]
     ending: str = ""
-    unlisted: Checkpoint | None = None
+    unlisted: Written | None = None
 
 
 class Nodes:
@@ -199,7 +199,9 @@ class Nodes:
             return EventOutcome(0, sends, (), (), OVER if world.over else world.exits[-1][1])
         rank, device = world.ranks[at], world.devices[at]
         if rank.leader is not None and any(note.what == DISMISSED for _, note in world.notes):
-            return EventOutcome(0, sends, (), (), DISMISSED, rank.leader.unlisted)
+            return EventOutcome(
+                0, sends, (), (), DISMISSED, next(reversed(rank.leader.saving.unlisted), None)
+            )
         wrong = [f"device {at}: {text}" for text in device.wrong]
         if before is not None:
             wrong += _promise_broken(before, rank, device) + _unannounced(before, rank, world)

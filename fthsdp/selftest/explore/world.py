@@ -347,7 +347,7 @@ class World:
                 self.checkpoints[effect.name] = Target(effect.step, effect.lineage)
                 device.pending += (e.Saved(effect.name, True),)
             case _:
-                assert isinstance(effect, f.Connect), f"no way to carry out {effect}"
+                assert isinstance(effect, f.Connect | f.SealCheckpoint), f"no way to carry out {effect}"
 
     # -- schedules ---------------------------------------------------------------------------------
 

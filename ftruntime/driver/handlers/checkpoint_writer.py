@@ -3,9 +3,10 @@
 A step waits at most for the copying thread, never for the disk, which has its own thread. Results are
 delivered on the control thread.
 
-Every leader marks listed checkpoints as valid, but only the one that has just saved deletes old ones. It does
-so on a further thread, so that no save waits. If it dies, the next leader to save deletes what is left. A
-storage of another package has no ``seal_listed``, and gets all calls on one thread, as its interface says.
+The leader that has saved seals the checkpoint, and deletes old ones once the head lists it. It deletes on a
+further thread, so that no save waits. If it dies, the next leader to save deletes what is left. A storage of
+another package has no ``seal_listed``, and gets all calls on one thread, as its interface says. Only the head
+knows which of its checkpoints are whole.
 """
 
 from __future__ import annotations
@@ -14,14 +15,20 @@ import queue
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint, Shelf
 from ftruntime.checkpoints.deadline import CALL_S, SLOWEST_BPS
+from ftruntime.checkpoints.rotation import clear_forks, note_forks, seal
+from ftruntime.checkpoints.unlisted import written_after
 from ftruntime.driver.device.snapshots import Snapshots
 from ftruntime.memory import Bytes
 from ftruntime.observe import say
-from ftruntime.protocol.head import Checkpoint, Head
+from ftruntime.protocol.head import Checkpoint, Fork, Head, Written
+from ftruntime.protocol.ids import Step
+from ftruntime.protocol.save_turns import RETRY_S
 from ftruntime.threads import RankThread
 from ftruntime.wire import Loop
 
@@ -31,7 +38,7 @@ WAITING: Final = 2  # copies that may wait for the disk; bounds memory use when 
 LATER_S: Final = 10.0  # time for a checkpoint's writer, if alive, to mark it as recorded
 OVERDUE_S: Final = 60.0  # a save that takes longer, plus the time of its bytes at USUAL_BPS, is an alert
 USUAL_BPS: Final = 50e6
-GIVE_UP_S: Final = 300.0  # a save or restore has failed after this, plus the time of its bytes at SLOWEST_BPS
+GIVE_UP_S: Final = 300.0  # a restore has failed after this, plus the time of its bytes at SLOWEST_BPS
 Tasks = queue.SimpleQueue[Callable[[], object] | None]
 
 
@@ -62,6 +69,8 @@ class CheckpointWriter:
         self._disk = RankThread(target=_work, args=(self._tasks,), name="ft-disk", daemon=True)
         self._deleter = RankThread(target=_work, args=(self._deletions,), name="ft-rotate", daemon=True)
         self._seal = None if inline else getattr(shelf, "seal_listed", None)
+        self.folder: Path | None = getattr(shelf, "folder", None) if self._seal else None
+        self._forks: tuple[Fork, ...] | None = None  # until a head is seen
         self._queue: Callable[[Callable[[], object]], None] = loop.soon if inline else self._tasks.put
         if shelf is not None and not inline:
             self._disk.start()
@@ -78,18 +87,18 @@ class CheckpointWriter:
 
     @property
     def is_writing(self) -> bool:
-        """Whether the storage has yet to return from a save, even from one that has timed out."""
+        """Whether the storage has yet to return from a save."""
         return self._waiting > 0
 
-    def save(self, name: str, done: Callable[[str], object]) -> None:
-        """Write the current state as a shard of checkpoint ``name``. ``done`` gets an error text or ""."""
+    def save(self, name: str, done: Callable[[str], object], sealed_as: Written | None = None) -> None:
+        """Write the current state as a shard of checkpoint ``name``. ``done`` gets an error text or "". There
+        is no time limit, because a save counts however late it ends."""
         shelf = self._shelf
         if shelf is None:
             self._loop.soon(lambda: done(NO_FOLDER))
             return
 
         size = self._snapshots.state_bytes
-        end = self._once_in_time(done)
         is_written = False
 
         def written(reason: str) -> None:
@@ -99,9 +108,11 @@ class CheckpointWriter:
             self._last = self._last if reason else name
             if reason:  # a checkpoint that a dead leader has not deleted may fill the disk
                 self._rotate()
-            end(reason)
+            done(reason)
 
         def write(state: Bytes | None, why: str) -> None:
+            if sealed_as is not None and self.folder and (expect := getattr(shelf, "expect", None)):
+                expect(sealed_as)
             reason = _failure(lambda: shelf.write(name, state, why))
             self._loop.call(lambda: written(reason))
 
@@ -117,6 +128,40 @@ class CheckpointWriter:
             lambda state, reason: self._queue(lambda: write(state, reason)), why
         )
 
+    def seal(self, written: Written, done: Callable[[], object]) -> None:
+        """Seal the checkpoint ``written`` unless its storage has done so, and call ``done`` on success."""
+
+        def act(path: Path) -> None:
+            seal(path, written)
+            self._loop.call(done)
+
+        if self.folder is not None:
+            self._queue(partial(self._try, partial(act, self.folder / written.checkpoint.name)))
+
+    def find(self, after: Step, seconds: float, done: Callable[[tuple[Written, ...]], object]) -> None:
+        """Give ``done`` the valid checkpoints beyond step ``after``. Errors are retried for ``seconds``."""
+        folder = self.folder
+        assert folder is not None, "a leader searches only a storage with a folder"
+        found: list[Written] = []
+        is_over = threading.Event()
+
+        def ended(reason: str) -> None:
+            is_over.set()
+            if reason:
+                self._alert(f"the job rolls back without looking for newer checkpoints: {reason}")
+            done(tuple(found))
+
+        def search() -> None:
+            look = partial(_failure, lambda: found.extend(written_after(folder, after)))
+            if reason := look():
+                say(f"the rollback waits up to {seconds:.0f} s (timeouts.rollback_grace) for: {reason}")
+            while reason and not is_over.wait(RETRY_S):
+                reason = look()
+            self._loop.call(lambda: end(reason))
+
+        end = self._once_in_time(ended, seconds)
+        RankThread(target=search, name="ft-search", daemon=True).start()  # a save may block the disk's thread
+
     def restore(self, name: str, done: Callable[[Bytes | None, str], object]) -> None:
         """Read this rank's part of checkpoint ``name``. ``done`` gets the bytes, or None and a reason."""
         shelf = self._shelf
@@ -125,7 +170,8 @@ class CheckpointWriter:
             self._loop.soon(lambda: done(None, NO_FOLDER))
             return
         found: list[Bytes] = []
-        end = self._once_in_time(lambda reason: done(None if reason else found.pop(), reason))
+        seconds = GIVE_UP_S + size / SLOWEST_BPS
+        end = self._once_in_time(lambda reason: done(None if reason else found.pop(), reason), seconds)
 
         def read() -> None:
             reason = _failure(lambda: found.append(shelf.read(name, size)))
@@ -133,8 +179,8 @@ class CheckpointWriter:
 
         self._queue(read)
 
-    def _once_in_time(self, done: Callable[[str], object]) -> Callable[[str], None]:
-        """Wrap ``done`` so that it runs only once. If the wrapper is not called before a deadline, ``done``
+    def _once_in_time(self, done: Callable[[str], object], seconds: float) -> Callable[[str], None]:
+        """Wrap ``done`` so that it runs only once. If the wrapper is not called within ``seconds``, ``done``
         gets a timeout error.
         """
         waiting = [done]
@@ -143,20 +189,21 @@ class CheckpointWriter:
             if waiting:
                 waiting.pop()(reason)
 
-        seconds = GIVE_UP_S + self._snapshots.state_bytes / SLOWEST_BPS
         self._loop.after(seconds, lambda: end(f"the storage has not answered within {seconds:.0f} s"))
         return end
 
     def seen(self, head: Head) -> None:
-        """Mark in the storage the checkpoints that ``head`` newly lists as valid. The rank that wrote a
-        checkpoint does so at once, and deletes old ones. In case it dies first, the others mark it a little
-        later, and before they exit."""
-        if self._shelf is None or head.checkpoints == self._recorded:
+        """Bring the storage in line with ``head``: note its rollbacks, and seal what it lists. The rank that
+        wrote a checkpoint does so at once, and deletes old ones. In case it dies first, the others do it a
+        little later, and before they exit."""
+        if self._shelf is None or (head.checkpoints, head.forks) == (self._recorded, self._forks):
             return
-        first = not self._recorded
+        if self.folder is not None and head.round == 1:
+            self._queue(partial(_failure, partial(clear_forks, self.folder)))
+        first = not self._recorded or head.forks != self._forks
         is_own = any(c.name == self._last and c not in self._recorded for c in head.checkpoints)
-        self._recorded = head.checkpoints
-        self._unmarked = bool(head.checkpoints)
+        self._recorded, self._forks = head.checkpoints, head.forks
+        self._unmarked = bool(head.checkpoints or (head.forks and self.folder))
         if first or is_own:
             self._mark()
         else:
@@ -165,10 +212,17 @@ class CheckpointWriter:
             self._rotate()
 
     def _mark(self) -> None:
-        seal = self._seal
+        def act() -> None:
+            if self.folder is not None and self._forks:
+                note_forks(self.folder, self._forks)
+            if self._seal is None:
+                self._settle()
+            else:
+                self._seal(self._recorded)
+
         if self._unmarked:
             self._unmarked = False
-            self._queue(lambda: self._try(self._settle if seal is None else lambda: seal(self._recorded)))
+            self._queue(partial(self._try, act))
 
     def _rotate(self) -> None:
         if self._seal is not None and self._recorded and self._deletions.qsize() < WAITING:

@@ -15,6 +15,7 @@ from ftruntime.log.layoutlog import shrunk_fields
 from ftruntime.observe import say
 from ftruntime.observe.sample_log import SampleLog
 from ftruntime.protocol import effects as f
+from ftruntime.protocol.head import Checkpoint
 from ftruntime.protocol.ids import Lineage, Round, Step
 from ftruntime.protocol.plan import NO_STATE, Plan
 from ftruntime.protocol.rank import Rank
@@ -164,6 +165,9 @@ class EventJournal:
         left_over = [share for share in self._rank.member.shares if share < round]
         counters = {**self._device.resources(), "shares": len(left_over)}
         self._write("resources", self._state.step, 1, counters)
+
+    def sealed(self, checkpoint: Checkpoint) -> None:
+        self._write("sealed", checkpoint.name, checkpoint.step, checkpoint.lineage)
 
     def shard(self, name: str, step: Step, lineage: Lineage) -> Callable[[], None]:
         """Return a function that records the current state as a shard of checkpoint ``name``, to be called

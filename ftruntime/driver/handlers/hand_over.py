@@ -6,19 +6,14 @@ ends as it would have without the wait, so the launcher sees the same exit of th
 
 from __future__ import annotations
 
-import contextlib
 from concurrent.futures import Future
-from functools import partial
-from pathlib import Path
 from typing import Final
 
-from ftruntime.checkpoints.deadline import within
-from ftruntime.checkpoints.unlisted import Unlisted, note_rollback, note_unlisted
 from ftruntime.limits import notice_seconds
 from ftruntime.observe import say
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
-from ftruntime.protocol.last_save import DISMISSED, LAST_HOLDER, STOPPED
+from ftruntime.protocol.leaving import DISMISSED, LAST_HOLDER, STOPPED
 
 from .checkpoint_writer import USUAL_BPS, CheckpointWriter
 from .driver_parts import DriverParts
@@ -29,14 +24,12 @@ FLUSH_S: Final = 5.0
 class HandOver:
     """One rank's wait for its dismissal, which takes at most ``limit_s``. It runs on the control thread.
 
-    folder:  where the job's checkpoints are, if their storage has a folder
-    over:    completes when the rank may exit; any thread may wait for it
+    over:  completes when the rank may exit; any thread may wait for it
     """
 
-    def __init__(self, parts: DriverParts, writer: CheckpointWriter, folder: Path | None) -> None:
+    def __init__(self, parts: DriverParts, writer: CheckpointWriter) -> None:
         self._parts = parts
         self._writer = writer
-        self._folder = folder
         # No scheduler is waiting, so there is time for a large state, and for a second writer.
         self.limit_s = notice_seconds() + 2 * parts.device.snapshots.state_bytes / USUAL_BPS
         self.over: Future[None] = Future()
@@ -48,11 +41,18 @@ class HandOver:
         self._writer.refusal = self._writer.refusal or damage
         if damage and self._parts.me.incarnation and not self._parts.settings.position:
             self._say(f"its state cannot be saved: {damage}")
-        if damage or not self._parts.me.incarnation:
+        # A save that has begun has its own copy of an earlier state.
+        if (damage and not self._writer.is_writing) or not self._parts.me.incarnation:
             self.end()
         if not self.over.done():
             self._parts.loop.after(self.limit_s, self._give_up)
             self._parts.handle(e.TrainingStopped())
+
+    def saved(self, seconds: float = 0.0) -> None:
+        """Take in that a save has ended after ``seconds``, whether or not it has succeeded."""
+        self.limit_s = max(self.limit_s, notice_seconds() + 2 * seconds)
+        if self._writer.refusal:
+            self.end()
 
     def end(self) -> None:
         if not self.over.done():
@@ -65,7 +65,6 @@ class HandOver:
 
     def note(self, note: f.Note) -> None:
         """Act on those notes of the protocol that concern the last save."""
-        leader = self._parts.rank.leader
         if note.what == STOPPED:
             self._parts.journal.paused(True)
         elif note.what == LAST_HOLDER:
@@ -73,19 +72,9 @@ class HandOver:
             self._say(f"no replica trains on, and {note.detail}")
         elif note.what == DISMISSED:
             self.end()
-        elif note.what == "rollback" and self._folder and leader and (head := leader.session.client.head):
-            with contextlib.suppress(OSError):  # the write goes on in the background
-                within(0.0, partial(note_rollback, self._folder, head.rollback))
 
     def flush(self) -> None:
         """Leave the storage so that the next start finds the newest checkpoint, even without the store."""
-        leader = self._parts.rank.leader
-        if self._folder and leader and leader.unlisted and (head := leader.session.client.head):
-            unlisted = Unlisted(leader.unlisted, head.rollback)
-            try:
-                within(FLUSH_S, partial(note_unlisted, self._folder, self._parts.me.replica, unlisted))
-            except OSError as error:
-                self._say(f"the next start may not find {leader.unlisted.name}: {error}")
         self._writer.flush(FLUSH_S)
 
     def _say(self, line: str) -> None:

@@ -5,37 +5,39 @@ from __future__ import annotations
 
 from functools import partial
 
+from ftruntime.checkpoints.deadline import JOIN_S
 from ftruntime.driver.device.snapshots import RangePart
 from ftruntime.driver.peers.links import RangeOffer
-from ftruntime.limits import NOTICE_S, notice_seconds
 from ftruntime.memory import Bytes
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.ids import Address
 
-from .checkpoint_writer import USUAL_BPS, CheckpointWriter
+from .checkpoint_writer import CheckpointWriter
 from .driver_parts import DriverParts, Handlers
 from .external_sums import ExternalSums
+from .hand_over import HandOver
 from .range_reads import RangeReads
-
-SLOW_SHARE = 0.4  # of the time for a last save, so that a second writer can still finish
 
 
 class StateTransfers:
     """Sends, fetches, saves and restores a rank's whole state. ``settings.bulk_bps`` limits the send rate."""
 
     def __init__(
-        self, parts: DriverParts, checkpoint_writer: CheckpointWriter, sums: ExternalSums | None
+        self,
+        parts: DriverParts,
+        checkpoint_writer: CheckpointWriter,
+        sums: ExternalSums | None,
+        hand_over: HandOver,
     ) -> None:
+        self._hand_over = hand_over
         self._parts = parts
         self._checkpoint_writer = checkpoint_writer
         self._snapshots = parts.device.snapshots
         self._arrived: memoryview | None = None  # the range that is being handled
         self.reads = RangeReads(parts, sums)
         self._bulk_free = 0.0
-        self._slow_s = SLOW_SHARE * (notice_seconds() or NOTICE_S) + self._snapshots.state_bytes / USUAL_BPS
-        self._is_slow = False
         self.handlers: Handlers = {
             f.Freeze: self.freeze,
             f.Release: self.release,
@@ -45,6 +47,8 @@ class StateTransfers:
             f.Restore: self.restore,
             f.InstallStaged: self.install,
             f.SaveShard: self.save_shard,
+            f.SealCheckpoint: self.seal_checkpoint,
+            f.FindCheckpoints: self.find_checkpoints,
         }
 
     # -- handed out ----------------------------------------------------------------------------
@@ -140,31 +144,25 @@ class StateTransfers:
     def save_shard(self, effect: f.SaveShard) -> None:
         """Write this rank's part of a checkpoint in the background, and report the result to the protocol."""
         entry = self._parts.journal.shard(effect.name, effect.step, effect.lineage)
-
-        timer = self._parts.loop.after(self._slow_s, self._report_slow_save)
+        leader = self._parts.rank.leader
+        writing = None if leader is None else leader.saving.writing
+        began_s = self._parts.loop.now()
 
         def written(reason: str) -> None:
-            timer.cancel()
+            seconds = self._parts.loop.now() - began_s
             if not reason:
                 entry()
-                self._set_slow(False)
-            self._parts.handle(e.Saved(effect.name, not reason, reason))
+            self._parts.handle(e.Saved(effect.name, not reason, reason, seconds))
+            self._hand_over.saved(seconds)
 
-        self._checkpoint_writer.save(effect.name, written)
+        self._checkpoint_writer.save(effect.name, written, None if writing is None else writing[1])
 
-    def _report_slow_save(self) -> None:
-        """Have other replicas take this one's turns at saving, until its storage is idle again."""
+    def seal_checkpoint(self, effect: f.SealCheckpoint) -> None:
+        entry = partial(self._parts.journal.sealed, effect.written.checkpoint)
+        self._checkpoint_writer.seal(effect.written, entry)
 
-        def look() -> None:
-            self._set_slow(self._is_slow and self._checkpoint_writer.is_writing)
-            if self._is_slow:
-                self._parts.loop.after(1.0, look)
-
-        if not self._is_slow:
-            self._set_slow(True)
-            look()
-
-    def _set_slow(self, is_slow: bool) -> None:
-        if is_slow != self._is_slow:
-            self._is_slow = is_slow
-            self._parts.handle(e.SaveIsSlow(is_slow))
+    def find_checkpoints(self, effect: f.FindCheckpoints) -> None:
+        seconds = max(JOIN_S, self._parts.settings.config.timeouts.rollback_grace)
+        self._checkpoint_writer.find(
+            effect.after, seconds, lambda found: self._parts.handle(e.CheckpointsFound(found))
+        )

@@ -12,8 +12,8 @@ from ftruntime.checkpoints.catalogue import WITHDRAWN, damage, folder_of
 from ftruntime.checkpoints.inventory import checkpoints_of
 from ftruntime.checkpoints.notes import write_note
 from ftruntime.checkpoints.object_path import location
+from ftruntime.checkpoints.rotation import note_forks
 from ftruntime.checkpoints.runs import write_skips
-from ftruntime.checkpoints.unlisted import note_rollback
 from ftruntime.observe import echo
 from ftruntime.observe.sample_log import samples_of_steps
 from ftruntime.protocol import steering
@@ -91,11 +91,12 @@ class Operator:
             print(f"verifying {folder / planned.source}", flush=True)
             if problem := damage(folder / planned.source):
                 raise OrderFailed(f"the job stays where it is, because {problem}")
-        back = self._give_and_withdraw(lambda head: steering.go_back(head, step)).rollback
+        head = self._give_and_withdraw(lambda head: steering.go_back(head, step))
+        back = head.rollback
         assert back is not None
         if folder is not None:
             with contextlib.suppress(OSError):  # the replicas note it too
-                note_rollback(folder, back)
+                note_forks(folder, head.forks)
         print(f"the job rolls back from step {back.from_step} to step {back.to_step} ({back.source})")
 
     def forget(self, step: Step) -> None:

@@ -39,12 +39,12 @@ from ftruntime.checkpoints.catalogue import (
     with_checksum,
 )
 from ftruntime.checkpoints.object_path import ObjectPath
-from ftruntime.checkpoints.rotation import seal_all, settle
+from ftruntime.checkpoints.rotation import seal, seal_all, settle
 from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.checkpoints.shelf import NO_COPY
 from ftruntime.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.head import Checkpoint
+from ftruntime.protocol.head import Checkpoint, Written
 from ftruntime.train.model.replica_collectives import Held, distinct, first_given
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.state.training_state import used_bytes
@@ -99,11 +99,18 @@ class TorchShelf:
         self._writer = writer
         self._creates = creates
         self._indexes = indexes_for(ranks)
+        self._expected: Written | None = None
         self._names = Names(trainee)
+        # A tensor that several ranks hold is stored once, and a DTensor has the size of all its shards.
+        self._least_bytes = sum(p.tensor.numel() * p.tensor.element_size() for p in trainee.content.parts)
         self._group = dist.new_group(backend="gloo") if ranks > 1 else None
         if position == 0 and inspects:
             with contextlib.suppress(OSError):  # reported when a checkpoint is read or written
                 _refuse_newer(folder)
+
+    def expect(self, written: Written) -> None:
+        """Give rank 0 the content of the next checkpoint's seal, so that it is valid as soon as it exists."""
+        self._expected = written
 
     def write(self, name: str, state: Bytes | None, why: str = "") -> None:
         """Write checkpoint ``name``. All ranks of the replica must call it, and if one fails, all raise
@@ -121,8 +128,24 @@ class TorchShelf:
                     delete(draft)
                     self._delete_drafts("*")  # they may fill a quota, which the disk's free space hides
             raise
-        if self._position == 0:
+        # A rank that returned earlier might exit, and its launcher would then end rank 0.
+        self._agree("" if self._position else self._publish(draft, final))
+
+    def _publish(self, draft: Path, final: Path) -> str:
+        """Seal and publish ``draft``, and return the error's text, or ""."""
+        try:
+            if not self._uploads:
+                self._seal(draft, final.name)
             publish(draft, final)
+            self._seal(final, final.name)
+        except (OSError, BadCheckpoint) as error:
+            return str(error)
+        return ""
+
+    def _seal(self, path: Path, name: str) -> None:
+        if self._expected is not None and self._expected.checkpoint.name == name:
+            with contextlib.suppress(OSError, ValueError):  # the driver tries again, and reports that
+                seal(path, self._expected)
 
     def _status(self, final: Path, state: Bytes | None, why: str) -> str:
         """Return EXISTS if ``final`` exists, the reason why this rank cannot write it, or "" if it can.
@@ -142,9 +165,9 @@ class TorchShelf:
         if not (self._creates or self.folder.exists()):
             return f"{self.folder} is missing on this host: mount its volume, or create the folder"
         self.folder.mkdir(parents=True, exist_ok=True)
-        needed = len(state) * self._ranks
-        # Rotation deletes the drafts of steps, so a save waits for that only if it needs their space.
-        self._delete_drafts("*" if shutil.disk_usage(self.folder).free < needed else INITIAL)
+        most, needed = len(state) * self._ranks, self._least_bytes
+        # Rotation deletes the drafts of steps, so a save waits for that only if it may need their space.
+        self._delete_drafts("*" if shutil.disk_usage(self.folder).free < most else INITIAL)
         free = shutil.disk_usage(self.folder).free
         if free < needed and self._position == 0:  # only that rank knows that the space has been freed
             return f"{self.folder} has {free >> 20} MiB left, and a checkpoint takes {needed >> 20}"

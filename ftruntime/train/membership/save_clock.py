@@ -12,7 +12,6 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
 from ftruntime.stores.query import Connect
 
-DEFAULT_MINUTES: Final = 10.0
 LOOKS: Final = 20  # at the head within one interval
 
 

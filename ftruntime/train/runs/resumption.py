@@ -42,8 +42,7 @@ from ftruntime.checkpoints.runs import (
     run_of,
     write_run,
 )
-from ftruntime.checkpoints.unlisted import unlisted_in
-from ftruntime.launch.orders.head_change import change_head, current_head
+from ftruntime.checkpoints.unlisted import with_unlisted
 from ftruntime.launch.preflight import leaders_answer
 from ftruntime.log.noted_config import noted_config
 from ftruntime.observe import inform, say
@@ -58,8 +57,6 @@ from ftruntime.protocol.record import Record
 from ftruntime.protocol.recovery import newest_of
 from ftruntime.protocol.registry import NO_JOB, identity
 from ftruntime.protocol.setting import Scope
-from ftruntime.protocol.steering import adopt
-from ftruntime.stores.query import Connect, Unreachable
 from ftruntime.train.checkpoints.restore import load_state, refuse_other_model
 from ftruntime.train.membership.environment import Environment, new_job_id
 from ftruntime.train.membership.failure_report import MisfitError
@@ -200,7 +197,7 @@ class Resumption:
             live = (r for r in view.records if r.member in view.leased and head.current(r.member))
             run = published(head, live) or self._described(head, noted, view.records)
             if run is not None and head == view.head:
-                head = self._adopt_unlisted(head, run.config)
+                head = self._with_unlisted(head, run.config)
             if not running and (run is None or run.config.on_unreadable == "wait"):
                 self._refuse_older_store(head)
             described = all_published(head, view.records)
@@ -213,24 +210,12 @@ class Resumption:
         is_same_job = all(setting_of(change.name).unhashed for change in self._changes(run, Scope.SHARED))
         return Found(None, run, running) if running or is_same_job else Found()
 
-    def _adopt_unlisted(self, head: Head, config: JobConfig) -> Head:
-        """Have the head list a checkpoint that a replica saved without the store, and return the new head.
-        This comes before the process registers, since a rollback would follow that."""
-        me = self._me
-        at = Connect(str(me.store), config.job, me.token)
-        if head.stored(head.end.lineage):
-            return head
+    def _with_unlisted(self, head: Head, config: JobConfig) -> Head:
         try:
-            for note in within(JOIN_S, partial(unlisted_in, self._folder_of(head))):
-                if not head.on_chain(note.checkpoint.lineage) or head.stored(note.checkpoint.lineage):
-                    continue
-                with contextlib.suppress(ConfigError):  # it is of no use, or another replica was first
-                    change_head(at, None, partial(adopt, config, checkpoint=note.checkpoint))
-                    inform(f"replica {me.replica}: found {note.checkpoint.name}, saved without the store")
-                head = current_head(at, None)[0]
-        except (OSError, Unreachable) as error:
-            say(f"replica {me.replica} cannot look for a checkpoint that the store does not list: {error}")
-        return head
+            return within(JOIN_S, partial(with_unlisted, config, head, self._folder_of(head)))
+        except OSError as error:
+            say(f"replica {self._me.replica} cannot look for a checkpoint that the store lacks: {error}")
+            return head
 
     def _locate_phase(self) -> None:
         """Find the job's phase: which of the script's successive Trainers it has reached. After the first

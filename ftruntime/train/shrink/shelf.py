@@ -147,6 +147,7 @@ class PositionShelf:
     def __init__(self, joint: JointShelf, position: int) -> None:
         self._joint = joint
         self.folder = joint.folder
+        self.expect = joint.expect
         self.seal_listed = joint.seal_listed
         self._position = position
 
