@@ -18,12 +18,16 @@ from .copies import refuse_copies
 from .resume_check import ResumeCheck
 from .step_count import EARLIER, Earlier, step_counter
 
+STDOUT: Final = "FTHSDP_STDOUT"
 GLOO_THREAD: Final = "(pt_gloo_runloop)"
 GLOO_LOOKS: Final = 500
 GLOO_LOOK_S: Final = 0.004
 
 
 def prepare_rank() -> None:
+    if path := os.environ.pop(STDOUT, ""):
+        with open(path, "ab") as file:
+            os.dup2(file.fileno(), 1)
     refuse_copies()
     atexit.register(_let_gloo_finish)  # the first to be registered runs last
     step_counter.open()

@@ -104,5 +104,6 @@ def with_launch_options(
     """Return a ``fthsdp launch`` command with more options. If an option is repeated, the last counts."""
     arguments = launch_arguments(command) or []
     program = program_of(command)
-    options = [word for word in arguments[: len(arguments) - len(program)] if word != "--"]
+    options = [word for word in arguments if word != "--"]
+    del options[len(options) - sum(word != "--" for word in program) :]
     return ["fthsdp", "launch", *defaults, *options, *overrides, "--", *program]

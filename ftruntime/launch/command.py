@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import click
+import msgspec
+from click.core import ParameterSource
 
-from ftruntime.observe import echo, inform, log_as, say_error
+from ftruntime.observe import echo, log_as, say, say_error
 from ftruntime.observe.stderr import never_blocking
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import FORMS
@@ -22,12 +24,13 @@ from .nodes.node import Node
 from .ranks.local_ranks import StartRank, check_script
 from .ranks.parent_death import bound
 from .ranks.signals import on_notice
+from .ranks.torchrun import Torchrun
 from .rules.supervisor import TRIES
-from .torchrun_options import Translation, translate
+from .torchrun_options import NOTICE, Translation, translate
 
 SETTINGS = {"show_default": True, "help_option_names": ["-h", "--help"]}
 STEPS_LOST = 3  # exit status
-NODE = "from ftruntime.launch.command import node; node(prog_name='fthsdp node')"
+NODE = "import sys; from ftruntime.launch.command import own_node; sys.exit(own_node(*sys.argv[1:]))"
 job_option = click.option("--job", default=Options.job, help="Name of the job.")
 
 
@@ -48,33 +51,33 @@ class LaunchCommand(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         options = [one for one in self.get_params(ctx) if isinstance(one, click.Option)]
         flags = [name for one in options if one.is_flag for name in one.opts]
-        ctx.meta[__name__] = found = translate(args, [name for one in options for name in one.opts], flags)
+        names = [name for one in options for name in one.opts]
+        ctx.meta[__name__] = found = translate(args, names, flags, ctx.with_resource(contextlib.ExitStack()))
         return super().parse_args(ctx, found.arguments)
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the launcher. If the same command runs on several hosts, each of them runs a node."""
         found: Translation = ctx.meta[__name__]
         for note in found.notes:
-            inform(note)
+            say(note)
+        if found.notice_s:
+            os.environ[NOTICE] = found.notice_s
+        given, line = ctx.params, found.line
+        if line is not None:
+            # The folder of a script without a Trainer holds nothing that it needs.
+            is_default = ctx.get_parameter_source("folder") is ParameterSource.DEFAULT
+            given.update(torchrun=line, any_folder=line.is_plain and is_default)
         if not found.head:
             return super().invoke(ctx)
-        given = ctx.params
         at, token = launcher_and_token(str(Endpoint(found.head, given["port"])))
         try:
-            check_script(given["command"])
+            check_script(given["command"], line)
         except ConfigError as error:
             raise click.UsageError(str(error)) from None
         if not found.is_head:
-            return run_node(at, token, given["job"], given["interface"], given["command"])
-        arguments = [
-            str(at),
-            "--job",
-            given["job"],
-            "--interface",
-            given["interface"],
-            "--",
-            *given["command"],
-        ]
+            return run_node(at, token, given["job"], given["interface"], given["command"], line=line)
+        encoded = msgspec.json.encode(line).decode()
+        arguments = [str(at), given["job"], given["interface"], encoded, *given["command"]]
         # In a session of its own, the node gets no Ctrl-C. The launcher ends it.
         own = subprocess.Popen(bound([sys.executable, "-c", NODE, *arguments]), start_new_session=True)
         given["command"] = ()
@@ -96,8 +99,9 @@ class LaunchCommand(click.Command):
 @click.option("--ranks", type=click.IntRange(1), default=Options.ranks, help="Ranks of each replica.")
 @click.option(
     "--folder",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=click.Path(path_type=Path),
     default=Options.folder,
+    metavar="DIRECTORY",
     help="For the store, journals and checkpoints. The same folder again continues the job.",
 )
 @click.option(
@@ -148,8 +152,8 @@ class LaunchCommand(click.Command):
 def launch(**options: Any) -> int:
     """Run a training job and restart the replicas that fail. SIGTERM or Ctrl-C saves its state.
 
-    torchrun's options, such as --nproc-per-node, --nnodes and -m, work too. With them there is one replica by
-    default, whose script needs no change (docs/guides/unchanged-script.md).
+    torchrun's options and PET_ variables work too. With them there is one replica by default,
+    whose script needs no change (docs/guides/unchanged-script.md).
 
     Exit status: 0 trained to the end; 1 failed, or interrupted with its last step saved; 2 bad input;
     3 ended or interrupted, but its last step could not be saved.
@@ -199,6 +203,12 @@ def node(launcher: str, job: str, interface: str, command: tuple[str, ...], **si
     return run_node(at, token, job, interface, command, **site)
 
 
+def own_node(launcher: str, job: str, interface: str, line: str, *command: str) -> int:
+    """Run the node of the host whose torchrun ``line``, given as JSON, also runs the launcher."""
+    at, token = launcher_and_token(launcher)
+    return run_node(at, token, job, interface, command, line=msgspec.json.decode(line, type=Torchrun | None))
+
+
 def launcher_and_token(launcher: str) -> tuple[Endpoint, str]:
     """Return the address in a node's argument, and its token. Raises click.UsageError."""
     host, _, port = launcher.rpartition(":")
@@ -220,7 +230,7 @@ def run_node(
         os.environ["FTHSDP_HOST"] = more["host"]  # for the reports of its ranks
     try:
         with contextlib.closing(Node(loop, at, token, job, command, interface, **more)) as this:
-            on_notice(loop, this.give_notice)
+            on_notice(loop, this.give_notice, more["line"].signal_numbers if more.get("line") else ())
             loop.run()
     except (ConfigError, OSError) as error:
         say_error(f"the node stops: {error}")

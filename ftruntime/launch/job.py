@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import os
 import secrets
@@ -14,7 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -23,7 +24,7 @@ from ftruntime.checkpoints.deadline import request
 from ftruntime.checkpoints.inventory import checkpoints_of, choose_checkpoints, job_id_of
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.driver.journal import LAUNCHER, Journal
-from ftruntime.limits import hang_seconds, log_bytes, notice_seconds
+from ftruntime.limits import HANG_S, hang_seconds, log_bytes, notice_seconds
 from ftruntime.log.noted_config import CONFIG, has_config, noted_config
 from ftruntime.observe import inform, log_as, reworded, say, say_error
 from ftruntime.observe.disk import full_disk
@@ -34,7 +35,7 @@ from ftruntime.protocol.going_back import describe_saved, saved_step
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.step_count import Earlier
 from ftruntime.stores import Where, where
-from ftruntime.stores.claim import Claim
+from ftruntime.stores.claim import Claim, InUse
 from ftruntime.stores.query import Connect, Unreachable, kept_token, look
 from ftruntime.wire import Endpoint, Loop, checked_token, local_address
 from ftruntime.wire.ends import family
@@ -45,11 +46,12 @@ from .launcher import FINAL, STATE_WORDS, Launcher, ProcessState
 from .nodes.node_pool import NodePool
 from .preflight import refuse_second
 from .ranks.error_output import ErrorOutput
-from .ranks.local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables
+from .ranks.local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables, starter_of
 from .ranks.meeting import MeetingPoint
 from .ranks.parent_death import bound
 from .ranks.processes import Process, ThisMachine, raise_file_limit
 from .ranks.signals import on_notice
+from .ranks.torchrun import RankLogs, Torchrun
 from .ranks.warm_ranks import WarmRanks
 from .rules.gpu_loss import GpuLoss, LocalGpus
 from .rules.supervisor import Limits
@@ -57,6 +59,10 @@ from .store import SupervisedStore
 
 MARGIN_S: Final = 2.0  # after the ranks' own time limit for a notice
 REVIEW_S: Final = 1.0  # interval between checks whether the job can go on
+UNLIKE_TORCHRUN: Final = (
+    "unlike torchrun, the launcher restarts a script that resumes, ends one that is idle, and kills what a "
+    "failed one has started; docs/guides/unchanged-script.md in fthsdp's sources lists all differences"
+)
 
 
 @dataclass(frozen=True)
@@ -81,6 +87,8 @@ class Options:
     checkpoints: str = ""
     min_replicas: int = 0  # the MIN of --replicas MIN:MAX
     max_restarts: int | None = None
+    torchrun: Torchrun | None = None
+    any_folder: bool = False  # if ``folder`` is taken, a numbered one beside it will do
 
 
 class LaunchedJob:
@@ -97,16 +105,21 @@ class LaunchedJob:
             say("FTHSDP_STORE is ignored, because the launcher serves a store: name another with --store")
         _check(options)
         raise_file_limit()  # for nodes, and for clients of the meeting points
-        self._options = options
-        folder = options.folder
         self._address = local_address(options.interface)
         self._notice_s = notice_seconds()
+        line = options.torchrun
+        self._master = line.master if line else None
+        self._logs = RankLogs(line) if line and not options.ranks_per_node else None
+        folder, self._claim = _claim_folder(options)
+        self._options = options = replace(options, folder=folder)
         begin_with = self._open_folder()
         # The same at each start: an external store knows the job by it.
         earlier_token = kept_token(folder, options.job)
         self._token = os.environ.get("FTHSDP_TOKEN") or earlier_token or secrets.token_hex(16)
         key = checked_token(self._token)
-        resumes = bool(options.ranks_per_node) and (folder / "lives").exists()
+        # The ranks of a script without a Trainer do not outlive those on the launcher's host.
+        may_live_on = bool(options.ranks_per_node) and not (line and line.is_plain)
+        resumes = may_live_on and (folder / "lives").exists()
         if external and not (resumes and earlier_token == self._token):
             refuse_second(external, key, options.job)
         self._reserved_port: socket.socket | None = None
@@ -118,8 +131,10 @@ class LaunchedJob:
         self._was_interrupted = False
         self._meetings: dict[Replica, MeetingPoint] = {}  # of the present lives
         self._errors = ErrorOutput(self._loop, folder / "errors", options.history)
-        self._warm = WarmRanks(self._loop, options.command, start_rank)
-        self._ranks = LocalRanks(options.command, self._token, self._address, self._errors, self._warm.start)
+        self._warm = WarmRanks(self._loop, options.command, start_rank or starter_of(line))
+        self._ranks = LocalRanks(
+            options.command, self._token, self._address, self._errors, self._warm.start, self._logs
+        )
         self._pool = self._listen_for_nodes(key, resumes) if options.ranks_per_node else None
         self._launcher = self._create_launcher(store, key)
         self._supervisor = self._launcher.supervisor
@@ -170,11 +185,9 @@ class LaunchedJob:
         )
 
     def _open_folder(self) -> str:
-        """Claim the job's folder, and return the checkpoint with which the job begins, or ""."""
+        """Prepare the job's folder, and return the checkpoint with which the job begins, or ""."""
         options = self._options
         folder = options.folder
-        folder.mkdir(parents=True, exist_ok=True)
-        self._claim = Claim(folder)
         with contextlib.ExitStack() as on_error:
             on_error.callback(self._claim.close)
             self._checkpoints = _reach_checkpoints(options)
@@ -200,7 +213,9 @@ class LaunchedJob:
             f"launching {options.job!r}: replicas {options.replicas}, processes in each {options.ranks}, "
             f"folder {options.folder}, checkpoints in {self._checkpoints}, store at {self._spec.store}"
         )
-        on_notice(self._loop, self._signalled)
+        if self._spec.is_plain:
+            inform(UNLIKE_TORCHRUN)
+        on_notice(self._loop, self._signalled, options.torchrun.signal_numbers if options.torchrun else ())
         try:
             self._loop.run()
             self._errors.forward()
@@ -226,6 +241,7 @@ class LaunchedJob:
                 self._warm,
                 self._store,
                 self._errors,
+                self._logs,
                 self._reserved_port,
             ):
                 if part is not None:
@@ -251,7 +267,7 @@ class LaunchedJob:
     def _choose_store_port(self) -> int:
         if self._options.store_port:
             return self._options.store_port
-        if self._options.ranks_per_node:
+        if self._options.ranks_per_node and self._master is None:
             return self._options.port + 1  # fixed, because ranks on nodes outlive this process
         # Bound without listening: the store can bind the port too, and no other socket is given it.
         self._reserved_port = reserved = socket.socket(family(self._address))
@@ -322,7 +338,8 @@ class LaunchedJob:
         if all(before in missing for before in range(position)):  # each life gets a new TCPStore
             if replica in self._meetings:
                 self._meetings.pop(replica).close()
-            self._meetings[replica] = MeetingPoint(self._loop, self._address)
+            at = self._master or Endpoint(self._address, 0)
+            self._meetings[replica] = MeetingPoint(self._loop, at.host, b"", at.port)
         meeting = self._meetings[replica].endpoint
         failed_at = self._launcher.failed_at(replica)
         process = self._ranks.start(
@@ -487,7 +504,25 @@ def _reach_checkpoints(options: Options) -> Path:
 
 def _limits(options: Options) -> Limits:
     hang_s = hang_seconds()
-    return Limits(options.tries, options.max_restarts, hang_s, notice_seconds(), hosts_s=hang_s)
+    limits = Limits(options.tries, options.max_restarts, hang_s, notice_seconds(), hosts_s=hang_s)
+    if (line := options.torchrun) is None:
+        return limits
+    first_s = line.join_s or max(hang_s, HANG_S)
+    return limits._replace(hosts_s=line.join_s or hang_s, first_hosts_s=first_s, is_plain=line.is_plain)
+
+
+def _claim_folder(options: Options) -> tuple[Path, Claim]:
+    """Lock the job's folder, and return it with its lock. Raises OSError."""
+    folder, numbers = options.folder, itertools.count(2)
+    while True:
+        if not (options.any_folder and folder.is_file()):
+            folder.mkdir(parents=True, exist_ok=True)
+            try:
+                return folder, Claim(folder, waits=not options.any_folder)
+            except InUse:
+                if not options.any_folder:
+                    raise
+        folder = Path(f"{options.folder}-{next(numbers)}")
 
 
 def _job_spec(options: Options, store: Where, begin_with: str, checkpoints: Path) -> JobSpec:
@@ -507,6 +542,7 @@ def _job_spec(options: Options, store: Where, begin_with: str, checkpoints: Path
         shrinks=options.on_gpu_loss == "shrink",
         first_life=int(lives.read_text()) if lives.exists() else 0,
         max_restarts=options.max_restarts,
+        torchrun=options.torchrun,
     )
 
 
@@ -514,10 +550,12 @@ def _check(options: Options) -> None:
     if is_url(options.folder):
         url = str(options.folder).replace(":/", "://", 1)  # a Path has dropped one slash
         raise ConfigError(f"--folder {url} is a URL: name a folder, and give the URL as --checkpoints")
+    if options.folder.is_file() and not options.any_folder:
+        raise ConfigError(f"--folder {options.folder} is a file: name a folder")
     if options.on_gpu_loss == "shrink" and options.ranks == 1:
         raise ConfigError("a replica of --ranks 1 cannot shrink: leave --on-gpu-loss out")
     if not options.ranks_per_node:
-        check_script(options.command)
+        check_script(options.command, options.torchrun)
     elif options.ranks % options.ranks_per_node:
         raise ConfigError(
             f"--ranks {options.ranks} must be a multiple of --ranks-per-node {options.ranks_per_node}"

@@ -19,18 +19,22 @@ LOOK_S: Final = 0.02
 NONE: Final = frozenset({errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK})  # e.g. Lustre without flock
 
 
+class InUse(OSError):
+    """Another process has locked the folder."""
+
+
 class Claim:
     """Locks ``folder`` until ``close`` or the end of the process, however it ends.
 
-    If another process has the lock, it raises an OSError that names that process. On a file system without
-    locks, it warns and continues unlocked.
+    If another process has the lock, it raises InUse, after a few seconds if it ``waits``. On a file system
+    without locks, it warns and continues unlocked.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, waits: bool = True) -> None:
         self._file = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
         closed_in_children(self)
         try:
-            self._wait(folder)
+            self._wait(folder, PATIENCE_S if waits else 0.0)
         except OSError:
             self.close()
             raise
@@ -38,15 +42,15 @@ class Claim:
             os.ftruncate(self._file, 0)
             os.pwrite(self._file, str(os.getpid()).encode(), 0)
 
-    def _wait(self, folder: Path) -> None:
-        latest = time.monotonic() + PATIENCE_S
+    def _wait(self, folder: Path, patience_s: float) -> None:
+        latest = time.monotonic() + patience_s
         while True:
             try:
                 return fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 if time.monotonic() >= latest:
                     owner = os.pread(self._file, 20, 0).decode() or "unknown"
-                    raise OSError(
+                    raise InUse(
                         f"{folder} is in use by process {owner}: end that first, or name another folder"
                     ) from None
             except OSError as error:

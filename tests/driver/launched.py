@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import socket
 import subprocess
 import sys
 import time
 
 import psutil
 
+from emulator.workers.ports import free_port
 from ftruntime.protocol import store as s
 from ftruntime.stores import StoreCallbacks, connect, where
 from ftruntime.stores.query import Connect, look
@@ -20,6 +22,13 @@ from tests.stores.served import ROOT, TOKEN
 
 FTHSDP = [sys.executable, "-c", "from fthsdp.cli import main; main()"]
 SCRIPT = ["--", "-m", "tests.driver.launched_rank"]
+
+
+def free_ports():
+    """A free port whose successor is free too."""
+    while True:
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", (port := free_port()) + 1)):
+            return port
 
 
 def listening(process):

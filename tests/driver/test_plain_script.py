@@ -24,9 +24,10 @@ from ftruntime.launch.rules.join_deadline import JoinDeadlines
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe.status_text import alerts
 from ftruntime.step_count import StepCount
+from ftruntime.stores.claim import Claim
 from ftruntime.train.membership.environment import life_of, under_torchrun
 
-from .launched import FTHSDP, ROOT, Launched
+from .launched import FTHSDP, ROOT, Launched, free_ports
 
 SCRIPT = str(Path(__file__).with_name("plain_rank.py"))
 
@@ -68,12 +69,45 @@ def test_torchruns_options_give_the_layout_and_the_program(line, expected):
         ("--nnodes 2 a.py", "--master-addr"),
         ("--standalone --nprocs 2 a.py", "--nprocs"),
         ("--standalone --nnodes", "--nnodes"),
+        ("--virtual-local-rank a.py", "--virtual-local-rank"),
+        ("--rdzv 1 a.py", "--rdzv"),
+        ("--tee 7 a.py", "--tee"),
+        ("--logs-specs mine a.py", "mine"),
+        ("--signals-to-handle SIGKILL a.py", "SIGKILL"),
+        ("--rdzv-conf join_timeout=soon a.py", "soon"),
+        ("--master-port 29500 --node-rank 1 a.py", "--node-rank 1"),
+        ("--master-port many a.py", "many"),
     ],
 )
 def test_an_option_that_cannot_be_followed_is_named(line, named):
     with pytest.raises(click.UsageError) as raised:
         parsed(line)
     assert named in raised.value.format_message()
+
+
+def test_a_bare_line_is_torchruns_unless_its_script_imports_fthsdp(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text("import os\nos.environ['A'] = '1'\nimport loop")
+    for source, expected in ("import torch", (1, 3)), ("from fthsdp import Trainer", (2, 1)):
+        (tmp_path / "loop.py").write_text(source)
+        found = parsed(f"{script} --port 8000")
+        assert (found["replicas"], len(found["command"])) == expected
+
+
+def test_the_launchers_own_options_need_no_torch(monkeypatch):
+    monkeypatch.setitem(sys.modules, "torch.distributed.run", None)
+    monkeypatch.setenv("PET_NNODES", "4")
+    assert parsed("--replicas 3 --max-restarts 2 -- a.py")["ranks"] == 1
+
+
+@pytest.mark.parametrize(
+    ("option", "variable", "seconds"),
+    [("", None, "30"), ("", "90", "90"), ("--shutdown-timeout=120", "90", "120")],
+)
+def test_the_shutdown_timeout_is_the_time_for_a_save(monkeypatch, option, variable, seconds):
+    monkeypatch.setattr(os, "environ", {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": variable} if variable else {})
+    monkeypatch.setattr(launch, "callback", lambda **options: os.environ["FTHSDP_NOTICE_SECONDS"])
+    assert launch.main(f"--standalone {option} a.py".split(), standalone_mode=False) == seconds
 
 
 def test_a_head_whose_name_is_loopback_at_itself_listens_where_others_reach_it(monkeypatch):
@@ -235,7 +269,7 @@ def test_a_script_that_updates_its_weights_by_hand_is_no_hang(tmp_path):
 @contextlib.contextmanager
 def on_hosts(folder, what, hosts, **variables):
     """Run torchrun's command for two hosts at each of ``hosts``, so that further ones are spares."""
-    port, store = free_port(), free_port()
+    port, store = free_ports(), free_port()
     job = Launched(folder, f"127.0.0.1:{store}", **variables)
     with contextlib.closing(job), contextlib.chdir(folder):
         common = ["launch", "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={port}"]
@@ -260,7 +294,25 @@ def test_a_script_that_exits_with_0_at_a_preemption_is_started_again(tmp_path):
     with on_hosts(tmp_path, "is preempted", 2) as (job, (launcher, node)):
         job.until(lambda: (tmp_path / "waits").exists() and job.status()["step"] == 10)
         assert [job.status()[key] for key in ("status", "plain")] == ["running", True]
-        job.fthsdp(*node.args[len(FTHSDP) :])
+        port = next(word for word in node.args if "--master-port" in word).partition("=")[2]
+        job.fthsdp("node", f"127.0.0.1:{port}", "--", *node.args[-2:])
         node.terminate()
         assert job.exit_status(launcher) == 0, job.output
     assert (tmp_path / "ended-0").read_text() == "21 1 True"
+
+
+@pytest.mark.slow
+def test_hosts_with_different_numbers_of_ranks_are_all_refused(tmp_path):
+    with on_hosts(tmp_path, "", 1) as (job, (head,)):
+        other = job.fthsdp(*head.args[len(FTHSDP) : -2], "--node-rank=1", "--nproc-per-node=2", SCRIPT)
+        assert [job.exit_status(host) for host in (head, other)] == [2, 2], job.output
+    assert "--nproc-per-node 2" in job.output and "running" not in job.output
+
+
+@pytest.mark.slow
+def test_a_script_without_a_trainer_takes_the_next_folder_that_is_free(tmp_path):
+    (tmp_path / "run").touch()
+    (tmp_path / "run-2").mkdir()
+    with contextlib.closing(Claim(tmp_path / "run-2")):
+        done = run(tmp_path, "", script="run")
+    assert done.returncode == 0 and "folder run-3" in done.stderr, done.stderr

@@ -9,7 +9,7 @@ from ftruntime.wire import Endpoint
 
 def variables(tmp_path, ranks, position, missing=()):
     given = {}
-    errors = SimpleNamespace(file=lambda name, life: open(os.devnull, "wb"))  # noqa: SIM115
+    errors = SimpleNamespace(file=lambda name, life, sink: open(os.devnull, "wb"))  # noqa: SIM115
     starter = LocalRanks(
         [], "", "127.0.0.1", errors, lambda command, env, stderr: given.update(env) or SimpleNamespace(pid=0)
     )

@@ -88,6 +88,8 @@ def test_installed_packages_and_those_on_pythonpath_are_searched_too(tmp_path, m
         monkeypatch.syspath_prepend(path)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "repo"))
     assert found(tmp_path, train="import calm, torch") == ["import torch"]
+    assert found(tmp_path, train="import calm\ncalm.f()\nimport torch") == []
+    assert found(tmp_path, train="from calm import f as g\ng()\nimport torch") == []
     assert found(tmp_path, train="import mine, torch") == []
     assert found(tmp_path, train="import datasets, torch") == []
 

@@ -22,13 +22,21 @@ import msgspec
 from ftruntime.driver.process import AGAIN
 from ftruntime.launch.ranks.error_output import ErrorOutput
 from ftruntime.launch.ranks.host_check import HostCheck
-from ftruntime.launch.ranks.local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables
+from ftruntime.launch.ranks.local_ranks import (
+    JobSpec,
+    LocalRanks,
+    StartRank,
+    check_script,
+    job_variables,
+    starter_of,
+)
 from ftruntime.launch.ranks.locality import gpu_cores, own_place
 from ftruntime.launch.ranks.meeting import MeetingPoint
 from ftruntime.launch.ranks.processes import Process, ThisMachine, kill_all, raise_file_limit, rank_of
+from ftruntime.launch.ranks.torchrun import RankLogs, Torchrun
 from ftruntime.launch.ranks.warm_ranks import WarmRanks
 from ftruntime.launch.rules.join_deadline import LOOKS
-from ftruntime.limits import compile_cache_bytes, hang_seconds, notice_seconds
+from ftruntime.limits import HANG_S, compile_cache_bytes, hang_seconds, notice_seconds
 from ftruntime.observe import inform, say, say_error
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position
@@ -56,6 +64,7 @@ class Node:
     interface:  the network interface on which ranks listen; "" means the one that reaches the launcher
     start_rank: starts the process of a rank; by default it is forked from a warm process
     host, place, check:  the options of ``fthsdp node``
+    line:       this host's torchrun line, which takes the place of the launcher's
     """
 
     def __init__(
@@ -70,8 +79,12 @@ class Node:
         host: str = "",
         place: str = "",
         check: str = "",
+        line: Torchrun | None = None,
     ) -> None:
-        check_script(command)
+        check_script(command, line)
+        self._line = line
+        self._master_port = line.master.port if line and line.master and line.node_rank == 0 else 0
+        self._logs: RankLogs | None = None
         if host and not re.fullmatch(r"[\w.-]{1,200}", host, re.ASCII):
             raise ConfigError(f"--host {host!r} is no name of a host: use letters, digits, dots and dashes")
         self._place = own_place(place)
@@ -83,7 +96,7 @@ class Node:
         self._token = token
         self._command = command
         self._who = PeerIdentity("node", job)
-        self._warm = WarmRanks(loop, command, start_rank)
+        self._warm = WarmRanks(loop, command, start_rank or starter_of(line))
         self._address = local_address(interface) if interface else ""
         self._hang_s = hang_seconds()
         self._notice_s = notice_seconds()
@@ -138,7 +151,8 @@ class Node:
             self._machine.interrupt(self._assignment.replica, number)
 
     def _is_plain(self) -> bool:
-        return self._steps().step > 0
+        count = self._steps()
+        return not count.has_trainer and (count.step > 0 or bool(self._order and self._order.job.is_plain))
 
     def close(self) -> None:
         """Kill the ranks that are left."""
@@ -152,6 +166,8 @@ class Node:
         for opened in (self._errors, self._meeting, self._next_meeting, self._sponsor, self._connection):
             if opened is not None:
                 opened.close()
+        if self._logs is not None:
+            self._logs.close()
         self._warm.close()
 
     # -- the launcher --------------------------------------------------------------------------
@@ -180,15 +196,37 @@ class Node:
             self._contact_at = now
         if is_refusal(reason) and not self._alive:
             raise ConfigError(problem)
-        if now - self._contact_at > self._hang_s:
-            say_error(
-                f"node {self.name} gives up after {self._hang_s:g} s (FTHSDP_HANG_SECONDS) on {problem}"
-            )
+        if now - self._contact_at > (patience_s := self._patience_s()):
+            limit = "" if self._line else " (FTHSDP_HANG_SECONDS)"
+            say_error(f"node {self.name} gives up after {patience_s:g} s{limit} on {problem}")
             self._loop.stop()
         elif now >= self._warn_at:
             self._warn_at = now + REPEAT_S
             say(f"node {self.name} waits for {problem}")
-        self._loop.after(HEARTBEAT_S, self._dial)
+        is_searching = self._order is None and self._line is None and self._launcher.port < 65535
+        self._loop.after(HEARTBEAT_S, self._dial_next_port if is_searching else self._dial)
+
+    def _dial_next_port(self) -> None:
+        """Look for a launcher that has left the named port to its ranks, as their --master-port."""
+        at = Endpoint(self._launcher.host, self._launcher.port + 1)
+
+        def connected(connection: Connection, who: PeerIdentity) -> None:
+            connection.close()
+            if who.kind == "launcher":
+                self._launcher = at
+            self._dial()
+
+        Dial(self._loop, at, self._key, self._who, _decode, connected, lambda reason: self._dial())
+
+    def _patience_s(self) -> float:
+        """Return how long this node waits for its launcher while it has no ranks."""
+        line, order = self._line, self._order
+        if line is None:
+            return self._hang_s
+        if order is None:
+            return line.join_s or max(self._hang_s, HANG_S)
+        # A new launcher would not know that the script must resume.
+        return SILENT_S if line.is_plain and not order.job.max_restarts else line.join_s or self._hang_s
 
     def _heartbeat(self) -> None:
         self._report()
@@ -213,7 +251,7 @@ class Node:
         is_preparing = self._order is not None and self._order.assignment != self._assignment
         report = NodeReport(
             self.name,
-            self._next_meeting.endpoint,
+            Endpoint(self._address, self._master_port) if self._master_port else self._next_meeting.endpoint,
             self._assignment,
             pids,
             tuple(self._exits),
@@ -223,6 +261,8 @@ class Node:
             unfit=self._check.problem,
             caches=self._caches.endpoint if self._caches else None,
             steps=self._steps(),
+            node_rank=self._line.node_rank if self._line else None,
+            shared=self._line.shared if self._line else "",
         )
         self._connection.send(Frame(report))
         self._reported_at = self._loop.now()
@@ -230,6 +270,8 @@ class Node:
     def _received(self, message: NodeOrder | CopyCaches | JobOver, payload: object) -> None:
         if isinstance(message, JobOver):
             self.status = message.status
+            if message.refusal:
+                say_error(f"the launcher refuses this node: {message.refusal}")
             self._loop.stop()
         elif isinstance(message, CopyCaches):
             assert self._caches is not None, "only a node that serves its caches is told to copy"
@@ -243,6 +285,9 @@ class Node:
     def _follow(self, order: NodeOrder) -> None:
         """Start or signal ranks as the launcher's ``order`` says. Even a spare node starts the warm process
         from which ranks are forked, so that it is ready when it is needed."""
+        if self._master_port and self._meeting and order.assignment not in (None, self._started):
+            self._meeting.close()  # at once, or the new ranks of a quicker host would meet in the old store
+            self._meeting = None
         if not self._alive:
             variables = job_variables(self._job_here(order), self._token, self._address)
             prepare = partial(self._warm.prepare, variables, order.job.ranks, self._take_assignment)
@@ -293,25 +338,38 @@ class Node:
         A store on the launcher's host is addressed by the launcher's host name, so that ranks still find it
         when the launcher moves to another address.
         """
-        if not order.store_port:
-            return order.job
-        return msgspec.structs.replace(order.job, store=str(Endpoint(self._launcher.host, order.store_port)))
+        store = str(Endpoint(self._launcher.host, order.store_port)) if order.store_port else order.job.store
+        return msgspec.structs.replace(order.job, store=store, torchrun=self._line or order.job.torchrun)
+
+    def _reach_folders(self, job: JobSpec, work: Assignment) -> None:
+        try:
+            if not Path(job.folder, "lives").is_dir():
+                raise ConfigError(f"{job.folder} is missing here: --folder must be on a shared file system")
+            if self._logs is None and job.torchrun is not None:
+                self._logs = RankLogs(job.torchrun)
+        except (ConfigError, OSError) as error:
+            self._exits = [RankExit(position, 1, str(error)) for position in work.positions]
+            self._report()  # or the other hosts would wait for these ranks
+            raise
 
     def _start(self, job: JobSpec, work: Assignment) -> None:
-        if not Path(job.folder, "lives").is_dir():
-            raise ConfigError(f"{job.folder} is missing here: --folder must be on a shared file system")
+        self._reach_folders(job, work)
         for earlier in (self._meeting, self._sponsor, self._errors):
             if earlier is not None:
                 earlier.close()
         # The launcher has already told all ranks the address that this node has offered in its reports.
-        self._meeting = self._next_meeting
-        self._next_meeting = None
+        if self._master_port:
+            self._meeting = None
+        else:
+            self._meeting, self._next_meeting = self._next_meeting, None
         if work.count and not work.serves_meeting:
             self._sponsor = Sponsor(work.meeting, self._key, descendants=True, redial=True)
             with contextlib.suppress(OSError):  # ranks that come before their sponsor are refused, and retry
                 self._sponsor.wait(HEARTBEAT_S)
         self._errors = ErrorOutput(self._loop, Path(job.folder, "errors"), job.history)
-        ranks = LocalRanks(self._command, self._token, self._address, self._errors, self._warm.start)
+        ranks = LocalRanks(
+            self._command, self._token, self._address, self._errors, self._warm.start, self._logs
+        )
         first = rank_of(work.first)
         inform(f"node {self.name} runs replica {work.replica}, restart {work.life}, from rank {first}")
         self._started = work
@@ -321,6 +379,8 @@ class Node:
             if self._loop.now() >= self._reported_at + HEARTBEAT_S:
                 self._report()  # starting many ranks takes so long that the node would count as silent
             try:
+                if self._master_port and self._meeting is None:
+                    self._meeting = MeetingPoint(self._loop, self._address, self._key, self._master_port)
                 if work.serves_meeting and (self._meeting is None or self._meeting.endpoint != work.meeting):
                     raise OSError(f"{work.meeting} was used by an earlier life")
                 process = ranks.start(

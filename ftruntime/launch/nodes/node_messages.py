@@ -73,6 +73,7 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     unfit:    why the host has failed its last check, or ""
     caches:   where the node serves its compile caches, if it does
     steps:    the optimizer steps of the assignment's ranks, if their script has no Trainer
+    node_rank, shared:  what the node's torchrun line says (``Torchrun``), if it has one
     """
 
     name: str
@@ -86,6 +87,8 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     unfit: str = ""
     caches: Endpoint | None = None
     steps: StepCount = StepCount()
+    node_rank: int | None = None
+    shared: str = ""
 
 
 class NodeOrder(msgspec.Struct, frozen=True, tag=True):
@@ -110,6 +113,7 @@ class CopyCaches(msgspec.Struct, frozen=True, tag=True):
 
 
 class JobOver(msgspec.Struct, frozen=True, tag=True):
-    """Tells a node that the job has ended and that it must exit with ``status``."""
+    """Tells a node that the job has ended and that it must exit with ``status``, or why it is refused."""
 
     status: int
+    refusal: str = ""

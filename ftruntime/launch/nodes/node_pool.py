@@ -41,6 +41,7 @@ from ftruntime.observe import inform, say, short
 from ftruntime.observe.holdup import Activity
 from ftruntime.observe.status_text import hosts_text
 from ftruntime.placement import Host, Place, is_scattered, place_replica
+from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.step_count import Earlier, StepCount, merged
 from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity, decoder
@@ -303,7 +304,8 @@ class NodePool:
             if charge.cause in ("crash", "hang"):
                 withdrawals[part.node] = functools.partial(self._withdraw, host, self._records[host].suspect)
             self._records.failed(host, part.node, reason, suspect=charge.cause != "crash" and not is_proved)
-            self._unseat(part)
+            if part.assignment.first or not (self._job.torchrun and self._job.torchrun.master):
+                self._unseat(part)  # but a script may count on rank 0 at --master-addr
             if is_proved:
                 self._exclude(part.node, "hardware", reason)
         return withdrawals
@@ -373,7 +375,10 @@ class NodePool:
 
     def _candidates(self, replica: Replica) -> Iterator[_Node]:
         yield from self._running(replica)
-        yield from (node for node in self._free() if node.home in (None, replica))
+        # A host whose --node-rank lies beyond --nnodes is a spare, even if it comes first.
+        seats = math.inf if replica in self._parts else self._job.ranks // self._job.local_ranks
+        free = (node for node in self._free() if node.home in (None, replica))
+        yield from (node for node in free if (node.report.node_rank or 0) < seats)
 
     def _count_free(self) -> list[_Node]:
         free = list(self._free())
@@ -406,11 +411,20 @@ class NodePool:
         offers = [offer(node) for node in nodes]
         chosen = place_replica(seats, offers)
         if replica not in self._parts:
-            return chosen
+            return self._by_node_rank(chosen, offers)
         # A node that has lost its seat, and is needed all the same, gets that seat again.
         needed = {host.name: host for host in chosen if host is not None}
         again = [needed.get(part.node, part.seat) for part in self._parts[replica]]
-        return place_replica(again, [host for host in offers if host.name in needed])
+        offers = [host for host in offers if host.name in needed]
+        return self._by_node_rank(place_replica(again, offers), offers)
+
+    def _by_node_rank(self, chosen: list[Host | None], offers: list[Host]) -> list[Host | None]:
+        """Give each of ``offers`` the seat that its --node-rank names, and the rest to the ``chosen``."""
+        ranks = {self._nodes[host.name].report.node_rank: host for host in offers}
+        fixed = {seat: ranks[seat] for seat in range(len(chosen)) if seat in ranks}
+        names = {host.name for host in fixed.values()}
+        others = (host for host in chosen if host is None or host.name not in names)
+        return [fixed[seat] if seat in fixed else next(others) for seat in range(len(chosen))]
 
     def _say_if_scattered(self, replica: Replica, seats: list[Host | None]) -> None:
         places = Counter(".".join(seat.place) or "no known place" for seat in seats if seat is not None)
@@ -528,6 +542,9 @@ class NodePool:
     def _reported(self, connection: Connection, report: NodeReport) -> None:
         node = self._nodes.get(report.name)
         if node is None or node.connection is not connection:
+            if refusal := self._misfit(report):
+                self._refuse(connection, refusal)
+                return
             node = self._joined(connection, report)
         node.report = report
         node.seen_tick = self._tick
@@ -537,6 +554,27 @@ class NodePool:
             if part.assignment == report.assignment:
                 self._update(part, node)
         self._send(node)
+
+    def _misfit(self, report: NodeReport) -> str:
+        """Return why a node's torchrun line describes another job than the launcher's, or ""."""
+        line = self._job.torchrun
+        if line is not None and report.shared not in ("", line.shared):
+            return f"node {report.name} has {report.shared}, and the first {line.shared}: give all the same"
+        if report.node_rank is not None and not self._parts:  # later, it replaces a host that is lost
+            for name, other in self._nodes.items():
+                if other.report.node_rank == report.node_rank and name != report.name:
+                    return f"nodes {name} and {report.name} have --node-rank {report.node_rank}: change one"
+        return ""
+
+    def _refuse(self, connection: Connection, refusal: str) -> None:
+        """Send a node away. If the job has not begun, send all away, and raise ConfigError from the loop."""
+
+        def give_up() -> None:
+            raise ConfigError(refusal)
+
+        connection.send(Frame(JobOver(2, refusal)))
+        if not self._parts and self._finished is None:
+            self.finish(2, lambda: self._loop.soon(give_up))
 
     def _joined(self, connection: Connection, report: NodeReport) -> _Node:
         if report.name in self._nodes:

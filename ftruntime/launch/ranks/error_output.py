@@ -12,6 +12,7 @@ import math
 import os
 import re
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Final
 
@@ -46,7 +47,8 @@ def _is_good_news(line: str) -> bool:
 class _Output:
     """Reads the file to which one process writes its standard error."""
 
-    def __init__(self, path: Path, watch: int) -> None:
+    def __init__(self, path: Path, watch: int, sink: Callable[[str], object]) -> None:
+        self.sink = sink
         self.path = path
         self.watch = watch
         self.file = path.open("rb", buffering=0)
@@ -88,8 +90,9 @@ class ErrorOutput:
         self._changes = FileChanges(loop, self._poll_soon)
         self._timer = loop.after(POLL_S, self._poll)
 
-    def file(self, name: str, life: int) -> IO[bytes]:
-        """Open the standard error file for the process ``name`` in ``life``. The caller closes it."""
+    def file(self, name: str, life: int, sink: Callable[[str], object] = write) -> IO[bytes]:
+        """Open the standard error file for the process ``name`` in ``life``, whose text is forwarded to
+        ``sink``. The caller closes it."""
         path, old = (self._folder / f"{name}-{number}.txt" for number in (life, life - LIVES_KEPT))
         if name in self._outputs:
             self._forward(self._outputs[name])
@@ -99,7 +102,7 @@ class ErrorOutput:
             stale.unlink(missing_ok=True)
         path.parent.mkdir(exist_ok=True)
         file = path.open("ab")
-        self._outputs[name] = _Output(path, self._changes.watch(path))
+        self._outputs[name] = _Output(path, self._changes.watch(path), sink)
         self._poll_soon()
         return file
 
@@ -123,7 +126,7 @@ class ErrorOutput:
     def _forward(self, output: _Output) -> None:
         with ignoring_write_errors():
             if text := REFUSAL.sub(self._unless_repeated, output.read(self._limit_bytes)):
-                write(CONTROL.sub(lambda found: found[1] or plain(found[0]), text))
+                output.sink(CONTROL.sub(lambda found: found[1] or plain(found[0]), text))
 
     def _unless_repeated(self, refusal: re.Match[str]) -> str:
         """Return the matched ConfigError line, or "" if it repeats the last one: all ranks print the same."""

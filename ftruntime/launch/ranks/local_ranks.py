@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import os
@@ -18,9 +19,11 @@ from ftruntime.failure_record import BROKEN_GPU, FailureRecord, take_failure
 from ftruntime.gpu_health import XidWatch
 from ftruntime.launch.hook import SITE
 from ftruntime.launch.rules.gpu_loss import LAYOUTS
+from ftruntime.launched_rank import STDOUT
 from ftruntime.log.rank_files import rank_name
 from ftruntime.observe.holdup import Activity
 from ftruntime.observe.start_watch import take_start_note
+from ftruntime.observe.stderr import write
 from ftruntime.placement import Place
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position, Replica
@@ -33,6 +36,7 @@ from .error_output import ErrorOutput
 from .locality import bind, gpu_cores
 from .parent_death import bound
 from .processes import Process
+from .torchrun import LOCAL_RANK, RankLogs, Torchrun
 
 # By default gloo connects every rank with every other when a group is made, which takes hours for thousands
 # of ranks. In larger replicas than this, it connects two ranks when they first exchange data.
@@ -59,23 +63,47 @@ class JobSpec(msgspec.Struct, frozen=True):
     job_id: str = ""
     first_life: int = 0  # of replica 0 in this launch
     max_restarts: int | None = None
+    torchrun: Torchrun | None = None
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether a torchrun line runs a script that does not import fthsdp."""
+        return self.torchrun is not None and self.torchrun.is_plain
 
 
-def start_python(command: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Process:
+def start_python(
+    command: list[str],
+    environment: dict[str, str],
+    stderr: IO[bytes],
+    python: Sequence[str] = (sys.executable,),
+) -> Process:
     """Start a Python script in a session of its own, so that Ctrl-C reaches only the launcher, which lets the
     ranks save their state. The script is stopped if it trains without joining the job (``copies.py``)."""
     paths = filter(None, [str(SITE), environment.get("PYTHONPATH")])
     environment = {**environment, "PYTHONPATH": os.pathsep.join(paths)}
-    return subprocess.Popen(
-        bound([sys.executable, *command]), env=environment, stderr=stderr, start_new_session=True
+    path = environment.pop(STDOUT, "")
+    with open(path, "ab") if path else contextlib.nullcontext() as stdout:
+        return subprocess.Popen(
+            bound([*python, *command]), env=environment, stdout=stdout, stderr=stderr, start_new_session=True
+        )
+
+
+def starter_of(line: Torchrun | None) -> StartRank | None:
+    """Return the function that starts the ranks of a torchrun ``line`` if they cannot be forked."""
+    if line is None or (python := line.python) is None:
+        return None
+    return lambda command, environment, stderr: start_python(
+        [word.replace(LOCAL_RANK, environment["LOCAL_RANK"]) for word in command], environment, stderr, python
     )
 
 
-def check_script(command: Sequence[str]) -> None:
+def check_script(command: Sequence[str], line: Torchrun | None = None) -> None:
     """Raise ConfigError unless ``command`` begins with a script that exists. A missing script would fail in
     every life."""
     if not command:
         raise ConfigError("no script is given: name the training script after --")
+    if line is not None and line.python == ():  # any program, which has been found on PATH
+        return
     if re.fullmatch(r"python[\d.]*|torchrun", Path(command[0]).name):
         raise ConfigError(f"leave {command[0]} out: name only the training script after --")
     if not command[0].startswith("-") and not Path(command[0]).is_file():
@@ -87,10 +115,9 @@ def job_variables(job: JobSpec, token: str, address: str) -> dict[str, str]:
     folder = Path(job.folder)
     interface = interface_name(address)
     return {
-        "OMP_NUM_THREADS": str(max(1, len(os.sched_getaffinity(0)) // job.local_ranks)),
+        **_defaults(job, interface),
         "GLOO_SOCKET_IFNAME": interface,
         "TORCH_GLOO_LAZY_INIT": str(int(job.ranks > FULL_MESH_RANKS)),
-        "NCCL_SOCKET_IFNAME": nccl_settings().get("NCCL_SOCKET_IFNAME", f"={interface}"),
         **({"PYTHONUNBUFFERED": "1"} if job.replicas == 1 else {}),  # as under torchrun
         **os.environ,
         **({"FTHSDP_LOG_MB": "0"} if job.history else {}),
@@ -112,10 +139,21 @@ def job_variables(job: JobSpec, token: str, address: str) -> dict[str, str]:
     }
 
 
+def _defaults(job: JobSpec, interface: str) -> dict[str, str]:
+    if job.is_plain:  # torchrun's
+        threads = {"OMP_NUM_THREADS": "1"} if job.local_ranks > 1 else {}
+        return {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", **threads}
+    return {
+        "OMP_NUM_THREADS": str(max(1, len(os.sched_getaffinity(0)) // job.local_ranks)),
+        "NCCL_SOCKET_IFNAME": nccl_settings().get("NCCL_SOCKET_IFNAME", f"={interface}"),
+    }
+
+
 def _torchrun_variables(job: JobSpec) -> dict[str, str]:
     """Return the variables by which libraries recognise torchrun, if the script may be an unchanged one."""
-    most = UNLIMITED if job.max_restarts is None else job.max_restarts
+    most = UNLIMITED if job.max_restarts is None and not job.is_plain else job.max_restarts or 0
     found = {"TORCHELASTIC_RUN_ID": job.name, "TORCHELASTIC_MAX_RESTARTS": str(most), "ROLE_NAME": "default"}
+    found |= job.torchrun.variables() if job.torchrun else {}
     return found | {"ROLE_WORLD_SIZE": str(job.ranks)} if job.replicas == 1 else {}
 
 
@@ -129,7 +167,9 @@ class LocalRanks:
         address: str,
         errors: ErrorOutput,
         start_rank: StartRank = start_python,
+        logs: RankLogs | None = None,
     ) -> None:
+        self._logs = logs
         self._command = list(command)
         self._variables = functools.cache(lambda job: job_variables(job, token, address))
         self._errors = errors
@@ -189,7 +229,12 @@ class LocalRanks:
             if earlier is not None:
                 environment[EARLIER] = json.dumps(earlier)
             self._counted = (self._counted | {position}) - set(missing)
-        with self._errors.file(rank_name(replica, position), life) as stderr:
+        if job.torchrun is not None and meeting == job.torchrun.master:
+            environment["MASTER_ADDR"] = job.torchrun.master_name
+        sink: Callable[[str], object] = write
+        if self._logs is not None:
+            sink = self._logs.attach(environment, job.local_ranks)
+        with self._errors.file(rank_name(replica, position), life, sink) as stderr:
             process = self._start_rank(self._command, environment, stderr)
         if len(self._cores) == job.local_ranks:  # otherwise the script may give a rank any GPU, or several
             bind(process.pid, self._cores[local_rank])

@@ -14,15 +14,15 @@ from ftruntime.wire import Endpoint, Loop
 
 
 class MeetingPoint:
-    """Serves the TCPStore for one life of one replica, at a free port of ``address``. Raises OSError.
+    """Serves the TCPStore for one life of one replica, at ``port`` or a free one. Raises OSError.
 
     Only descendants of this process, or of a node agent that authenticates with ``token``, may connect.
     """
 
-    def __init__(self, loop: Loop, address: str, token: bytes = b"") -> None:
+    def __init__(self, loop: Loop, address: str, token: bytes = b"", port: int = 0) -> None:
         self._may_start = True
         self._store = GuardedStore(
-            Endpoint(address, 0), token, descendants=True, admitted=lambda: loop.call(self._start)
+            Endpoint(address, port), token, descendants=True, admitted=lambda: loop.call(self._start)
         )
         self.endpoint = self._store.endpoint
         self._closed = False

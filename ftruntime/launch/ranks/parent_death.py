@@ -16,6 +16,7 @@ from typing import Final
 PR_SET_PDEATHSIG: Final = 1
 # Schedulers send these to all processes of a job. Launchers and nodes pass them on as SIGTERM.
 WARNINGS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+HANDLED: Final = "TORCHELASTIC_SIGNALS_TO_HANDLE"  # names those that are passed on as they are
 
 
 def bound(command: Sequence[str]) -> list[str]:
@@ -27,7 +28,10 @@ def bound(command: Sequence[str]) -> list[str]:
 def main(parent: str, *command: str) -> None:
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     for number in WARNINGS:
-        signal.signal(number, signal.SIG_IGN)
+        signal.signal(
+            number, signal.SIG_DFL if number.name in os.environ.get(HANDLED, "") else signal.SIG_IGN
+        )
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, which a shell script would inherit
     if os.getppid() == int(parent):  # otherwise the parent has died already
         os.execvp(command[0], command)
 

@@ -7,6 +7,7 @@ they are imported, so the search ends where the program changes its environment 
 from __future__ import annotations
 
 import ast
+import builtins
 import functools
 import os
 import re
@@ -44,6 +45,7 @@ def home_of(command: Sequence[str]) -> Path:
 def run_main(command: Sequence[str]) -> None:
     """Run ``command`` as a new module ``__main__``. Its exceptions, also SystemExit, reach the caller."""
     main = sys.modules["__main__"] = types.ModuleType("__main__")
+    vars(main)["__builtins__"] = builtins  # exec would put a dict there
     sys.modules["__mp_main__"] = main  # spawned workers pickle the script's classes under this name
     if command[0] == "-m":
         sys.argv[:] = ["-m", *command[2:]]
@@ -63,7 +65,8 @@ def library_of(statement: str) -> str:
 
 class LibraryImports:
     """Finds, without running any code, which library imports of the script ``command`` and its own modules a
-    fork server can preload. In installed packages it looks only for module-level changes of the environment.
+    fork server can preload. In installed packages it looks only for changes of the environment. If a
+    function makes one, as ``rootutils.setup_root`` does, any call into that package counts as one.
 
     statements:  the imports of ``libraries`` that may be run ahead of the program, in its order
     complete:    whether the program was searched to its end, so that later imports may be run ahead too
@@ -77,6 +80,7 @@ class LibraryImports:
         self._seen: set[str] = set()
         self._own_files = 0
         self._installed_files = Counter[str]()
+        self._changers: set[str] = set()  # installed packages with such a function
         self._at_top: list[str] = []
         self._in_functions: list[str] = []  # these run at a time that the source does not show
         self.complete = True
@@ -101,14 +105,28 @@ class LibraryImports:
             self.complete = False
             return
         self.complete = self._own_files <= MOST_FILES
+        packages: dict[str, str] = {}  # from which the file's names come
         for node, in_function in nodes:
-            if not self.complete or (in_function and found is None):
-                continue
-            if isinstance(node, ast.Import | ast.ImportFrom):
+            if not self.complete:
+                return
+            if in_function and found is None:
+                if _changes_environment(node):
+                    self._changers.add(package.partition(".")[0] or Path(file).stem)
+            elif isinstance(node, ast.Import | ast.ImportFrom):
+                for alias in node.names:
+                    origin = getattr(node, "module", None) or alias.name
+                    packages[alias.asname or alias.name.partition(".")[0]] = origin.partition(".")[0]
                 self._follow(node, package, self._in_functions if in_function else found)
-            else:
-                self.complete = False
-                self.obstacle = f"{file}, line {getattr(node, 'lineno', 0)}"
+            elif _changes_environment(node):
+                self._stop_at(file, node)
+            elif found is not None and isinstance(node, ast.Call):
+                may_come_first = not (in_function and self._at_top)
+                if may_come_first and packages.get(_dotted(node.func).partition(".")[0]) in self._changers:
+                    self._stop_at(file, node)
+
+    def _stop_at(self, file: str, node: ast.AST) -> None:
+        self.complete = False
+        self.obstacle = f"{file}, line {getattr(node, 'lineno', 0)}"
 
     def _follow(self, node: ast.Import | ast.ImportFrom, package: str, found: list[str] | None) -> None:
         for alias in node.names:
@@ -152,14 +170,30 @@ class LibraryImports:
                 self._search_file(file, spec.parent or "", None)
 
 
+class _AllImports(LibraryImports):
+    def _stop_at(self, file: str, node: ast.AST) -> None:
+        """Search on, since nothing is preloaded."""
+
+
+def imports_fthsdp(command: Sequence[str]) -> bool:
+    """Return whether the source of the program ``command`` shows that it uses fthsdp."""
+    ours = ("fthsdp", "ftruntime")
+    command = command[command[0] == "-u" :]
+    if len(command) > 1 and command[0] in ("-m", "-c") and any(name in command[1] for name in ours):
+        return True
+    if list(command) in ([], ["-m"]):
+        return False
+    return any(library_of(statement) in ours for statement in _AllImports(command).statements)
+
+
 @functools.lru_cache(maxsize=2 * MOST_FILES)
 def _imports_and_changes(file: str, version: object) -> list[tuple[ast.AST, bool]]:
-    """Return (node, whether it is in a function) for each import and environment change in ``file``."""
+    """Return (node, whether it is in a function) for each import, call and environment change in ``file``."""
     nodes = _in_source_order(ast.parse(Path(file).read_bytes()))
     return [
         (n, inside)
         for n, inside in nodes
-        if isinstance(n, ast.Import | ast.ImportFrom) or _changes_environment(n)
+        if isinstance(n, ast.Import | ast.ImportFrom | ast.Call) or _changes_environment(n)
     ]
 
 

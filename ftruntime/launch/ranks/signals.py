@@ -31,18 +31,19 @@ class Insistence:
         return is_repeat
 
 
-def on_notice(
-    loop: Loop, act: Callable[[bool, int], object], passed_on: Collection[int] = INTERRUPTS
-) -> None:
+def on_notice(loop: Loop, act: Callable[[bool, int], object], passed_on: Collection[int] = ()) -> None:
     """Install handlers that call ``act(insists, number)`` on ``loop`` at each termination signal.
 
     ``insists`` asks for an immediate exit (see ``Insistence``). ``number`` is the signal for a script without
-    a Trainer: the same if it is ``passed_on``, or else SIGTERM. Under ``nohup``, SIGHUP stays ignored.
+    a Trainer: the same for Ctrl-C and those ``passed_on``, or else SIGTERM. Under ``nohup``, SIGHUP stays
+    ignored.
     """
     insists = Insistence().insists
 
     def handle(number: int, frame: object) -> None:
-        loop.call(lambda: act(insists(number), number if number in passed_on else signal.SIGTERM))
+        loop.call(
+            lambda: act(insists(number), number if number in (*INTERRUPTS, *passed_on) else signal.SIGTERM)
+        )
 
     for number in (*INTERRUPTS, *WARNINGS, *passed_on):
         if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:

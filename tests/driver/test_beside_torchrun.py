@@ -1,0 +1,116 @@
+"""Each line runs under torchrun and under ``fthsdp launch``, so that torchrun gives the expected values."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from ftruntime.wire import Loop
+from tests.stores.served import ROOT, TOKEN
+from tests.wire.pair import turn_until
+
+from .launched import FTHSDP, free_ports
+
+TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
+DIFFERENT = (
+    "FTHSDP_",
+    "GLOO_SOCKET_IFNAME",
+    "TORCH_GLOO_LAZY_INIT",
+    "PYTHONUNBUFFERED",
+)  # the guide has them
+STATIC = "--nnodes 2 --master_addr localhost --master_port PORT"
+C10D = "--nnodes=2 --node_rank 0 --rdzv_backend c10d --rdzv_endpoint 127.0.0.1:PORT --rdzv_id 7 train.py"
+POD = "PET_NNODES=2 PET_NPROC_PER_NODE=2 PET_MASTER_ADDR=127.0.0.1 PET_MASTER_PORT=PORT"
+TWO = "--nproc-per-node 2"
+# What happens, and the line of each host.
+LINES = {
+    "bare": ("uploads", "train.py --port 8000 --folder x"),
+    "nanochat": ("SIGINT", "--standalone --nproc_per_node=2 -m train -- --depth=4 -- x"),
+    "torchtitan": (
+        "SIGHUP",
+        f"{TWO} --rdzv_backend c10d --rdzv_endpoint=localhost:0 --local-ranks-filter 0 --role rank --tee 3"
+        " --log-dir logs --duplicate-stdout-filters out -m train",
+    ),
+    "megatron": ("SIGTERM", f"{STATIC} --node_rank 1 train.py b", f"{STATIC} --node_rank 0 train.py a"),
+    "kubeflow": ("", f"{POD} PET_NODE_RANK=1 train.py", f"{POD} PET_NODE_RANK=0 train.py"),
+    "c10d": ("", C10D, C10D),
+    "slurm": ("SIGUSR1", f"{TWO} --signals-to-handle SIGTERM,SIGUSR1 --shutdown-timeout 120 train.py"),
+    "restarts": (
+        "exit 76",
+        "--nnode 1 --nproc_per 2 --master-port PORT --max_restarts 1 --redirect 0:1,1:2 --log_dir logs train.py",
+    ),
+    "failure": ("exit 75", f"{TWO} --no-python python train.py ${{local_rank}}"),
+}
+
+
+def without_random_names(text):
+    text = re.sub(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "UUID", text)
+    return re.sub(r"_\w{8}/", "/", text)
+
+
+def outcome(launcher, folder, port, does, *lines):
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir()
+    shutil.copy(Path(__file__).with_name("seeing_rank.py"), folder / "train.py")
+    shared = {
+        **os.environ,
+        "PYTHONPATH": str(ROOT),
+        "FTHSDP_TOKEN": TOKEN,
+        "TMPDIR": str(folder),
+        "DOES": does,
+    }
+    shared.pop("OMP_NUM_THREADS", None)
+    shared["PATH"] = f"{Path(sys.executable).parent}:{shared['PATH']}"
+    with contextlib.ExitStack() as stack:
+        streams = {
+            name: stack.enter_context((folder / f"{name}.log").open("a")) for name in ("stdout", "stderr")
+        }
+        stack.callback((folder / "ended").touch)
+        hosts = []
+        for line in lines:
+            words = re.sub(r"\bPORT", str(port), line).split()
+            own = dict(word.split("=") for word in words if word.startswith("PET_"))
+            hosts.append(
+                subprocess.Popen([*launcher, *words[len(own) :]], cwd=folder, env=shared | own, **streams)
+            )
+            stack.callback(hosts[-1].terminate)
+        if does.startswith("SIG"):
+            turn_until(Loop(), lambda: len(list(folder.glob("seen-*"))) == 2 or hosts[0].poll(), 120)
+            for host in hosts:
+                host.send_signal(signal.Signals[does])
+        found = {"statuses": [host.wait(120) for host in hosts]}
+    if does == "uploads":
+        turn_until(Loop(), (folder / "uploaded").exists, 30)
+    free = () if "master" in lines[0].lower() else ("MASTER_ADDR", "MASTER_PORT")
+    for file in folder.glob("seen-*"):
+        seen = json.loads(without_random_names(file.read_text()))
+        found |= {
+            (file.name, key): value for key, value in seen.items() if not key.startswith(DIFFERENT + free)
+        }
+    for file in (*folder.glob("*.log"), *folder.glob("logs/**/*.log")):
+        said = re.findall(r"(?m)^\S*said .*", file.read_text())
+        found[without_random_names(str(file.relative_to(folder)))] = sorted(said)
+    return found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", LINES)
+def test_ranks_see_the_same_under_both_launchers(tmp_path, name):
+    job = tmp_path / "job", free_ports(), *LINES[name]
+    expected = outcome(TORCHRUN, *job)
+    assert expected["seen-0-0", "store listens"]
+    assert outcome([*FTHSDP, "launch"], *job) == expected
+
+
+def test_the_guide_names_each_variable_that_differs():
+    guide = (ROOT / "docs/guides/unchanged-script.md").read_text()
+    assert [name for name in (*DIFFERENT, "MASTER_ADDR") if f"`{name}`" not in guide] == []
