@@ -17,7 +17,50 @@ int ncclCommInitRankConfig(Communicator** out, int size, UniqueId id, int rank) 
   if (ftruncate(file, bytes)) return INVALID_VALUE;
   *out = malloc(sizeof(Communicator));
   **out = (Communicator){mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0), rank, size};
+  strcpy((*out)->file, id.file);
   return close(file);
+}
+
+// An all-reduce in place. Each rank leaves its addends in a file, and then adds all in the order of the ranks.
+enum { FLOAT16 = 6, FLOAT32 = 7 };  // any other type is bfloat16
+typedef struct Sum {
+  Communicator* group;
+  long number, count, type;
+  void* values;
+} Sum;
+static __thread Sum* next_sum;
+
+static FILE* addends_of(const Sum* sum, int rank, const char* mode) {
+  char name[200];
+  sprintf(name, "%s-%ld-%d", sum->group->file, sum->number, rank);
+  return fopen(name, mode);
+}
+
+void offer_addends(Sum* sum) {
+  FILE* file = addends_of(sum, sum->group->rank, "w");
+  for (long i = 0; i < sum->count; i++) {
+    float value = 0;
+    if (sum->type == FLOAT32) value = ((float*)sum->values)[i];
+    else if (sum->type == FLOAT16) value = ((_Float16*)sum->values)[i];
+    else memcpy((short*)&value + 1, (short*)sum->values + i, sizeof(short));
+    fwrite(&value, sizeof value, 1, file);
+  }
+  fclose(file);
+}
+
+void add_up(Sum* sum) {
+  float value, *totals = calloc(sum->count + 1, sizeof(float));
+  for (int rank = 0; rank < sum->group->size; rank++) {
+    FILE* file = addends_of(sum, rank, "r");
+    for (long i = 0; i < sum->count && fread(&value, sizeof value, 1, file); i++) totals[i] += value;
+    fclose(file);
+  }
+  for (long i = 0; i < sum->count; i++) {
+    if (sum->type == FLOAT32) ((float*)sum->values)[i] = totals[i];
+    else if (sum->type == FLOAT16) ((_Float16*)sum->values)[i] = totals[i];
+    else memcpy((short*)sum->values + i, (short*)(totals + i) + 1, sizeof(short));
+  }
+  free(totals);
 }
 
 // The calls between ncclGroupStart and ncclGroupEnd do not wait for each other.
@@ -40,6 +83,8 @@ int communicate(Communicator* group, volatile long* counters, int size, int own,
   Marker* marker = marker_of(stream);
   if (!group_depth || !group_calls++) before_group = marker->last;
   Work work = {{before_group}, .own = counters + own, .counters = counters, .size = size, .aborted = &group->aborted};
+  work.sum = next_sum;
+  next_sum = NULL;
   marker->last = enqueue((Work){{marker->last, enqueue(work)}});
   return SUCCESS;
 }
@@ -53,6 +98,8 @@ static int collective(int operation, size_t count, Communicator* group, void* st
 
 int ncclAllReduce(void* source, void* target, size_t count, int type, int operation, Communicator* group,
                   void* stream) {
+  if (getenv("STAND_IN_VALUES"))
+    *(next_sum = malloc(sizeof(Sum))) = (Sum){group, group->sums++, count, type, target};
   return collective(ALL_REDUCE, count, group, stream);
 }
 

@@ -11,8 +11,9 @@ RETURNS(cudaDriverGetVersion, CUDA_VERSION)
 RETURNS(cudaDeviceGetAttribute, 1024)
 
 int cudaGetDeviceCount(int* out) {
-  *out = GPUS;
-  return cuInit(0);
+  enum { NO_DEVICE = 100 };
+  *out = *(getenv("CUDA_VISIBLE_DEVICES") ?: "all") ? GPUS : 0;
+  return *out ? cuInit(0) : NO_DEVICE;
 }
 
 // From CUDA 12 on, choosing a device creates its context.
@@ -99,8 +100,9 @@ int cudaMemGetInfo(size_t* free, size_t* total) {
 
 int cudaMemcpyAsync(void* target, const void* source, size_t bytes) {
   IN_CONTEXT();
-  if (is_on_device(target)) return SUCCESS;
-  if (is_on_device(source))
+  int has_values = !!getenv("STAND_IN_VALUES");
+  if (is_on_device(target) && !has_values) return SUCCESS;
+  if (is_on_device(source) && !has_values)
     memset(target, 0, bytes);
   else
     memmove(target, source, bytes);
@@ -138,11 +140,13 @@ static int is_complete(const Work* work) { return !work || work->is_done; }
 static void advance(void) {
   for (Work *volatile* link = &unfinished, *work; (work = *link);) {
     if (!work->has_begun && is_complete(work->after[0]) && is_complete(work->after[1])) {
+      if (work->sum) offer_addends(work->sum);
       if (work->own) work->count = ++*work->own;
       work->has_begun = 1;
     }
     int is_done = work->has_begun;
     for (int i = 0; i < work->size; i++) is_done &= work->counters[i] >= work->count;
+    if (is_done && work->sum && !*work->aborted) add_up(work->sum);
     if ((work->is_done = is_done || (work->aborted && *work->aborted)))
       *link = work->next;
     else

@@ -6,6 +6,7 @@
 //
 // Lazy loading: a kernel's first launch waits until no kernel runs, and other threads' calls wait behind it.
 // Sticky errors: after break_gpu, all calls for streams, events and launches return its error.
+// Values: with STAND_IN_VALUES, copies move their bytes and NCCL's all-reduce adds.
 #pragma once
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -38,6 +39,7 @@ typedef struct Work {
   volatile long *own, *counters;
   long size, count;
   volatile int *aborted, has_begun, is_done;
+  struct Sum* sum;
 } Work;
 
 // A stream or an event.
@@ -53,6 +55,8 @@ typedef struct {
   }* counters;
   int rank, size;
   volatile int aborted;
+  char file[128];
+  long sums;
 } Communicator;
 
 typedef struct {
@@ -67,6 +71,8 @@ int await_context(const char* call);
 int load_code(void);
 Work* enqueue(Work work);
 int communicate(Communicator* communicator, volatile long* counters, int size, int own, void* stream);
+void offer_addends(struct Sum* sum);
+void add_up(struct Sum* sum);
 int cudaEventRecord(Marker* event, void* stream);
 int cudaEventQuery(Marker* event);
 Marker* marker_of(void* stream);

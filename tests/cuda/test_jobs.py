@@ -47,7 +47,9 @@ def output_of_a_job(folder, ranks, variables):
 
 
 @pytest.mark.real_time
-@pytest.mark.parametrize(("sums", "ranks"), [("ftar", 2), ("nccl", 1)], ids=["ftar-fsdp", "nccl"])
+@pytest.mark.parametrize(
+    ("sums", "ranks"), [("ftar", 2), ("", 2), ("nccl", 1)], ids=["ftar-fsdp", "nccl-fsdp", "nccl"]
+)
 def test_a_replica_trains_on_through_a_kill_and_a_hang_of_the_other(stand_in, tmp_path, sums, ranks):
     output = output_of_a_job(tmp_path, ranks, {**stand_in, "FTHSDP_SUMS": sums})
     assert re.search(r"recorded: .*nccl\w*:all_?reduce", output), "no hang could be examined"
@@ -59,10 +61,12 @@ def test_a_replica_trains_on_through_a_kill_and_a_hang_of_the_other(stand_in, tm
         assert gpus == {own}
     (survivor,) = (process for replica, rank, process in processes if replica == rank == "0")
     facts = re.findall(rf"stand-in {survivor}: (.*)", output)
-    if sums == "nccl":
+    assert ("reduce-scatter among 2 ranks" in facts) == (ranks == 2)
+    assert output.count(f"the job sums by {sums or 'nccl'}") == ranks
+    assert output.count(f"sums by {sums or 'nccl'}, as the job does") == ranks
+    if sums != "ftar":
         assert "communicator aborted" in facts and "Watchdog" not in output
     else:
-        assert "reduce-scatter among 2 ranks" in facts
         assert facts.count("module loaded") == 1, "a second one would wait for the running kernel"
         assert not re.search("loading waited|is blocked with", "\n".join(facts))
         assert "flush with scope 100" in facts and "CUDA IPC" not in output
@@ -80,3 +84,32 @@ def test_each_rank_starts_on_its_nearest_nic_and_stores_no_secret(stand_in, tmp_
     assert [(tmp_path / f"ports-{gpu}").read_text() for gpu in range(2)] == ["mlx5_0:1", "mlx5_1:1"]
     stored = b"".join(file.read_bytes() for file in (tmp_path / "run").rglob("*") if file.is_file())
     assert b"--unusual-name" in stored and b"Zq81xT0p" not in stored
+
+
+NO_ROUTE = "UCX: .*No route to host"
+
+
+@pytest.mark.parametrize(
+    ("replicas", "cut", "sums", "argument", "trained", "said"),
+    [
+        (3, "", "", "one-gpu", 3, "the job sums through host memory, because replicas . and . share a GPU"),
+        (4, "23", "", "", 4, f"WARNING .* the job sums by nccl, because ftar failed .*{NO_ROUTE}"),
+        (3, "0", "", "", 2, f"sums by ftar[\\s\\S]*without replica 0, which was in 0 of .*{NO_ROUTE}"),
+        (2, "1", "ftar", "", 0, f"ERROR .* no all-reduce works: .*{NO_ROUTE}"),
+    ],
+    ids=["one GPU", "two islands", "one bad host", "the user's choice"],
+)
+def test_a_job_finds_an_all_reduce_that_works_or_ends(
+    stand_in, tmp_path, replicas, cut, sums, argument, trained, said
+):
+    script = [HERE / "choosing_job.py", argument]
+    command = [sys.executable, "-m", "fthsdp", "launch", "--replicas", str(replicas), "--", *script]
+    variables = os.environ | stand_in | {"STAND_IN_CUT": cut, "FTHSDP_SUMS": sums}
+    with (tmp_path / "output").open("w") as log:
+        status = subprocess.call(
+            command, cwd=tmp_path, env=variables, stdout=log, stderr=log, timeout=PATIENCE_S
+        )
+    output = (tmp_path / "output").read_text()
+    assert re.search(said, output) and output.count("the job sums") == bool(trained), output
+    steps = [str(trained)] * 12 if trained else []
+    assert (status == 0, re.findall(r"step \d+ had (\d)", output)) == (bool(trained), steps), output

@@ -1,0 +1,56 @@
+"""The conformance suite on torch's NCCL group. test_collectives.py runs it on a stand-in with values."""
+
+import warnings
+
+import pytest
+import torch
+
+from conformance.allreduce import AllReduceConformance
+from ftruntime.ftar import backends
+from ftruntime.ftar.verified import Verified
+from ftruntime.protocol.config import Ftar, JobConfig, Timeouts
+from ftruntime.seams import AllReduceOptions
+
+# The stand-in runs no kernel of torch, so the few that matter here compute on the host.
+KERNELS = {
+    "fill_.Scalar": lambda x, value: x.copy_(torch.full(x.shape, value, dtype=x.dtype)),
+    "equal": lambda x, y: x.cpu().equal(y.cpu()),
+    "eq.Scalar": lambda x, value: x.cpu() == value,
+    "ne.Tensor": lambda x, y: x.cpu() != y.cpu(),
+}
+library = torch.library.Library("aten", "IMPL")
+with warnings.catch_warnings(action="ignore"):
+    for name, kernel in KERNELS.items():
+        library.impl(name, kernel, "CUDA")
+
+
+class TestNccl(AllReduceConformance):
+    capabilities = frozenset({"bfloat16", "float16", "names"})
+    device = "cuda:0"
+    sums = "nccl"
+
+
+class TestNcclOfShardedReplicas(TestNccl):
+    """As a job runs it: after a trial, and after the backward pass."""
+
+    sums = ""
+    paths = ("nccl",)
+
+    @pytest.fixture
+    def join(self):
+        cards, made = {}, []
+
+        def join(me, dtype, timeout_s):
+            config = JobConfig(3, 8, ftar=Ftar(sums="nccl"), timeouts=Timeouts(chunk=timeout_s))
+            offer = backends.offer(
+                AllReduceOptions(dtype, "127.0.0.1", self.device, config), self.paths[1:], ""
+            )
+            made.append(Verified(me, offer, cards.get, lambda card: cards.update({me: card})))
+            return made[-1]
+
+        yield join
+        assert not made or made[0].path == self.paths[-1]
+
+
+class TestReplicasOnOneGpu(TestNcclOfShardedReplicas):
+    paths = ("nccl", "host")
