@@ -10,10 +10,12 @@ import contextlib
 import ctypes
 import functools
 import importlib
+import math
 import os
 import queue
 import re
 import threading
+import time
 from typing import Any, Final, NamedTuple
 
 from .threads import RankThread
@@ -38,12 +40,19 @@ GPU_ERROR_TEXT: Final = re.compile(
 )
 # After one of these, every call in the context fails.
 STICKY_ERRORS: Final = frozenset({*HARDWARE_ERRORS, 226, 700, 702, 710, *range(714, 720), 721, 911, 999})
+# NVIDIA's catalogue asks for a reset after these. After Xid 94 it only asks for a restart of the process.
+NVLINK_XIDS: Final = (74, *range(144, 151))
 HARDWARE_XIDS: Final = {
-    **dict.fromkeys((48, 94, 95, 140), "uncorrectable ECC error"),
-    **dict.fromkeys((119, 120), "the GPU's system processor has failed"),
+    **dict.fromkeys((48, 95, 140), "uncorrectable ECC error"),
+    **dict.fromkeys((62, 119, 120), "the GPU's system processor has failed"),
+    **dict.fromkeys((46, 109, 158), "the GPU has timed out"),
+    **dict.fromkeys((110, 143, 156), "the GPU needs a reset"),
+    **dict.fromkeys((136, 155, *NVLINK_XIDS), "NVLink error"),
     64: "faulty memory could not be remapped",
     79: "the GPU has fallen off the bus",
 }
+# Some errors under NVLINK_XIDS are harmless, and NVML does not say which. So they count only this long.
+HARMLESS_AFTER_S: Final = 900.0
 ANSWER_S: Final = 1.0
 BLOCKED_S: Final = 0.5
 EVENT_WAIT_MS: Final = 1000
@@ -130,7 +139,7 @@ def _sticky_error(cuda: Any) -> int:
 class XidWatch:
     """Listens for hardware errors of the GPU of ``local_rank`` for as long as the process ``pid`` exists.
 
-    ``fault`` describes the first one, or is "". NVML can hang when a GPU does, so only a thread calls it.
+    ``fault`` describes one, or is "". NVML can hang when a GPU does, so only a thread calls it.
     """
 
     def __init__(self, local_rank: int, pid: int) -> None:
@@ -153,10 +162,15 @@ class XidWatch:
                 else:
                     gpu = nvml.nvmlDeviceGetHandleByUUID(name)
                 nvml.nvmlDeviceRegisterEvents(gpu, nvml.nvmlEventTypeXidCriticalError, events)
-                while not self.fault and os.path.exists(f"/proc/{pid}"):
+                expires_s = 0.0
+                while expires_s < math.inf and os.path.exists(f"/proc/{pid}"):
+                    if time.monotonic() > expires_s:
+                        self.fault = ""
                     with contextlib.suppress(nvml.NVMLError_Timeout):
                         if (xid := nvml.nvmlEventSetWait(events, EVENT_WAIT_MS).eventData) in HARDWARE_XIDS:
                             self.fault = f"NVML reports Xid {xid} for GPU {name}: {HARDWARE_XIDS[xid]}"
+                            lasts_s = HARMLESS_AFTER_S if xid in NVLINK_XIDS else math.inf
+                            expires_s = time.monotonic() + lasts_s
             except nvml.NVMLError_GpuIsLost:
                 self.fault = f"NVML reports that GPU {name} is lost"
 
