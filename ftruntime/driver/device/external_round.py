@@ -8,7 +8,7 @@ from typing import Any
 
 from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.driver.ring_bytes import whole_units
-from ftruntime.memory import Pool
+from ftruntime.memory import Bytes
 from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.layout import layout
 from ftruntime.seams import Summing
@@ -24,7 +24,7 @@ class ExternalRound:
 
     scales:   a factor for each bucket; the scaled gradients are written to ``sums`` and reduced in place
     in_place: whether ``grads`` serve as the sums, without their ``scales`` (``Gradients.in_place``)
-    held_in:  at a replica that catches up on a GPU, the host memory pool to which the result is moved
+    held_in:  at a replica that catches up on a GPU, the host memory to which the result is moved
     reader:   background work that may still read the result of an earlier round; on a GPU it returns the
               event after which the device does not either
     """
@@ -38,7 +38,7 @@ class ExternalRound:
         grads: Sequence[Any],
         *,
         scales: Mapping[int, Any] | None,
-        held_in: Pool | None,
+        held_in: Future[list[Bytes]] | None,
         reader: Future[Any] | None,
         in_place: bool = False,
     ) -> None:
@@ -74,7 +74,7 @@ class ExternalRound:
             self.sums = list(self.grads)  # only now, because looking a bucket up allocates it
         elif self._held_in is not None:
             summed = self._memory.mark()
-            held = [self._held_in.take(size) for size in self._sizes]
+            held = self._held_in.result()
             for block, into in zip(self.sums, held, strict=True):
                 self._memory.save(block, into, summed)
             self.sums = held

@@ -4,6 +4,7 @@ fails."""
 from __future__ import annotations
 
 import math
+import mmap
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, Final
@@ -76,7 +77,7 @@ class RoundSums:
             wanted = wanted._replace(grads=grads, events=gradients.work.events, news=gradients.news)
             own = gradients.blocks.gradients()
             scales = gradients.work.scales
-        held_in = self._held_in if zeros and not memory.on_cpu else None
+        held_in = self._threads.tap(self._host_blocks) if zeros and not memory.on_cpu else None
         # The device runs behind the host, so an update may still read the memory that the sums will get. The
         # event is recorded on another thread, because a CUDA call may block, and this one sends heartbeats.
         reader = self._measuring if memory.on_cpu else self._threads.norm(self._mark)
@@ -85,6 +86,14 @@ class RoundSums:
         )
         self.rounds[plan.round] = opened
         return wanted, opened
+
+    def _host_blocks(self) -> list[Bytes]:
+        """Return host memory for a round's sums. Its pages are faulted in now, while the others compute,
+        because the next round would wait for that during the copy."""
+        blocks = [self._held_in.take(size) for size in self._gradients.bucket_bytes]
+        for block in blocks:
+            block[:: mmap.PAGESIZE] = 0
+        return blocks
 
     def _mark(self) -> Any:
         await_driver()
