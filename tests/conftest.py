@@ -18,6 +18,8 @@ from tests.order import CpuRecorder, dealt, recorded
 # Before anything imports Triton, as torch may: its own library is made for the interpreter, or it is not.
 # TRITON_INTERPRET=0 is for tests that need a GPU.
 os.environ.setdefault("TRITON_INTERPRET", "1")
+if os.environ["TRITON_INTERPRET"] == "1":  # or a Trainer would take the machine's GPU
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""
 
 # Tests run the reference core, and start no build in the background.
 os.environ.setdefault("FTHSDP_COMPILED", "off")

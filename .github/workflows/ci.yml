@@ -41,5 +41,8 @@ jobs:
           sudo apt-get install -y -q etcd-server nftables
       - if: matrix.part == 'gate'
         run: .ci/run
-      - if: matrix.part != 'gate'
+      # The tests of network faults and full disks need root, and skip without it.
+      - if: matrix.part == 'slow'
+        run: sudo --preserve-env env "PATH=$PATH" .ci/full quick slow
+      - if: matrix.part != 'gate' && matrix.part != 'slow'
         run: .ci/full ${{ matrix.part }}
