@@ -30,7 +30,7 @@ SHARED_MEMORY: Final = Path("/dev/shm")
 
 
 def versions(device: str) -> Finding:
-    """List the versions of the libraries, and fail if FTAR lacks one."""
+    """List the versions of the libraries, and warn if FTAR lacks one."""
     found = {"python": platform.python_version()}
     for name in PACKAGES:
         with contextlib.suppress(metadata.PackageNotFoundError):
@@ -41,7 +41,7 @@ def versions(device: str) -> Finding:
     text = ", ".join(f"{name} {version}" for name, version in found.items())
     facts = found | {"system": platform.platform()}
     if missing := backends.missing_modules("ftar"):
-        return Finding("versions", "failed", f"{text}; {backends.MISSING.format(missing[0])}", facts)
+        return Finding("versions", "warning", f"{text}; {backends.MISSING.format(missing[0])}", facts)
     return Finding("versions", "ok", text, facts)
 
 
@@ -50,7 +50,8 @@ def gpu(device: str) -> Finding:
     if device == "cpu":
         reason = "torch finds none" if torch.version.cuda else "this torch is built without CUDA"
         return Finding("GPU", "warning", f"{reason}, so the other checks run on the CPU")
-    backends.platform.check(device)
+    if not backends.missing_modules("ftar"):
+        backends.platform.check(device)
     properties = torch.cuda.get_device_properties(device)
     flushes = backends.platform.flush(device) is not None
     facts = {
@@ -107,6 +108,8 @@ def limits(device: str) -> Finding:
 
 def transport(device: str) -> Finding:
     """Report which UCX transports would carry the gradients, with the settings that a rank would use."""
+    if backends.missing_modules("ftar"):
+        return Finding("transport", "skipped", "without FTAR's libraries, a job on GPUs sums by nccl")
     if libfabric.is_chosen():
         return Finding("transport", "warning", f"{libfabric.UNEXAMINED}; judge it by the ring's speed", {})
     found = ucx.transports(ucx_library())
@@ -118,6 +121,8 @@ def transport(device: str) -> Finding:
     }
     settings = {name: value for name, value in os.environ.items() if name.startswith(("UCX_", "NCCL_"))}
     facts = {"transports": found, "ports": ports, "settings": {**nccl_settings(), **settings}}
+    if device != "cpu" and (reason := ucx.why_no_gpu_direct(found, ucx_library())):
+        return Finding("transport", "warning", f"a job sums by nccl, because {reason}", facts)
     if device != "cpu" and (warning := ucx.warning(found, ucx_library())):
         return Finding("transport", "warning", f"{ucx.describe(found)}; {warning}", facts)
     return Finding("transport", "ok", ucx.describe(found), facts)

@@ -68,7 +68,7 @@ class Member:
         site = ring.Site(request, self._device, self._address, self._swap)
         self._together("link for the state", partial(state_paths.link, site))
         self._together("storage", partial(state_paths.storage, site))
-        has_ftar = all(finding.status != "failed" for finding in (*own, *theirs))
+        has_ftar = all(finding.status in ("ok", "warning") for finding in (*own, *theirs))
         if has_ftar:
             self._check_ftar(site)
         library = "gloo" if self._device == "cpu" else "NCCL"

@@ -1,22 +1,25 @@
 """Which path a ring chooses: the rules under a search, and their members on gloo."""
 
 import itertools
+import os
 import threading
 from contextlib import closing
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from conformance.allreduce import AllReduceConformance, Ring
-from ftruntime.ftar import verified
+from ftruntime.ftar import backends, verified
 from ftruntime.ftar.choice import MOST_TURNS, PATHS, Findings, NoPath, Result, Try, Use, decide
 from ftruntime.ftar.library.collective import Collective, Gloo
 from ftruntime.ftar.verified import Offer, Verified
 from ftruntime.ftar.waiting import failure
-from ftruntime.protocol.config import JobConfig, Timeouts
-from ftruntime.protocol.errors import ErrorClass
+from ftruntime.protocol.config import Ftar, JobConfig, Timeouts
+from ftruntime.protocol.errors import ConfigError, ErrorClass
 from ftruntime.seams import AllReduceOptions
+from ftruntime.train.configure import fallbacks
 
 NEW = Findings(PATHS)
 NO_RDMA = Findings(PATHS, objections={"ftar": "no RDMA"})
@@ -214,3 +217,31 @@ class TestAfterAFallback(AllReduceConformance):
     @pytest.fixture
     def join(self):
         return Network(cut={("ftar", replica) for replica in range(3)}).join
+
+
+@pytest.mark.parametrize("lacks", ["nixl", "headers"])
+def test_a_host_that_cannot_run_ftar_objects_or_else_refuses_to_start(monkeypatch, lacks):
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    monkeypatch.setattr(backends, "missing_modules", lambda name: ["nixl"] * (lacks == "nixl"))
+    monkeypatch.setattr(backends, "require_supported", lambda index: None)
+    monkeypatch.setattr(backends.platform, "gpu", lambda device: None)
+    monkeypatch.setattr("triton.runtime.driver", Mock(**{"active.get_current_target.side_effect": OSError}))
+    options = AllReduceOptions("float32", "127.0.0.1", "cuda:0", JobConfig(ftar=Ftar(sums="ftar")))
+    assert lacks in backends.offer(options, PATHS[1:], "0/0").objections["ftar"]
+    with pytest.raises(ConfigError, match=lacks):
+        backends.offer(options, (), "0/0")
+
+
+@pytest.mark.parametrize(
+    ("sums", "settings", "layouts", "expected"),
+    [
+        ("", {"ftar": {"slots": 4}}, None, ("nccl", "host")),
+        ("", {}, "of a job that may shrink", ("host",)),
+        ("ftar", {}, None, ()),
+        ("", {"ftar": {"sums": "ftar"}}, None, ()),
+    ],
+)
+def test_only_the_default_has_fallbacks(sums, settings, layouts, expected):
+    assert (
+        fallbacks(Mock(sums=sums, layouts=layouts), JobConfig(ftar=Ftar(sums="ftar")), settings) == expected
+    )

@@ -133,3 +133,7 @@ def test_the_fastest_ports_win_and_only_a_single_one_is_striped(tmp_path, monkey
 def test_rdma_stays_off_where_it_is_off_for_nccl(tmp_path, monkeypatch, name, value, ports):
     assert configured(tmp_path, monkeypatch, [(0, FAST)], **{name: value})["UCX_NET_DEVICES"] == ports
     assert (name in ucx.why_no_gpu_direct(TCP, None)) == (ports == "lo")
+
+
+def test_ucx_registers_the_slots_themselves_and_not_their_allocation(tmp_path, monkeypatch):
+    assert configured(tmp_path, monkeypatch, [])["UCX_CUDA_COPY_REG_WHOLE_ALLOC"] == "off"
