@@ -52,6 +52,7 @@ from .object_path import Write, as_object
 RECORDED = "recorded.json"
 SEAL_FORMAT = 3  # 1 has only the manifest, without a checksum; 2 lacks the round and the timeline
 WITHDRAWN = "withdrawn"
+SUSPECT = "suspect"  # in a candidate (``candidates.py``)
 METADATA = ".metadata"
 PART = ".part-"  # in the name of a folder that is being written
 UPLOAD = ".by-"  # in the name of an upload to an object store
@@ -77,7 +78,7 @@ NAME = re.compile(r"step-(?P<step>\d+)-(?P<lineage>[0-9a-f]{1,8})(?P<kind>-miles
 DRAFT = re.compile(r"\.(part|by)-\d+-\d+$")
 _OWN_FILE = re.compile(
     r"((recorded|files|format|layout|sums-\d+)\.json|withdrawn|(__\d+|index-\d+)?\.metadata|__\d+_\d+\.distcp"
-    r"|rank-\d+\.shard|offer-[0-9a-f]{16})(\.tmp|\.\w+\.new)?"
+    r"|suspect|rank-\d+\.shard|offer-[0-9a-f]{16})(\.tmp|\.\w+\.new)?"
 )
 _CHECKSUM_KEY = b',"checksum":"'
 T = TypeVar("T")
@@ -338,6 +339,8 @@ def files_of(path: Path) -> Path:
 def recorded(path: Path) -> list[Path]:
     """Return the valid checkpoints up to two levels below ``path``. Raises OSError.
 
+    Those of one run lie on one history, so the newest is the one with the highest ``step_in``.
+
     Copied or renamed checkpoints count only if there are no originals. If ``path`` is itself a sealed
     checkpoint, the user has chosen it, and it is returned even if its job has given it up.
     """
@@ -353,12 +356,6 @@ def is_valid(path: Path) -> bool:
     """Whether the job may continue from its checkpoint at ``path``. Raises OSError."""
     is_sealed = not DRAFT.search(path.name) and holds(path, RECORDED)
     return is_sealed and not _is_given_up(path, forks_in(path.parent))
-
-
-def newest_valid(folder: Path) -> Path | None:
-    """Return the newest valid checkpoint of the run in ``folder``, even if it is damaged. All valid ones lie
-    on one history, so their steps order them. Raises OSError."""
-    return max(sorted(recorded(folder), key=str), key=step_in, default=None)
 
 
 def _is_given_up(path: Path, forks: Sequence[Fork]) -> bool:

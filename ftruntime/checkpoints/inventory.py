@@ -21,6 +21,7 @@ from ftruntime.protocol.head import MILESTONE
 from ftruntime.protocol.ids import Step
 
 from .catalogue import (
+    DRAFT,
     NUMBER,
     RECORDED,
     UPLOAD,
@@ -29,6 +30,7 @@ from .catalogue import (
     checksum_of,
     files_of,
     holds,
+    is_valid,
     sizes_in,
 )
 from .choice import JobNote, Start, StoredJob
@@ -67,8 +69,7 @@ class Launch(msgspec.Struct, frozen=True):
 class Entry(NamedTuple):
     """One checkpoint in the storage.
 
-    state:    "recorded"; "milestone"; "withdrawn" by an operator; or "unrecorded", if it is being written or
-              its job never listed it
+    state:    "recorded"; "milestone"; "withdrawn", by a rollback too; or "unrecorded", if it has no seal
     written:  Unix time
     """
 
@@ -228,7 +229,9 @@ def _entry(path: Path) -> Entry | None:
     state = "milestone" if path.name.endswith(MILESTONE) else "recorded"
     if (path / WITHDRAWN).exists():
         state = "withdrawn"
-    elif not (path / RECORDED).exists():
+    elif DRAFT.search(path.name) or not (path / RECORDED).exists():
         state = "unrecorded"
+    elif not is_valid(path):  # a rollback has cut it off
+        state = "withdrawn"
     number = path.name.removeprefix("step-").partition("-")[0]
     return Entry(path, int(number) if number.isdecimal() else 0, state, sum(sizes.values()), written)

@@ -32,6 +32,7 @@ class Settings(msgspec.Struct, frozen=True):
     stateless:    whether the trainee lacks the job's initial state, so the replica must fetch or restore one
     place:        where the replica lies in the network (``protocol/proximity.py``)
     fallbacks:    the paths that the job may take in place of ``config.ftar.sums`` (``ftar/choice.py``)
+    saves_initial: whether the initial state is stored, so that the job can roll back to it
     """
 
     config: JobConfig
@@ -52,3 +53,4 @@ class Settings(msgspec.Struct, frozen=True):
     stateless: bool = False
     place: Place = ()
     fallbacks: tuple[str, ...] = ()
+    saves_initial: bool = True

@@ -151,6 +151,8 @@ class Driver:
             self.loop, self.device.snapshots, shelf, self.config.checkpoints_kept, self._storage_alert, inline
         )
         writer = self.checkpoint_writer
+        if writer.keeps:
+            self.device.state.sample_commits()
         transfer_s = self.device.state.size_bytes / USUAL_BPS
         limits = SaveLimits(notice_seconds() or NOTICE_S, transfer_s, writer.keeps, writer.folder is not None)
         self.rank = _rank_of(settings, limits)
@@ -507,7 +509,7 @@ class Driver:
         does this first after it has registered."""
         self._has_joined.set()
         self.journal.initial()
-        if self.checkpoint_writer.keeps and not self.settings.stateless:
+        if self.checkpoint_writer.keeps and self.settings.saves_initial and not self.settings.stateless:
             self.checkpoint_writer.save("initial", lambda reason: self._hand_over.saved())
 
         def warm() -> None:

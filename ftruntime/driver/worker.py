@@ -84,6 +84,22 @@ class ComparedInParts(Protocol):
         """Return the name and the bytes of each part of the state that replicas compare."""
 
 
+class StateSample(NamedTuple):
+    """Some bytes of a state, in one ``block``. ``places`` says where they lie in a copy of the whole state,
+    for each tensor by name."""
+
+    block: Any
+    places: Sequence[tuple[str, slice]]
+
+
+@runtime_checkable
+class SamplesState(Protocol):
+    """An optional interface for a trainee whose state a script can reach, and so change outside an update."""
+
+    def sample_state(self) -> StateSample | None:
+        """Return a sample of the present state, with which a later copy of it is compared."""
+
+
 def compared_parts(trainee: Trainee) -> list[tuple[str, Any]]:
     """Return the name and the bytes of each part of the state that replicas compare."""
     if isinstance(trainee, ComparedInParts):

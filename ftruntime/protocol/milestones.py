@@ -17,9 +17,14 @@ from typing import Final
 
 from .config import JobConfig
 from .head import CANDIDATE, MILESTONE, SKIPPING, Checkpoint, Head
+from .ids import Lineage, Step
 from .record import Held
 
 MILESTONES_LISTED: Final = 16
+
+
+def name_of(step: Step, lineage: Lineage, suffix: str) -> str:
+    return f"step-{step}-{lineage[:8]}{suffix}"
 
 
 def checkpoint_of(config: JobConfig, head: Head, held: Held, is_candidate: bool = False) -> Checkpoint:
@@ -33,7 +38,7 @@ def checkpoint_of(config: JobConfig, head: Head, held: Held, is_candidate: bool 
         suffix = MILESTONE
     elif is_skipping:
         suffix = SKIPPING
-    return Checkpoint(f"step-{held.step}-{held.lineage[:8]}{suffix}", held.step, held.lineage, held.ledger)
+    return Checkpoint(name_of(held.step, held.lineage, suffix), held.step, held.lineage, held.ledger)
 
 
 def listed(config: JobConfig, checkpoints: Iterable[Checkpoint]) -> tuple[Checkpoint, ...]:

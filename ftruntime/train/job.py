@@ -11,6 +11,7 @@ The ``Trainer`` is a job that finds its shards and collects their gradients itse
 
 from __future__ import annotations
 
+import enum
 import os
 import sys
 import threading
@@ -73,6 +74,15 @@ class Inspected(NamedTuple):
     buffers: Buffers
     form: Callable[..., LoopForm]
     trainee: Callable[..., TorchTrainee]
+
+
+class Left(enum.Enum):
+    """How a rank leaves its job before the job's end."""
+
+    BODY = enum.auto()  # a break, or an exception in the body: the script may go on
+    GARBAGE = enum.auto()  # the same, but noticed only by the garbage collector, which must not wait
+    ERROR = enum.auto()  # an exception, as from an update
+    EXIT = enum.auto()  # Python ends
 
 
 class Job:
@@ -361,14 +371,14 @@ class Job:
             with closing(self._make_guards()) as guards:
                 self._guards = guards
                 self.driver.state_damage = guards.state_damage
-                self._failures.before_exit = self.driver.hand_over
+                self._failures.before_exit = self._failed
                 if self.config.save_last and self._standalone is None:
-                    _before_threads_end(self.driver.hand_over)
+                    _before_threads_end(self._leave)
                 try:
                     for work in self._process.works(until or 0):
                         yield from self._attempt(work, guards)
                 except Exception:
-                    self.driver.hand_over()  # before the script's ``finally`` destroys the process group
+                    self._leave(Left.ERROR)  # before the script's ``finally`` destroys the process group
                     raise
             self._process.stop()
         self._ended = True
@@ -416,26 +426,31 @@ class Job:
                         yield step
                     except GeneratorExit:  # a break, or an exception in the body
                         if work.is_ordered:
-                            self._leave_early(loop_thread)
+                            is_garbage = sys.is_finalizing() or threading.get_ident() != loop_thread
+                            self._leave(Left.GARBAGE if is_garbage else Left.BODY)
                         raise
                     finally:
                         self._work = None
                 self._body.complete(work, step)
 
-    def _leave_early(self, loop_thread: int) -> None:
-        """Stop training at this replica, whose script has left the loop early. While the script goes on,
-        other replicas can still fetch the state from it."""
+    def _leave(self, how: Left) -> None:
+        """Stop training at this replica, once its state is held elsewhere or saved. One departure may be
+        noticed in several ways, and only the first call waits. While the script goes on, other replicas can
+        still fetch the state from it."""
+        if how is Left.ERROR or (self.config.save_last and how is not Left.GARBAGE):
+            self.driver.hand_over(at_exit=how is Left.EXIT)
+        if self._left_early or how in (Left.ERROR, Left.EXIT):
+            return
         self._left_early = True
         self.refuse_next_phase("a break, which ends only one replica's loop: use job.stop()")
-        # The driver could not answer a loop that is only collected as garbage.
-        is_garbage = sys.is_finalizing() or threading.get_ident() != loop_thread
-        if self.config.save_last and not is_garbage:
-            self.driver.hand_over()
         self._process.pause(True, final=True)
-        if is_garbage:
-            return
-        with suppress(MemoryError, RuntimeError):  # an error of the device may be why the loop has ended
-            self._process.freeze_state()
+        if how is Left.BODY:
+            with suppress(MemoryError, RuntimeError):  # an error of the device may be why the loop has ended
+                self._process.freeze_state()
+
+    def _failed(self, error: BaseException) -> None:
+        self._leave(Left.ERROR)
+        self._process.failed(error)
 
     def _close(self) -> None:
         self._feed.close()
@@ -529,8 +544,8 @@ class Job:
             )
 
 
-def _before_threads_end(method: Callable[..., None]) -> None:
+def _before_threads_end(method: Callable[[Left], None]) -> None:
     """Call ``method`` at Python's exit, if its object still exists. ``sys.exit`` calls no excepthook and
     closes no iterator that has a name, and by the time of ``atexit`` thread pools take no more work."""
     reference = weakref.WeakMethod(method)
-    vars(threading)["_register_atexit"](lambda: (alive := reference()) and alive(at_exit=True))
+    vars(threading)["_register_atexit"](lambda: (alive := reference()) and alive(Left.EXIT))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import atexit
 from collections.abc import Iterator
 from contextlib import nullcontext
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -15,13 +16,16 @@ from torch import nn
 from torch.profiler import record_function
 
 from ftruntime.checkpoints import folder_of
+from ftruntime.checkpoints.candidates import failed_at
 from ftruntime.checkpoints.catalogue import durable
+from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.object_path import is_url
 from ftruntime.data.order import Striping
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.device.gradient_blocks import GradientBlocks, takes_scales
 from ftruntime.driver.process import FOR_GOOD, exit_at_once
 from ftruntime.failure_record import FailureRecord, write_failure
+from ftruntime.launch.orders.candidate_failure import candidate_of, replica_failed
 from ftruntime.log.noted_config import CONFIG
 from ftruntime.log.rank_files import rank_name
 from ftruntime.observe import inform, say, say_error
@@ -31,11 +35,13 @@ from ftruntime.protocol.description import LAYOUT
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.events import UpdateKnown
 from ftruntime.protocol.going_back import describe_saved, describe_skipping, saved_step
-from ftruntime.protocol.head import Head
+from ftruntime.protocol.head import CANDIDATE, Head
 from ftruntime.protocol.ledger import assign
+from ftruntime.protocol.milestones import name_of
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.skips import Gaps
 from ftruntime.seams import Ranges
+from ftruntime.stores.query import Connect, Unreachable
 
 from .admission.first_data import check_first_data
 from .admission.self_test import SelfTest
@@ -45,6 +51,7 @@ from .checkpoints.initial_state import adopt_initial_state, keep_initial_state
 from .configure import fallbacks, job_config, state_digest
 from .execution import Execution
 from .feeds import Feed, Share
+from .feeds.damage import SampleError, is_storage_error
 from .feeds.indexed import IndexedFeed
 from .feeds.iterated import IteratedFeed
 from .feeds.ramp import Ramp
@@ -332,9 +339,16 @@ class RankProcess:
         if (adopts or me.replicas > 1) and not self._script.standalone:
             adopted = adopt_initial_state(self.trainee, me, self.config, shelf, self.phase.earlier, adopts)
             shelf = named() if adopted else shelf
-        if shelf is not None and self.config.origin.ledger:
+        if shelf is not None and self.config.origin.ledger and self._restarted_from is None:
             keep_initial_state(self.trainee, shelf)
         return shelf
+
+    @property
+    def _restarted_from(self) -> Path | None:
+        """The checkpoint of its own with which a job without a launcher continues. No other process joins
+        such a run, and the next restart finds that checkpoint again, so it needs no copy."""
+        is_restart = self._script.standalone is not None and self._resumption.continues
+        return self._me.begin_with if is_restart else None
 
     def _open_feed(self, config: JobConfig) -> None:
         share = Share(self._me.replica, self._layout.batch_index, self._layout.batch_ranks)
@@ -362,6 +376,7 @@ class RankProcess:
             observe=me.observe,
             description=self._description,
             stateless=self._stateless,
+            saves_initial=self._restarted_from is None,
             place=me.place,
             fallbacks=fallbacks(me, config, self._script.settings),
         )
@@ -462,6 +477,29 @@ class RankProcess:
     def pause_watchdogs(self, paused: bool) -> None:
         for driver in self.drivers:
             driver.watchdog.paused = paused
+
+    def failed(self, error: BaseException) -> None:
+        """Hold ``error``, with which this process ends, against a candidate that has its state."""
+        is_of_input = isinstance(error, ConfigError | SampleError) or is_storage_error(error)
+        if isinstance(error, Exception) and not is_of_input:
+            try:
+                within(JOIN_S, self._failed_at_candidate)
+            except (OSError, ValueError, Unreachable) as problem:
+                say(f"replica {self._me.replica} cannot note its failure in the last checkpoint: {problem}")
+
+    def _failed_at_candidate(self) -> None:
+        me, driver = self._me, self.drivers[0]
+        state, folder = driver.device.state, driver.checkpoint_writer.folder
+        if folder is None:
+            return
+        candidate = folder / name_of(state.step, state.lineage, CANDIDATE)
+        if state.step == self.config.origin.step and self._restarted_from is not None:
+            failed_at(self._restarted_from, has_started_from=True)
+        elif self._script.standalone is not None:
+            failed_at(candidate, has_started_from=False)
+        elif candidate.exists():
+            at = Connect(str(me.store), self.config.job, me.token)
+            replica_failed(at, folder.parent, me.replica, candidate_of(self._resumption.found.head))
 
     def stop(self) -> None:
         """Shut the drivers down after the last step, and print which step is saved.

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from ftruntime.checkpoints import PlainStorage
-from ftruntime.checkpoints.catalogue import newest_valid, recorded
+from ftruntime.checkpoints.catalogue import recorded, step_in
 from ftruntime.checkpoints.rotation import clear_forks, note_forks, seal, seal_all
 from ftruntime.checkpoints.unlisted import with_unlisted, written_after
 from ftruntime.protocol.head import Checkpoint, Commit, Fork, Written
@@ -44,7 +44,7 @@ def test_exactly_the_checkpoints_of_the_surviving_history_are_valid(tmp_path, se
     assert [one.checkpoint.name for one in saves.values() if with_listed(CONFIG, head, one)] == valid
     assert {path.name for path in recorded(tmp_path)} == set(valid)
     listing = with_unlisted(CONFIG, head, tmp_path)
-    assert newest_valid(tmp_path).name == listing.checkpoints[-1].name == valid[-1]
+    assert max(recorded(tmp_path), key=step_in).name == listing.checkpoints[-1].name == valid[-1]
     assert listing.on_chain(listing.checkpoints[-1].lineage)
 
 

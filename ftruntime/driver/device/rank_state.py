@@ -13,7 +13,17 @@ from concurrent.futures import Future
 from typing import Any
 
 from ftruntime.driver.compute_memory import ComputeMemory, block_check
-from ftruntime.driver.worker import Awaited, Order, Trainee, UpdatesInParts, Worker, compared_parts
+from ftruntime.driver.worker import (
+    Awaited,
+    Order,
+    SamplesState,
+    StateSample,
+    Trainee,
+    UpdatesInParts,
+    Worker,
+    compared_parts,
+)
+from ftruntime.memory import Bytes
 from ftruntime.protocol.ids import Lineage, Step
 from ftruntime.protocol.plan import Base, Plan
 from ftruntime.wire import Loop
@@ -23,11 +33,16 @@ from .state_copy import StateCopy
 from .threads import DeviceThreads
 
 
+class Uncommitted(Exception):
+    """Raised for a copy that is not of the committed state."""
+
+
 class RankState:
     """Tracks the ``step`` and ``lineage`` of the trainee's state, and queues updates and copies of it.
 
     audit:        whether ``digest`` is computed after each change, for the journal of a small model
     last_change:  a device event (``ComputeMemory.mark``) that completes after the last change of the state
+    is_altered:   whether the last copy for a checkpoint differed from the committed state
     """
 
     def __init__(
@@ -55,7 +70,14 @@ class RankState:
         self._copies: list[StateCopy] = []
         self._checksums: list[Future[Any]] = []
         self._before_change: list[Callable[[], object]] = []
+        self._sampled: SamplesState | None = None
+        self._sample: StateSample | None = None
+        self.is_altered = self._was_altered = False
         self._record_change()
+
+    def sample_commits(self) -> None:
+        """Sample each later state, so that ``begin_checked_copy`` can verify it."""
+        self._sampled = self.trainee if isinstance(self.trainee, SamplesState) else None
 
     def before_each_change(self, callback: Callable[[], object]) -> None:
         """Call ``callback`` whenever a change of the state is queued, so that it can drop stale results."""
@@ -80,6 +102,31 @@ class RankState:
         )
         self._copies.append(copy)
         return copy
+
+    def begin_checked_copy(self) -> Callable[[], Bytes | None]:
+        """Return a function that makes a copy, and raises Uncommitted if the script has changed the state.
+
+        The next step normally runs beside the copy. It waits if this script has spoilt a copy before, or if
+        there is no sample yet.
+        """
+        copy, sample, last_change = self.begin_copy(), self._sample, self.last_change
+        if self._sampled is not None and (sample is None or self._was_altered):
+            self.worker.put(Order(copy.result, lambda: None))
+
+        def make() -> Bytes | None:
+            if (data := copy.make()) is None or sample is None:
+                return data
+            expected = self.memory.fetch(sample.block, last_change)
+            for name, place in sample.places:
+                found = data[place].tobytes()
+                self.is_altered = len(data) != self.size_bytes or found != expected[: len(found)].tobytes()
+                if self.is_altered:
+                    self._was_altered = True
+                    raise Uncommitted(f"the script has changed {name} outside an update")
+                expected = expected[len(found) :]
+            return data
+
+        return make
 
     def unfinished_copies(self) -> tuple[StateCopy, ...]:
         self._copies = [copy for copy in self._copies if not copy.over]
@@ -171,6 +218,8 @@ class RankState:
     def _record_change(self) -> None:
         """Record a device event that marks the latest change of the state, and hash the state if the job is
         audited. Call this on the thread that made the change."""
+        if self._sampled is not None:
+            self._sample = self._sampled.sample_state()
         self.last_change = self.memory.mark()
         if self._audit:
             digest = hashlib.blake2b(digest_size=8)

@@ -16,7 +16,7 @@ from ftruntime.observe import say
 from ftruntime.protocol.ids import Lineage, Step
 from ftruntime.wire import Loop
 
-from .rank_state import RankState
+from .rank_state import RankState, Uncommitted
 from .staged_state import RangeMemory, StagedState, bounds
 from .state_copy import StateCopy
 from .threads import DeviceThreads
@@ -114,10 +114,10 @@ class Snapshots:
     def copy_for_checkpoint(self, done: Callable[[Bytes | None, str], object], why_not: str = "") -> None:
         """Copy the current state before it can change, and pass the copy to ``done`` on the copying thread.
 
-        ``why_not`` is a reason to skip the copy. If it is given or memory runs out, ``done`` gets None and
-        the reason. Either way, the callbacks run in the order of the calls.
+        ``why_not`` is a reason to skip the copy. If it is given, memory runs out or the state is not the
+        committed one, ``done`` gets None and the reason. The callbacks run in the order of the calls.
         """
-        make = None if why_not else self._state.begin_copy().make
+        make = None if why_not else self._state.begin_checked_copy()
 
         def copy() -> None:
             reason = why_not
@@ -126,6 +126,8 @@ class Snapshots:
                 data = None if make is None else make()
             except MemoryError as error:
                 reason = f"no memory for a copy of the state: {error}"
+            except Uncommitted as error:
+                reason = f"{error}, so it is not saved; later saves copy the state before a step begins"
             done(data, reason)
 
         self._threads.copying(copy)

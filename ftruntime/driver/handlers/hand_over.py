@@ -30,6 +30,7 @@ class HandOver:
     def __init__(self, parts: DriverParts, writer: CheckpointWriter) -> None:
         self._parts = parts
         self._writer = writer
+        self._has_stopped = False
         # No scheduler is waiting, so there is time for a large state, and for a second writer.
         self.limit_s = notice_seconds() + 2 * parts.device.snapshots.state_bytes / USUAL_BPS
         self.over: Future[None] = Future()
@@ -38,6 +39,7 @@ class HandOver:
 
     def begin(self, damage: str = "") -> None:
         """Tell the leader that this rank trains no more. ``damage`` says why its state must not be saved."""
+        self._has_stopped = True
         self._writer.refusal = self._writer.refusal or damage
         if damage and self._parts.me.incarnation and not self._parts.settings.position:
             self._say(f"its state cannot be saved: {damage}")
@@ -51,8 +53,8 @@ class HandOver:
     def saved(self, seconds: float = 0.0) -> None:
         """Take in that a save has ended after ``seconds``, whether or not it has succeeded."""
         self.limit_s = max(self.limit_s, notice_seconds() + 2 * seconds)
-        if self._writer.refusal:
-            self.end()
+        if self._writer.refusal or (self._has_stopped and self._parts.device.state.is_altered):
+            self.end()  # no retry could succeed
 
     def end(self) -> None:
         if not self.over.done():

@@ -50,7 +50,7 @@ class FailureReport:
         hook = sys.excepthook
         self._next: Callable[..., object] = hook._next if isinstance(hook, FailureReport) else hook
         self._rank = ""
-        self.before_exit: Callable[[], object] = lambda: None
+        self.before_exit: Callable[[BaseException], object] = lambda error: None
         self._step: int | None = None
         self._samples: tuple[int, int] | None = None  # a stream, and the first sample of the step in it
         sys.excepthook = self
@@ -75,7 +75,7 @@ class FailureReport:
         self._samples = None
 
     def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        self.before_exit()  # a progress bar may have kept the loop from noticing the exception
+        self.before_exit(error)  # a progress bar may have kept the loop from noticing the exception
         name = ConfigError.__name__ if kind is MisfitError else kind.__name__  # the manual knows one
         text = f"{name}: {next(iter(str(error).splitlines()), '')}"
         if isinstance(error, ConfigError) and self.shrink_rules is not None:

@@ -285,7 +285,7 @@ def _rotate(job: StoredJob) -> None:
     listed = [Checkpoint(name, seal.step, seal.lineage, seal.ledger) for name, seal in seals.items()]
     kept = [checkpoint for checkpoint in listed if checkpoint.rotates][-run.config.checkpoints_kept :]
     for folder in run_folders(location(job.place), job.id):
-        settle(folder, kept, run.config.checkpoints_kept)
+        settle(folder, kept if listed[-1].rotates else [*kept, listed[-1]], run.config.checkpoints_kept)
         delete(folder / INITIAL)
 
 

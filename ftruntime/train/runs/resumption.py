@@ -143,6 +143,11 @@ class Resumption:
         return (self._found.run is None or self._phase.is_new) and self.config.origin == Origin()
 
     @property
+    def continues(self) -> bool:
+        """Whether the process joins or continues a run of its own job."""
+        return self._previous is not None
+
+    @property
     def job_is_running(self) -> bool:
         return self._found.running
 

@@ -38,6 +38,7 @@ from .optimizers import (
 )
 from .overlapped_step import OverlappedStep
 from .seeds import seed_all
+from .state_sample import StateSampler
 from .totals import Totals, TotalsFormat
 from .training_state import State
 
@@ -104,6 +105,7 @@ class TorchTrainee:
         )
         self._offload = self._offloaded() if offload else None
         self._order_views()
+        self.sample_state = StateSampler(self.content, self.device).take
         self.address = (0, 0)
         self.fixed_replicas = 0
         self.samples_per_step = 1

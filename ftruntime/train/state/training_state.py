@@ -78,6 +78,11 @@ class State:
         return [*self._params, *self.optimizer.parts, *self._buffer_parts, *own]
 
     @property
+    def script_parts(self) -> list[Part]:
+        """Those of ``parts`` that the script works with: parameters, and the tensors of its objects."""
+        return [*self._params, *(part for one in self.objects for part in one.parts)]
+
+    @property
     def owners(self) -> list[Tensor | None]:
         """The parameter to which each of ``parts`` belongs, as its data or optimizer state, or else None."""
         params = [part.tensor if part.tensor in self.param_names else None for part in self._params]

@@ -1,0 +1,56 @@
+"""Samples the bytes of the weights after each update, so that a save can tell whether they are still those.
+
+A script may change weights through ``.data``, which no version counter shows, as SAM and weight noise do in
+every step. A checksum would cost a pass over all weights. This reads at least one byte in ``STRIDE``, so it
+finds a change of a whole tensor or of a long row, but may miss one of a few elements.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from ftruntime.driver.worker import StateSample
+from ftruntime.train.model.tensor_memory import bytes_of, local
+
+from .state_tensor import Part
+from .training_state import State
+
+STRIDE: Final = 1021  # odd, so that it meets signs, exponents and mantissas in turn
+LEAST: Final = 64  # bytes that are read of a small tensor
+
+
+class StateSampler:
+    """Samples the tensors of ``state`` that the script has in its hands, and that lie on ``device``."""
+
+    def __init__(self, state: State, device: torch.device) -> None:
+        self._state = state
+        self._device = device
+        self._addresses: list[int] = []
+        self._views: list[Tensor] = []
+        self._places: list[tuple[str, slice]] = []
+
+    def take(self) -> StateSample | None:
+        """Return a sample of the present state. It takes one operation, and does not wait for the device."""
+        parts = self._state.script_parts
+        addresses = [getattr(part.tensor, "_local_tensor", part.tensor).data_ptr() for part in parts]
+        if addresses != self._addresses:
+            self._addresses = addresses
+            self._locate(parts)
+        return StateSample(torch.cat(self._views), self._places) if self._views else None
+
+    def _locate(self, parts: Sequence[Part]) -> None:
+        sampled = set(map(id, parts))
+        self._views, self._places = [], []
+        start = 0
+        for part in self._state.parts:
+            shard = local(part.tensor)
+            size = shard.numel() * shard.element_size()
+            if size and id(part) in sampled and shard.device == self._device:
+                stride = min(STRIDE, size // LEAST | 1)
+                self._views.append(bytes_of(shard)[::stride])
+                self._places.append((part.name, slice(start, start + size, stride)))
+            start += size
