@@ -29,6 +29,7 @@ from .more_replicas import more_replicas
 from .plan import Plan, plan
 from .record import duration_text, reading
 from .seed import AWAY, SHRUNK, SeedResult
+from .sizes import with_best_storage
 from .spread import Spread, each_costs, mean_share, share_left
 from .survey import Survey, survey
 
@@ -129,8 +130,13 @@ def answer(
     compared = _compared(job, emulated, lost)
     stall = _stall_check(job, [*runs, *bursts])
     limits_stalls = applies(job, "longest_stall_seconds")
+    trains = _effective_check(job, effective, lost, runs)
+    best = with_best_storage(job)
+    if not trains.ok and _effective_check(best, *_with_long_term_losses(best, runs, emulated), runs).ok:
+        mend = "it passes with faster storage than the assumed one: set checkpoints.storage_gbytes"
+        trains = msgspec.structs.replace(trains, ok=True, mend=mend)
     accepted = [
-        _effective_check(job, effective, lost, runs),
+        trains,
         *([stall] if limits_stalls else []),
         *([_lost_steps_check(job, runs, bursts)] if applies(job, "lost_steps") else []),
         _safety_check(runs, drill, bursts),

@@ -8,7 +8,7 @@ from .availability import spares_held
 from .emulated import away_seconds, mtbf_seconds
 from .job import PlannedJob, Source
 from .record import duration_text
-from .sizes import state_bytes_per_parameter
+from .sizes import state_bytes_per_parameter, write_gbytes
 
 
 class Assumption(msgspec.Struct, frozen=True):
@@ -46,7 +46,7 @@ def assumptions(job: PlannedJob) -> list[Assumption]:
         ("GPUs of a host", f"{cluster.gpus_per_host}", "cluster.gpus_per_host"),
         ("buildings", f"{min(cluster.buildings, job.layout.replicas)}", "cluster.buildings"),
         ("network of a GPU", f"{cluster.nic_gbps:g} Gbit/s", "cluster.nic_gbps"),
-        ("storage", f"{job.checkpoints.storage_gbytes:,g} GB/s", "checkpoints.storage_gbytes"),
+        ("storage", f"{round(write_gbytes(job), 2):,g} GB/s", "checkpoints.storage_gbytes"),
     )
     return [
         Assumption(name, value, key, job.source_of(key)) for name, value, key in (*figures, *_padding(job))

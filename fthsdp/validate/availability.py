@@ -11,7 +11,7 @@ from faultinject.spares import BREAK_HOSTS
 
 from .emulated import away_seconds, mtbf_seconds
 from .job import MONTH_HOURS, PlannedJob
-from .sizes import storage_seconds
+from .sizes import read_seconds
 from .survey import survey
 
 ROLLBACKS = "rollbacks"
@@ -105,5 +105,5 @@ def steps_per_rollback(job: PlannedJob) -> float:
 def _rollback_share(job: PlannedJob) -> float:
     """Return the share of time that outages of all replicas cost. Each outage loses the steps since the last
     checkpoint and the time to read that checkpoint. Restart time is counted with the other failures."""
-    seconds = steps_per_rollback(job) * job.model.step_seconds + storage_seconds(job)
+    seconds = steps_per_rollback(job) * job.model.step_seconds + read_seconds(job)
     return outages_in_plan(job) * seconds / (86_400 * job.plan.days)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
+from ftruntime.limits import NOTICE_S
 from ftruntime.protocol.config import ORDER, Timeouts
 from ftruntime.protocol.errors import ConfigError
 
@@ -30,6 +31,7 @@ from .sizes import (
     storage_seconds,
     tap_seconds,
     uplink_seconds,
+    with_best_storage,
 )
 from .survey import survey
 
@@ -42,7 +44,8 @@ SPARE = 1.25  # margin of a suggested timeout over its minimum
 
 
 class Check(msgspec.Struct, frozen=True, kw_only=True):
-    """Holds one check: the job uses ``used`` of ``limit``. ``mend`` names the nearest setting that passes."""
+    """Holds one check: the job uses ``used`` of ``limit``. ``mend`` names the nearest setting that passes.
+    A check that is ``ok`` and has a ``mend`` is a warning: it fails only by a default."""
 
     name: str
     ok: bool
@@ -52,10 +55,15 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
     why: str
     mend: str = ""
 
+    @property
+    def verdict(self) -> str:
+        return ("warning" if self.mend else "ok") if self.ok else "NO"
+
 
 def capacity(job: PlannedJob) -> list[Check]:
     """Return the checks of whether the job fits its machines, in the order of the report."""
-    found = [each(job) for each in (gpu_memory, host_memory, network, catch_up, store, storage, timeouts)]
+    checks = (gpu_memory, host_memory, network, catch_up, store, storage, notice, timeouts)
+    found = [each(job) for each in checks]
     if not (tapped := tap(job)).ok:
         found.append(tapped)
     if not (enough := quorum(job)).ok:
@@ -205,11 +213,30 @@ def storage(job: PlannedJob) -> Check:
     )
     return Check(
         name="checkpoint storage",
-        ok=used <= limit,
+        ok=min(used, storage_seconds(with_best_storage(job))) <= limit,
         used=used,
         limit=limit,
         unit="s",
         why=why if every else "no checkpoints are saved",
+        mend="" if used <= limit else mend,
+    )
+
+
+def notice(job: PlannedJob) -> Check:
+    """Check that a checkpoint is written in the time that SIGTERM leaves."""
+    given = job.checkpoints.notice_seconds
+    used, limit = storage_seconds(job), given or NOTICE_S
+    mend = (
+        f"raise FTHSDP_NOTICE_SECONDS and checkpoints.notice_seconds to {math.ceil(SPARE * used)}, or a "
+        "preemption loses the steps since the last checkpoint"
+    )
+    return Check(
+        name="save at SIGTERM",
+        ok=given is None or min(used, storage_seconds(with_best_storage(job))) <= limit,
+        used=used,
+        limit=limit,
+        unit="s",
+        why=f"a save takes {used:,.1f} s, and SIGTERM leaves {limit:g} s",
         mend="" if used <= limit else mend,
     )
 

@@ -188,14 +188,17 @@ class Failures(Section, frozen=True, kw_only=True):
 class Checkpoints(Section, frozen=True, kw_only=True):
     """This section describes the storage, and the synchronous job that the report compares with.
 
-    storage_gbytes:   The storage writes and reads this many GB a second.
+    storage_gbytes:   The storage writes and reads this many GB a second. The default is 40 and 150 for
+                      each 504 GPUs, as measured on one cluster.
     pause_seconds:    A synchronous job pauses this long to save. The default is 30, or what storage needs.
     minutes_between:  A synchronous job saves this often. The default is best by Daly's formula.
+    notice_seconds:   A save after SIGTERM may take this long (`FTHSDP_NOTICE_SECONDS`). The default is 25.
     """
 
-    storage_gbytes: float = 2000.0
+    storage_gbytes: float | None = None
     pause_seconds: float | None = None
     minutes_between: float | None = None
+    notice_seconds: float | None = None
 
 
 class Planned(Section, frozen=True, kw_only=True):

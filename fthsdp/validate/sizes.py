@@ -22,11 +22,15 @@ from ftruntime.rank_memory import (
     wire_bytes,
 )
 
-from .job import GIB, PlannedJob
+from .job import GIB, PlannedJob, changed
 
 # The bytes of a gradient value, by the precision that the model computes in.
 VALUE_BYTES = {"bf16": GRADIENT_VALUE_BYTES, "fp32": GRADIENT_VALUE_BYTES}
 OPTIMIZER_BYTES = {"adamw": 12, "sgd": 8}  # A float32 weight takes 4 bytes, and so does each moment.
+# GB a second for each GPU of the job, from 523 checkpoints on 504 B200s (arXiv 2605.09370).
+WRITE_GBYTES = 40 / 504
+READ_GBYTES = 150 / 504
+BEST_GBYTES = 2000.0  # for the whole job
 BACKWARD = 2 / 3  # The backward pass takes this share of a step, as in the emulator.
 FROZEN = 2  # A donor keeps this many states on its host: those of two catchers that began apart.
 
@@ -78,9 +82,23 @@ def checkpoint_bytes(job: PlannedJob) -> int:
     return sizes(job).state * job.ranks_per_replica
 
 
+def write_gbytes(job: PlannedJob) -> float:
+    return job.checkpoints.storage_gbytes or WRITE_GBYTES * job.cluster.gpus
+
+
 def storage_seconds(job: PlannedJob) -> float:
-    """Return how long the storage needs to write or to read a checkpoint."""
-    return checkpoint_bytes(job) / (job.checkpoints.storage_gbytes * 1e9)
+    """Return how long the storage needs to write a checkpoint."""
+    return checkpoint_bytes(job) / (write_gbytes(job) * 1e9)
+
+
+def read_seconds(job: PlannedJob) -> float:
+    return checkpoint_bytes(job) / ((job.checkpoints.storage_gbytes or READ_GBYTES * job.cluster.gpus) * 1e9)
+
+
+def with_best_storage(job: PlannedJob) -> PlannedJob:
+    """Return ``job`` with very fast storage, unless it names its own. A check that fails only with the
+    assumed storage gives a warning, and no NO-GO."""
+    return changed(job, "checkpoints.storage_gbytes", job.checkpoints.storage_gbytes or BEST_GBYTES)
 
 
 def traffic_bytes(job: PlannedJob) -> int:

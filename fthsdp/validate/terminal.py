@@ -240,7 +240,8 @@ def _checks(checks: Iterable[Check]) -> Table:
     for name in ("check", "", "why"):
         table.add_column(name)
     for each in checks:
-        table.add_row(each.name, "ok" if each.ok else "NO", Text(each.why))
+        advice = f"; {each.mend}" if each.ok and each.mend else ""  # that of a failure is in the verdict
+        table.add_row(each.name, each.verdict, Text(each.why + advice))
     return table
 
 

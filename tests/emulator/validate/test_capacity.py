@@ -14,14 +14,16 @@ from fthsdp.validate.capacity import (
     gpu_memory,
     host_memory,
     network,
+    notice,
     spare_hosts,
+    storage,
     store,
     timeouts,
 )
 from fthsdp.validate.job import changed
-from fthsdp.validate.job_file import read_job
+from fthsdp.validate.job_file import parse_job, read_job
 from fthsdp.validate.plan import Requests, storage_requests
-from fthsdp.validate.sizes import crossings, ftar_seconds, network_of, sizes
+from fthsdp.validate.sizes import crossings, ftar_seconds, network_of, sizes, write_gbytes
 
 JOBS = Path(__file__).parents[3] / "examples/jobs"
 LLAMA = read_job(JOBS / "llama-405b-16k.yaml")
@@ -152,3 +154,27 @@ def test_a_job_that_mostly_lacks_its_quorum_is_refused_without_emulation(bursts)
     assert "quorum" not in [check.name for check in capacity(changed(job, "failures.mtbf_minutes", 5))]
     (check,) = [each for each in capacity(changed(job, "failures.mtbf_minutes", 1)) if each.name == "quorum"]
     assert not check.ok and check.used == pytest.approx(68, abs=8)  # Each replica is up for 240 s of 840.
+
+
+def test_the_default_storage_is_the_measured_one_scaled_to_the_job():
+    job = parse_job("cluster: {gpus: 1008}\nmodel: {parameters: 8e9, step_seconds: 5}\nlayout: {replicas: 1}")
+    assert write_gbytes(job) == pytest.approx(80)
+
+
+@pytest.mark.parametrize(
+    ("given", "verdicts"),
+    [
+        ("", ["warning", "warning"]),
+        ("notice_seconds: 30", ["warning", "warning"]),
+        ("notice_seconds: 5 min", ["warning", "ok"]),
+        ("storage_gbytes: 1", ["NO", "warning"]),
+        ("storage_gbytes: 1, notice_seconds: 30", ["NO", "NO"]),
+        ("storage_gbytes: 10, notice_seconds: 30", ["ok", "ok"]),
+    ],
+)
+def test_slow_saves_fail_a_job_only_by_its_own_figures(given, verdicts):
+    job = parse_job(
+        "cluster: {gpus: 8}\nmodel: {parameters: 8e9, step_seconds: 5}\nlayout: {replicas: 1}\n"
+        f"runtime: {{checkpoint_every: 10}}\ncheckpoints: {{{given}}}"
+    )
+    assert [storage(job).verdict, notice(job).verdict] == verdicts
