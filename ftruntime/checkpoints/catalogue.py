@@ -50,6 +50,8 @@ from ftruntime.threads import thread_pool
 from .object_path import Write, as_object
 
 RECORDED = "recorded.json"
+# The seal in a draft. Scripts wait for step-*/recorded.json, which must not match before it is published (!).
+PREPARED = "prepared.json"
 SEAL_FORMAT = 3  # 1 has only the manifest, without a checksum; 2 lacks the round and the timeline
 WITHDRAWN = "withdrawn"
 SUSPECT = "suspect"  # in a candidate (``candidates.py``)
@@ -75,10 +77,9 @@ HASHED_BYTES = 4 << 30  # a larger checkpoint is chosen by its files' names; its
 READ_BYTES = 8 << 20  # read at once: S3 is slower with less, and each thread needs a buffer of this size
 THREADS = 8  # that read or delete at once
 NAME = re.compile(r"step-(?P<step>\d+)-(?P<lineage>[0-9a-f]{1,8})(?P<kind>-milestone|-skipping|-candidate)?")
-DRAFT = re.compile(r"\.(part|by)-\d+-\d+$")
 _OWN_FILE = re.compile(
-    r"((recorded|files|format|layout|sums-\d+)\.json|withdrawn|(__\d+|index-\d+)?\.metadata|__\d+_\d+\.distcp"
-    r"|suspect|rank-\d+\.shard|offer-[0-9a-f]{16})(\.tmp|\.\w+\.new)?"
+    r"((recorded|prepared|files|format|layout|sums-\d+)\.json|withdrawn|(__\d+|index-\d+)?\.metadata"
+    r"|__\d+_\d+\.distcp|suspect|rank-\d+\.shard|offer-[0-9a-f]{16})(\.tmp|\.\w+\.new)?"
 )
 _CHECKSUM_KEY = b',"checksum":"'
 T = TypeVar("T")
@@ -304,7 +305,7 @@ def delete(path: Path) -> None:
     with contextlib.suppress(FileNotFoundError):
         names = {file.name for file in path.iterdir()}
         own = set(filter(_OWN_FILE.fullmatch, names))
-        for turn in ({RECORDED}, own - {RECORDED, sums_of(0)}, {sums_of(0)}):
+        for turn in ({PREPARED}, {RECORDED}, own - {PREPARED, RECORDED, sums_of(0)}, {sums_of(0)}):
             _unlink_all(path, sorted(turn & own))
         if own == names:
             path.rmdir()
@@ -344,18 +345,26 @@ def recorded(path: Path) -> list[Path]:
     Copied or renamed checkpoints count only if there are no originals. If ``path`` is itself a sealed
     checkpoint, the user has chosen it, and it is returned even if its job has given it up.
     """
-    if (path / RECORDED).exists():
+    if is_sealed(path):
         return [path]
-    sealed = [one for one in below(path, 2) if not DRAFT.search(one.name) and holds(one, RECORDED)]
+    sealed = [one for one in below(path, 2) if is_sealed(one)]
     originals = [one for one in sealed if is_original(one)]
     forks = {folder: forks_in(folder) for folder in dict.fromkeys(one.parent for one in sealed)}
     return [one for one in originals or sealed if not _is_given_up(one, forks[one.parent])]
 
 
+def is_sealed(path: Path) -> bool:
+    """Whether ``path`` has a seal. One that was published with it gets its final name here, also if its
+    writer has died before that. Raises OSError."""
+    if as_object(path) is None and NAME.fullmatch(path.name) and holds(path, PREPARED):
+        with contextlib.suppress(OSError):  # another process was first, or this one may only read
+            os.rename(path / PREPARED, path / RECORDED)
+    return holds(path, RECORDED)
+
+
 def is_valid(path: Path) -> bool:
     """Whether the job may continue from its checkpoint at ``path``. Raises OSError."""
-    is_sealed = not DRAFT.search(path.name) and holds(path, RECORDED)
-    return is_sealed and not _is_given_up(path, forks_in(path.parent))
+    return is_sealed(path) and not _is_given_up(path, forks_in(path.parent))
 
 
 def _is_given_up(path: Path, forks: Sequence[Fork]) -> bool:

@@ -21,7 +21,6 @@ from ftruntime.protocol.head import MILESTONE
 from ftruntime.protocol.ids import Step
 
 from .catalogue import (
-    DRAFT,
     NUMBER,
     RECORDED,
     UPLOAD,
@@ -30,6 +29,7 @@ from .catalogue import (
     checksum_of,
     files_of,
     holds,
+    is_sealed,
     is_valid,
     sizes_in,
 )
@@ -229,7 +229,7 @@ def _entry(path: Path) -> Entry | None:
     state = "milestone" if path.name.endswith(MILESTONE) else "recorded"
     if (path / WITHDRAWN).exists():
         state = "withdrawn"
-    elif DRAFT.search(path.name) or not (path / RECORDED).exists():
+    elif not is_sealed(path):
         state = "unrecorded"
     elif not is_valid(path):  # a rollback has cut it off
         state = "withdrawn"

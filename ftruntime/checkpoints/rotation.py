@@ -31,6 +31,7 @@ from .catalogue import (
     fork_file,
     forks_in,
     is_original,
+    is_sealed,
     publish,
     read_into,
     sizes_in,
@@ -106,9 +107,9 @@ def _do_all(tasks: Sequence[Callable[[], None]]) -> None:
         raise OSError(str(errors[0]))
 
 
-def seal(path: Path, written: Written) -> None:
+def seal(path: Path, written: Written, file: str = RECORDED) -> None:
     """Mark the checkpoint at ``path`` as valid, if it exists. Raises OSError."""
-    if (path / RECORDED).exists() or not path.is_dir():
+    if is_sealed(path) or not path.is_dir():
         return
     listed = written.checkpoint
     run = read_run(path.parent)
@@ -125,7 +126,7 @@ def seal(path: Path, written: Written) -> None:
         round=written.round,
         timeline=written.timeline,
     )
-    durable(path / RECORDED, with_checksum(content))
+    durable(path / file, with_checksum(content))
 
 
 def _delete_if_own(path: Path) -> None:

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from ftruntime.checkpoints import PlainStorage
-from ftruntime.checkpoints.catalogue import recorded, step_in
+from ftruntime.checkpoints.catalogue import PREPARED, recorded, step_in
 from ftruntime.checkpoints.rotation import clear_forks, note_forks, seal, seal_all
 from ftruntime.checkpoints.unlisted import with_unlisted, written_after
 from ftruntime.protocol.head import Checkpoint, Commit, Fork, Written
@@ -55,10 +55,14 @@ def test_a_checkpoint_of_an_unknown_timeline_is_not_listed(tmp_path, timeline, f
     assert with_listed(CONFIG, after(head, chain=(head.chain[0], head.end)), written) is None
 
 
-def test_a_sealed_draft_is_not_valid(tmp_path):
-    name = save(tmp_path, Commit(4, "L4", 5, ())).checkpoint.name
-    (tmp_path / name).rename(tmp_path / f"{name}.part-0-0")
-    assert not recorded(tmp_path) and not written_after(tmp_path, 0)
+def test_a_draft_is_valid_as_soon_as_it_is_renamed(tmp_path):
+    written = save(tmp_path, Commit(4, "L4", 5, ()), seals=False)
+    final = tmp_path / written.checkpoint.name
+    draft = final.rename(f"{final}.part-0-0")
+    seal(draft, written, PREPARED)
+    assert not recorded(tmp_path) and not any(tmp_path.glob("step-*/recorded.json"))
+    draft.rename(final)
+    assert written_after(tmp_path, 0) == (written,)
 
 
 def test_a_checkpoint_that_another_replica_seals_is_not_cut_off_by_an_earlier_rollback(tmp_path):

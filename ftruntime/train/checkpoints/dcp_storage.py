@@ -26,6 +26,8 @@ from ftruntime.checkpoints.catalogue import (
     LAYOUT,
     NUMBER,
     PART,
+    PREPARED,
+    RECORDED,
     Format,
     Sums,
     check_format,
@@ -135,17 +137,17 @@ class TorchShelf:
         """Seal and publish ``draft``, and return the error's text, or ""."""
         try:
             if not self._uploads:
-                self._seal(draft, final.name)
+                self._seal(draft, final.name, PREPARED)
             publish(draft, final)
-            self._seal(final, final.name)
+            self._seal(final, final.name, RECORDED)
         except (OSError, BadCheckpoint) as error:
             return str(error)
         return ""
 
-    def _seal(self, path: Path, name: str) -> None:
+    def _seal(self, path: Path, name: str, file: str) -> None:
         if self._expected is not None and self._expected.checkpoint.name == name:
             with contextlib.suppress(OSError, ValueError):  # the driver tries again, and reports that
-                seal(path, self._expected)
+                seal(path, self._expected, file)
 
     def _status(self, final: Path, state: Bytes | None, why: str) -> str:
         """Return EXISTS if ``final`` exists, the reason why this rank cannot write it, or "" if it can.
