@@ -20,9 +20,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from ftruntime.checkpoints.deadline import request
+from ftruntime.checkpoints.catalogue import folder_of
+from ftruntime.checkpoints.deadline import JOIN_S, request, within
 from ftruntime.checkpoints.inventory import checkpoints_of, choose_checkpoints, job_id_of
 from ftruntime.checkpoints.object_path import is_url, location
+from ftruntime.checkpoints.unlisted import with_unlisted
 from ftruntime.driver.journal import LAUNCHER, Journal
 from ftruntime.limits import HANG_S, hang_seconds, log_bytes, notice_seconds
 from ftruntime.log.noted_config import CONFIG, has_config, noted_config
@@ -44,6 +46,7 @@ from .first_checkpoint import first_checkpoint, forget_lost_store, loses_nothing
 from .job_state import Absences, has_lost_store, read_head
 from .launcher import FINAL, STATE_WORDS, Launcher, ProcessState
 from .nodes.node_pool import NodePool
+from .orders.candidate_failure import candidate_of, replica_failed
 from .preflight import refuse_second
 from .ranks.error_output import ErrorOutput
 from .ranks.local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables, starter_of
@@ -54,6 +57,7 @@ from .ranks.signals import on_notice
 from .ranks.torchrun import RankLogs, Torchrun
 from .ranks.warm_ranks import WarmRanks
 from .rules.gpu_loss import GpuLoss, LocalGpus
+from .rules.life_end import Ended
 from .rules.supervisor import Limits
 from .store import SupervisedStore
 
@@ -390,6 +394,8 @@ class LaunchedJob:
         if not (self._supervisor.is_ending and state is ProcessState.RESTING):  # it will not be restarted
             log = say if details else inform
             log(f"replica {replica}, restart {launcher.life(replica)}: {STATE_WORDS[state]}{details}")
+        if has_failed:
+            self._doubt_candidate(replica)
         if self._pool is not None and state in FINAL:
             self._pool.release(replica)
         if self._states() <= set(FINAL) or (self._supervisor.is_ending and not launcher.busy):
@@ -398,6 +404,20 @@ class LaunchedJob:
             if state is ProcessState.AWAY:  # a later phase of the script may need another number
                 self._config = _noted_config(self._options)
             self._end_if_stuck()
+
+    def _doubt_candidate(self, replica: Replica) -> None:
+        """Hold a script's exit status against a candidate, as its ranks do with an exception."""
+        life, head = self._supervisor[replica].life, self._launcher.head
+        has_exited = life.end and life.end.how is Ended.ERROR and not (life.end.record or life.end.for_good)
+        if not (has_exited and life.failure and life.incarnation and head and candidate_of(head)):
+            return
+        is_restarted = not any(map(head.current, head.end.contributors))
+        at = Connect(self._spec.store, self._options.job, self._token)
+        started_from = candidate_of(head) if is_restarted else ""
+        try:
+            within(JOIN_S, partial(replica_failed, at, self._checkpoints, replica, started_from))
+        except (OSError, ValueError, Unreachable) as error:
+            say(f"the failure of replica {replica} cannot be noted in the last checkpoint: {error}")
 
     def _review(self) -> None:
         self._loop.after(REVIEW_S, self._review)
@@ -469,6 +489,9 @@ class LaunchedJob:
         head = None if self._never_joined() else self._read_head() or self._launcher.head
         if head is None:
             return []
+        with contextlib.suppress(OSError, ConfigError):
+            run = folder_of(self._checkpoints, head.chain[0].lineage)
+            head = within(JOIN_S, partial(with_unlisted, self._config, head, run))
         unsaved = saved_step(head) < head.end.step
         self.loses_steps = unsaved and not self._succeeded() and (head.finished or self._was_signalled)
         ended = head.finished and (self._succeeded() or unsaved)
@@ -476,7 +499,7 @@ class LaunchedJob:
         if self.loses_steps and (cause := self._status_of("unsaved")):
             line += f"; the last attempt to save has failed: {cause}"
         elif self.loses_steps and not head.finished:
-            line += f"; a step and a checkpoint must fit into FTHSDP_NOTICE_SECONDS ({self._notice_s:g})"
+            line += f"; a checkpoint must fit into FTHSDP_NOTICE_SECONDS ({self._notice_s:g})"
         elif unsaved and self._succeeded() and not head.finished:
             line += "; the script has left its loop without a save: end the job with job.stop()"
         return [line]

@@ -126,6 +126,7 @@ class Life:
     has_lost_lease: bool = False
     unleased_looks: int = 0  # in a row, while another replica had a lease
     idle_looks: int = 0  # in a row, since the script has left its loop
+    end: LifeEnd | None = None
     cause: Cause | None = None  # of its end
     failure: OpenFailure | None = None  # its end, if that was counted
 
@@ -342,6 +343,7 @@ class Supervisor:
             self._first_failure_s = now
         if script.is_plain:
             end = end.of_plain_script()
+        replica.life.end = end
         cause = replica.life.cause = self._cause(replica, end)
         stuck = self._count_failure(number, end, cause, now)
         cannot_start = self._count_start(replica, end, cause, now)

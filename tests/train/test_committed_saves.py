@@ -1,0 +1,129 @@
+"""A save holds the committed state or is not made, and one after an error is only a candidate."""
+
+import subprocess
+import sys
+
+import pytest
+import torch
+
+from ftruntime.checkpoints.candidates import failed_at
+from ftruntime.checkpoints.catalogue import recorded
+from ftruntime.checkpoints.rotation import seal
+from ftruntime.driver.device.rank_state import RankState, Uncommitted
+from ftruntime.driver.worker import Worker
+from ftruntime.protocol.head import Checkpoint, Written
+from ftruntime.protocol.plan import Base
+from ftruntime.train.state.trainee import TorchTrainee
+
+
+def committed_state():
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Embedding(1000, 768), torch.nn.Linear(768, 3))
+    model[1].bias.requires_grad_(False)
+    average = torch.nn.Linear(8, 8)
+    trainee = TorchTrainee(model, torch.optim.AdamW(model.parameters()), state={"average": average})
+    state = RankState(None, trainee, Worker(), trainee.place, None, Base(0, "", ()), audit=False)
+    state.sample_commits()
+    state._record_change()
+    return state, model, average
+
+
+CHANGES = {
+    "noise": lambda model, average: model[1].weight.data.add_(1e-6),
+    "sign": lambda model, average: model[1].weight.data.neg_(),
+    "one row": lambda model, average: model[0].weight.data[517].add_(0.01),
+    "frozen": lambda model, average: model[1].bias.data.zero_(),
+    "swapped": lambda model, average: setattr(model[1].weight, "data", model[1].weight.data + 1),
+    "export": lambda model, average: model.half(),
+    "object": lambda model, average: average.weight.data.mul_(0.9),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_changed_state_is_not_copied_and_later_steps_wait_for_the_copy(change):
+    state, model, average = committed_state()
+    assert len(state.begin_checked_copy()()) == state.size_bytes
+    make = state.begin_checked_copy()
+    CHANGES[change](model, average)
+    with pytest.raises(Uncommitted):
+        make()
+    assert state.worker._inbox.empty()
+    state.begin_checked_copy()
+    assert not state.worker._inbox.empty()
+
+
+def test_weights_that_are_put_back_in_other_memory_are_saved_and_followed():
+    state, model, _ = committed_state()
+    model[1].weight.data = model[1].weight.data.clone()
+    assert state.begin_checked_copy()() is not None
+    model[1].weight.data.add_(1)  # the next update
+    state._record_change()
+    assert state.begin_checked_copy()() is not None
+
+
+def candidate(folder, lineage):
+    path = folder / f"step-16-{lineage}-candidate"
+    path.mkdir(parents=True)
+    seal(path, Written(Checkpoint(path.name, 16, lineage, (0,))))
+    return path
+
+
+@pytest.mark.parametrize("later_run", ["first", "second"])
+def test_a_job_goes_back_from_a_candidate_only_once_at_a_step(tmp_path, later_run, capsys):
+    first = candidate(tmp_path / "first", "aa")
+    assert [failed_at(first, False), failed_at(first, True)] == [False, True]
+    assert "tries the checkpoint before it" in capsys.readouterr().err
+    second = candidate(tmp_path / later_run, "bb")
+    assert [failed_at(second, False), failed_at(second, True)] == [False, False]
+    assert recorded(tmp_path) == [second]
+
+
+def test_a_candidate_that_was_saved_at_a_break_is_never_withdrawn(tmp_path):
+    path = candidate(tmp_path / "run", "aa")
+    assert not any(failed_at(path, True) for _ in range(3))
+
+
+SCRIPT = """
+import copy, os, sys, time, torch, fthsdp
+
+def perturbed_pass(model, x, backward):
+    kept = model.weight.data.clone()
+    model.weight.data.add_(0.5 * kept.sign())
+    time.sleep(0.1)
+    backward(model(x).square().mean())
+    model.weight.data.copy_(kept)
+
+torch.manual_seed(0)
+model, data = torch.nn.Linear(4, 1), torch.randn(64, 4)
+plain = copy.deepcopy(model)
+loader = torch.utils.data.DataLoader(data, 2)
+job = fthsdp.Trainer(model, torch.optim.SGD(model.parameters()), loader, save_every=3)
+for step in job.steps(until=12):
+    if model.weight.norm() > 100:
+        GUARD
+    if is_corrupt := step.number == 9 and not os.path.exists("flipped"):
+        os.mkdir("flipped")
+    for x in step:
+        perturbed_pass(model, x, lambda loss: step.backward(loss * (1e9 if is_corrupt else 1)))
+optimizer = torch.optim.SGD(plain.parameters())
+for x in data.split(2)[:12]:
+    optimizer.zero_grad()
+    perturbed_pass(plain, x, torch.Tensor.backward)
+    optimizer.step()
+torch.testing.assert_close(model.weight, plain.weight)
+"""
+LAUNCH = "fthsdp launch --replicas 1 --rest 0 --"
+TORCHRUN = "torch.distributed.run --standalone --local-addr 127.0.0.1 --max-restarts 2"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("start", "guard"),
+    [(LAUNCH, "raise ValueError"), (LAUNCH, "sys.exit(1)"), (TORCHRUN, "raise ValueError")],
+    ids=["exception", "status", "torchrun"],
+)
+def test_a_job_with_a_spoilt_state_ends_with_the_weights_of_the_plain_loop(tmp_path, start, guard):
+    (tmp_path / "train.py").write_text(SCRIPT.replace("GUARD", guard))
+    command = [sys.executable, "-m", *start.split(), "train.py"]
+    ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    assert ran.returncode == 0 and "tries the checkpoint before it" in ran.stderr, ran.stderr
