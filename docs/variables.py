@@ -52,8 +52,8 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         ),
         "FTHSDP_HANG_SECONDS": (
             f"`{limits.HANG_S:g}`",
-            "A rank that is stuck, or cannot join, for this long exits. The warm process gets at least the "
-            "default for its imports. With 0 it waits for ever.",
+            "A rank that is stuck, or cannot join, for this long exits, and so does a job that lacks hosts. "
+            "The warm process gets at least the default for its imports. With 0 it waits for ever.",
         ),
         "FTHSDP_HOST": ("the host name", "The name under which a node's machine has its [record](hosts.md)."),
         "FTHSDP_BIND": (

@@ -69,6 +69,8 @@ class ResumeCheck:
 
     def start(self) -> None:
         sys.addaudithook(self._audit)
+        # A worker would never learn the verdict, and may be the one that saves.
+        os.register_at_fork(after_in_child=lambda: setattr(self, "_is_watching", False))
         watch_until_joined(self)
         when_imported("torch", self._watch_optimizers)
         for module, *function in NATIVE:

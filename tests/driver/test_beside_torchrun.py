@@ -46,7 +46,8 @@ LINES = {
     "slurm": ("SIGUSR1", f"{TWO} --signals-to-handle SIGTERM,SIGUSR1 --shutdown-timeout 120 train.py"),
     "restarts": (
         "exit 76",
-        "--nnode 1 --nproc_per 2 --master-port PORT --max_restarts 1 --redirect 0:1,1:2 --log_dir logs train.py",
+        "--nnode 1 --nproc_per 2 --master-port PORT --max_restarts 1 --redirect 0:1,1:2"
+        " --log_dir logs train.py",
     ),
     "failure": ("exit 75", f"{TWO} --no-python python train.py ${{local_rank}}"),
 }

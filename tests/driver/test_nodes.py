@@ -178,6 +178,15 @@ def test_a_new_node_may_be_silent_until_it_has_started_ranks(site, monkeypatch):
     assert site.pool.spares()[0] == ["e"]
 
 
+@pytest.mark.real_time
+def test_a_dead_node_ends_its_replica_even_without_a_spare(site):
+    for name in "ea":
+        site.nodes[name]._dial = lambda: None
+        site.nodes[name]._connection.lose("it has died")
+    turn_until(site.loop, lambda: site.launcher.supervisor[0].lacks_hosts_since, 30)
+    assert not site.ranks_on("b") and site.launcher.life(1) == 0
+
+
 def test_a_dead_node_is_blamed_and_not_the_rank_that_noticed_it(site, monkeypatch, capsys):
     monkeypatch.setattr(node_pool, "SILENT_TICKS", 10**6)
     site.nodes["a"]._dial = lambda: None

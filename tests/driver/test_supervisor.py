@@ -147,3 +147,9 @@ def test_only_a_job_that_cannot_train_gives_up_waiting_for_hosts():
     live(made, 0, LifeEnd("lost", Ended.KILLED, lost_host=True), seconds=1e6)
     assert [bool(made.cannot_go_on(2, 1e6 + seconds)) for seconds in (599, 601)] == [False, True]
     assert not made.cannot_go_on(1, 2e6)
+
+
+@pytest.mark.parametrize(("seconds", "state"), [(60, ProcessState.RESTING), (3600, ProcessState.AWAY)])
+def test_a_script_whose_steps_are_not_seen_survives_only_the_preemption_of_its_start(seconds, state):
+    made = Supervisor([0], Backoff(1.0, 1.0, 300.0), Limits(is_plain=True))
+    assert live(made, 0, LifeEnd("lost", Ended.KILLED, lost_host=True), seconds=seconds).state is state

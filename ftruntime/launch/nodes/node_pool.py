@@ -11,6 +11,7 @@
                                           a launcher that is itself cut off must not restart the job. They
                                           are kept while their replica commits steps, and for
                                           ``timeouts.rollback_grace`` if it holds the only copy of the state
+    a node closes its connection          the same, also without a spare; with one, there is no grace
     a spare is idle while replicas train  it is told from which host to copy compile caches
     a node runs a life that is unknown    a restarted launcher adopts the newest life; others are killed
 
@@ -663,14 +664,16 @@ class NodePool:
         for part in [part for parts in self._parts.values() for part in parts if _alive(part)]:
             if part.action == "kill" and (part.node not in self._nodes or part.action_tick < long_ago):
                 self._give_up(part)
-            elif part.seen_tick < long_ago and spares and not self._is_awaited(part):
+            elif part.seen_tick < long_ago and self._is_lost(part, has_spare=spares > 0):
                 spares -= 1
                 self._give_up(part)
 
-    def _is_awaited(self, part: _Part) -> bool:
+    def _is_lost(self, part: _Part, has_spare: bool) -> bool:
         replica = part.assignment.replica
+        if self.commits(replica) or not (has_spare or part.hung_up):
+            return False
         silent_s = (self._tick - part.seen_tick) * HEARTBEAT_S
-        return self.commits(replica) or (not part.hung_up and silent_s <= self._grace_s(replica))
+        return (has_spare and part.hung_up) or silent_s > self._grace_s(replica)
 
     def _warm_spares(self, free: list[_Node]) -> None:
         """Have spares copy compile caches. A spare may get any seat, and pipeline stages compile different

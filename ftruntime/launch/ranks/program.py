@@ -106,20 +106,20 @@ class LibraryImports:
             return
         self.complete = self._own_files <= MOST_FILES
         packages: dict[str, str] = {}  # from which the file's names come
-        for node, in_function in nodes:
+        for node, in_function, changes in nodes:
             if not self.complete:
                 return
             if in_function and found is None:
-                if _changes_environment(node):
+                if changes:
                     self._changers.add(package.partition(".")[0] or Path(file).stem)
             elif isinstance(node, ast.Import | ast.ImportFrom):
                 for alias in node.names:
                     origin = getattr(node, "module", None) or alias.name
                     packages[alias.asname or alias.name.partition(".")[0]] = origin.partition(".")[0]
                 self._follow(node, package, self._in_functions if in_function else found)
-            elif _changes_environment(node):
+            elif changes:
                 self._stop_at(file, node)
-            elif found is not None and isinstance(node, ast.Call):
+            elif self._changers and found is not None and isinstance(node, ast.Call):
                 may_come_first = not (in_function and self._at_top)
                 if may_come_first and packages.get(_dotted(node.func).partition(".")[0]) in self._changers:
                     self._stop_at(file, node)
@@ -187,13 +187,14 @@ def imports_fthsdp(command: Sequence[str]) -> bool:
 
 
 @functools.lru_cache(maxsize=2 * MOST_FILES)
-def _imports_and_changes(file: str, version: object) -> list[tuple[ast.AST, bool]]:
-    """Return (node, whether it is in a function) for each import, call and environment change in ``file``."""
+def _imports_and_changes(file: str, version: object) -> list[tuple[ast.AST, bool, bool]]:
+    """Return (node, whether it is in a function, whether it changes the environment) for each import, call
+    and such change in ``file``."""
     nodes = _in_source_order(ast.parse(Path(file).read_bytes()))
     return [
-        (n, inside)
+        (n, inside, changes)
         for n, inside in nodes
-        if isinstance(n, ast.Import | ast.ImportFrom | ast.Call) or _changes_environment(n)
+        if (changes := _changes_environment(n)) or isinstance(n, ast.Import | ast.ImportFrom | ast.Call)
     ]
 
 

@@ -47,18 +47,20 @@ class JoinDeadlines:
     def awaits(self, replica: Replica) -> bool:
         return replica in self._looks
 
-    def stall(self, replica: Replica) -> str:
+    def stall(self, replica: Replica, is_plain: bool) -> str:
         """Describe a life without progress after ``hang_s``, twice that and so on. Otherwise return ""."""
         periods, rest = divmod(self._looks.get(replica, 1) - 1, LOOKS)
         if rest or periods.bit_count() != 1:
             return ""
-        return f"{self._lack(replica)} for {periods * LOOKS * self.interval_s:g} s"
+        return f"{self._lack(replica, is_plain)} for {periods * LOOKS * self.interval_s:g} s"
 
-    def _lack(self, replica: Replica) -> str:
+    def _lack(self, replica: Replica, is_plain: bool) -> str:
         count = self._counts[replica]
         if count.step:
             return f"has taken no optimizer step since step {count.step}"
-        return "has stopped running its model" if count.signs else "has not joined the job"
+        if count.signs:
+            return "has stopped running its model"
+        return "has taken no optimizer step" if is_plain else "has not joined the job"
 
     def started(self, replica: Replica) -> None:
         self._looks[replica] = 0
@@ -101,4 +103,5 @@ class JoinDeadlines:
             return ""
         self._missed[replica] = 1 if step and step != self._hung_at else self._missed[replica] + 1
         self._hung_at = step
-        return f"it {self._lack(replica)}, and {what} (FTHSDP_HANG_SECONDS); the next restart gets longer"
+        lack = self._lack(replica, is_plain)
+        return f"it {lack}, and {what} (FTHSDP_HANG_SECONDS); the next restart gets longer"

@@ -57,14 +57,16 @@ class PlainScript:
             must_resume=not (self._is_asked or self._has_resumed),
         )
 
-    def failed(self, end: LifeEnd, cause: Cause) -> str:
-        """Take in the end of a life. Return why the script must not be restarted, or ""."""
+    def failed(self, end: LifeEnd, cause: Cause, was_long: bool = False) -> str:
+        """Take in the end of a life. Return why the script must not be restarted, or "". A life that
+        ``was_long`` may have trained unseen, as in another process."""
         before, self._failure = self._failure, end.reason
         if self.count.starts_over:
             return f"{before}; its restart was stopped, because the script did not resume: {REMEDY}"
         if self._is_asked or self._has_resumed or self.count.step or not self.is_plain:
             return ""
-        if cause is not Cause.FAILURE:
+        may_have_trained = (was_long or self.count.signs > 0) and not self._first.step
+        if cause is Cause.JOB_ENDS or (cause is not Cause.FAILURE and not may_have_trained):
             return ""
         if not self._first.step:
             return f"{end.reason}; it took no optimizer step, so nothing shows that it would resume: {REMEDY}"

@@ -319,7 +319,7 @@ class Supervisor:
 
     def stall(self, number: Replica) -> str:
         """Return a stall that is worth a line after the last ``look``, or ""."""
-        return self._deadlines.stall(number)
+        return self._deadlines.stall(number, self.script.is_plain)
 
     # -- ending --------------------------------------------------------------------------------
 
@@ -349,7 +349,8 @@ class Supervisor:
         cannot_start = self._count_start(replica, end, cause, now)
         if self._only_restarts_count:
             stuck = cannot_start = ""
-        final = script.failed(end, cause) or self._count_restart(replica, end, cause) or stuck
+        unsafe = script.failed(end, cause, was_long=replica.age_s(now) > min(HANG_S, self._limits.hang_s))
+        final = unsafe or self._count_restart(replica, end, cause) or stuck
         # A whole life may do better than a shrunk one that could not join.
         is_for_good = end.for_good and (replica.registered or not replica.missing)
         if final or is_for_good or replica.retired:
@@ -472,7 +473,8 @@ class Supervisor:
         limit_s = self._limits.first_hosts_s if self._first_failure_s is None else self._limits.hosts_s
         overdue = [number for number in resting if self._waited_s(self[number], now) > limit_s]
         if len(left) - len({*stuck, *overdue}) < needed:
-            return f"replica {overdue[0]} has waited for hosts for {limit_s:g} s"
+            limit = f"{limit_s:g} s (FTHSDP_HANG_SECONDS, or torchrun's join_timeout)"
+            return f"replica {overdue[0]} has waited for hosts for {limit}"
         return fatal
 
     def _waited_s(self, replica: ReplicaStatus, now: float) -> float:
