@@ -28,7 +28,7 @@ def mismatch(fed: Mapping[int, RankSamples], planned: list[list[int]], is_comple
     first: dict[int, int] = {}
     for position, samples in fed.items():
         other = first.setdefault(samples.part, position)
-        if fed[other].runs != samples.runs:
+        if fed[other].runs != samples.runs and _numbers(fed[other].runs) != _numbers(samples.runs):
             return f"ranks {other} and {position} share one batch, but were fed different samples"
     # How the surplus of fed over planned samples changes at each (stream, index).
     changes = Counter[tuple[int, int]]()
@@ -46,6 +46,11 @@ def mismatch(fed: Mapping[int, RankSamples], planned: list[list[int]], is_comple
             how = "more than once" if _has(planned, stream, start) else "outside the plan"
             return f"{span([[stream, start, end - start]])} was fed {how}, to rank {' and '.join(ranks[:2])}"
     return ""
+
+
+def _numbers(runs: list[list[int]]) -> list[tuple[int, int]]:
+    """List the samples of ``runs``, which one rank may have joined and another not."""
+    return [(stream, index) for stream, start, count in runs for index in range(start, start + count)]
 
 
 def _has(runs: list[list[int]], stream: int, index: int) -> bool:

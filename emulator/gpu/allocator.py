@@ -12,15 +12,18 @@ from __future__ import annotations
 
 import ctypes
 import mmap
-from bisect import bisect_left, insort
+from bisect import bisect_left, bisect_right, insort
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from .models import GIB, MIB, format_bytes
 from .races import History
 from .streams import Stream
+
+if TYPE_CHECKING:
+    import torch
 
 ALIGNMENT = 512
 SMALL_BYTES, MEDIUM_BYTES = MIB, 10 * MIB
@@ -38,6 +41,15 @@ class Use:
     purpose: str
 
 
+class Span(NamedTuple):
+    """The addresses of one tensor in a block without values. Its first ``stored_bytes`` do hold data."""
+
+    start: int
+    end: int
+    dtype: torch.dtype
+    stored_bytes: int
+
+
 @dataclass(slots=True, eq=False)
 class Block:
     """Describes one part of a segment of GPU memory, which is either free or holds one allocation.
@@ -46,6 +58,9 @@ class Block:
     has_values:  whether it holds data, or only counts as used memory; None until its first kernel
     constant:    the value that comparisons assume for every element, if the block holds no data
     invented:    it holds placeholders from a skipped operation, so bad values are not the program's fault
+    dtype:       that of its first kernel
+    spans:       cover it in order, if it has witnesses (``witnesses.py``)
+    missed_writes: the skipped writes that neither its values nor its witnesses reflect
     """
 
     address: int
@@ -60,6 +75,19 @@ class Block:
     invented: bool = False
     recorded_streams: tuple[Stream, ...] = ()
     history: History = field(default_factory=History)
+    dtype: torch.dtype | None = None
+    spans: list[Span] = field(default_factory=list)
+    missed_writes: int = 0
+
+    def span_at(self, address: int) -> Span:
+        return self.spans[bisect_right(self.spans, address, key=lambda span: span.start) - 1]
+
+    def stores(self, address: int, size: int) -> bool:
+        """Return whether one of its spans holds data in all these bytes."""
+        if not self.spans:
+            return False
+        span = self.span_at(address)
+        return address + size <= span.start + span.stored_bytes
 
 
 @dataclass(slots=True)
@@ -119,6 +147,7 @@ class Allocator:
             self._split(block, size)
         block.requested, block.has_values, block.constant, block.written = requested, None, None, False
         block.invented = False
+        block.dtype, block.spans, block.missed_writes = None, [], 0
         self.allocated.add(block.size)
         self.requested.add(requested)
         self.count.add(1)

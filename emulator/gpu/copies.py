@@ -7,7 +7,7 @@ from functools import partial
 from torch import Tensor
 
 from ..timing.work import Work
-from . import placeholders, refusals, workloads
+from . import placeholders, refusals, witnesses, workloads
 from .machine import Access, Machine, PlainTorch, host_view
 from .streams import Action
 
@@ -38,6 +38,9 @@ def copy(machine: Machine, target: Tensor, source: Tensor | float, non_blocking:
         machine.enqueue("copy_", stream, (out_of, into), _work(target, source))
         if action := _action(machine, into, out_of):
             machine.submit(stream, action)
+        if machine.has_witnesses and not (into.has_values and out_of.has_values):
+            for action in witnesses.follow_copy(machine, into, out_of):
+                machine.submit(stream, action)
         for other in others:
             streams.wait(other, streams.clocks[stream])
             if other != stream:

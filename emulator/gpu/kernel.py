@@ -19,7 +19,7 @@ from torch import Tensor
 from torch.utils.flop_counter import flop_registry
 
 from ..timing.work import Work
-from . import placeholders, refusals, workloads
+from . import placeholders, refusals, witnesses, workloads
 from .calls import Call, leaves, map_tensors
 from .cpu_kernels import cpu_kernel, meta_kernel
 from .machine import Access, Machine, PlainTorch, Unsupported, host_view, spread_invented
@@ -31,6 +31,8 @@ TAKES_HOST_TENSORS = re.compile(r"index$|_index_put_impl_|_ctc_loss|_scaled_dot|
 FLOATS_DECIDE_SHAPES = re.compile(r"range|upsample")
 KEEPS_A_CONSTANT = re.compile(r"(all|any|a?max|a?min|fill_|zero_|cat|tril|triu|flip|roll)$")
 FILLS = ("fill_", "zero_", "normal_", "uniform_")
+FUSED_OPTIMIZERS = ("_fused_adam_", "_fused_adamw_", "_fused_sgd_", "_fused_adagrad_")
+ELEMENTWISE = ("fill_", "zero_", "masked_fill_", *FUSED_OPTIMIZERS)  # although torch has not tagged them so
 GIVES_INDICES = re.compile(r"(topk|sort|multinomial)$")
 CHOOSES = ("topk", "argmax", "max")  # A router chooses its experts with one of these.
 MOST_EXPERTS = 1024  # A wider choice is one among words or classes.
@@ -148,7 +150,28 @@ class Kernel:
             _mark_exact(accesses[0])
         if actions := checks + ([action] if action else []):
             machine.submit(stream, lambda: [each() for each in actions])
+        if machine.has_witnesses and not computable and witnesses.is_wanted(machine, accesses):
+            for action in self._follow(call, written + made):
+                machine.submit(stream, action)
         return result
+
+    def _follow(self, call: Call, targets: list[Tensor]) -> Iterator[Action]:
+        """Yield the actions that compute the witnesses of a skipped call, and its small results."""
+        machine = self._machine
+        if self._cpu is None or self._random or not (self._pointwise or self._name in ELEMENTWISE):
+            for target in targets if self._written else ():
+                if block := machine.access(target).block:
+                    block.missed_writes += 1  # also if it has values, which have not changed as they should
+        elif self._name in FUSED_OPTIMIZERS:
+            for at, param in enumerate(call.args[0]):
+                args = tuple(arg[at : at + 1] if type(arg) is list else arg for arg in call.args)
+                _, own = self._tensors(dict(zip(self._names, args, strict=False)))
+                own = [tensor for tensor in own if tensor.shape == param.shape]
+                yield from witnesses.follow(machine, self._cpu, Call(args, call.kwargs), own, False)
+        elif targets:
+            read = {arg.data_ptr() for arg in call.args if isinstance(arg, Tensor)}
+            overwrites = self._name in FILLS or targets[0].data_ptr() not in read
+            yield from witnesses.follow(machine, self._cpu, call, targets, overwrites)
 
     def _check_overlap(self, named: dict[str, Any], read: list[Tensor], written: list[Tensor]) -> None:
         if self._pointwise or self._needs_own_memory:
@@ -302,7 +325,11 @@ class Kernel:
 
     def _readable(self, tensor: Tensor) -> Tensor:
         access = self._machine.access(tensor)
-        return host_view(tensor) if access.has_values else placeholders.uniform(access)
+        if access.has_values:
+            return host_view(tensor)
+        return (
+            witnesses.uniform(self._machine, access) if access.has_witness else placeholders.uniform(access)
+        )
 
     def _stand_in(self, tensor: Tensor) -> Tensor:
         """Return a CPU tensor to use for a mock GPU input. A linear algebra operator may need full rank, so

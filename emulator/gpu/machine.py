@@ -75,7 +75,17 @@ class Access(NamedTuple):
 
     @property
     def has_values(self) -> bool:
-        return self.block is None or bool(self.block.has_values)
+        tensor, block, _ = self
+        if block is None or block.has_values:
+            return True
+        if not block.spans:
+            return False
+        last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+        return block.stores(tensor.data_ptr(), (last + 1) * tensor.itemsize)
+
+    @property
+    def has_witness(self) -> bool:
+        return self.block is not None and bool(self.block.spans)
 
     @property
     def exact(self) -> bool:
@@ -109,6 +119,8 @@ class Machine:
     memory_errors: after so many out-of-memory errors, the memory has no limit
     in_flight:   the asynchronous collectives of each group
     fault:       if set, it is called before each kernel, to raise an error or to hang
+    has_witnesses: whether large tensors have witnesses (``witnesses.py``)
+    new_blocks:  during an update, the blocks that have got their first witness in it; otherwise None
     on_substitute: called once for each part of the program that is not run as on a GPU; its arguments
                    describe that part and what runs instead
     """
@@ -144,6 +156,8 @@ class Machine:
         self._warned: set[str] = set()
         self.in_flight = WeakSet[InFlight]()
         self.fault: Action | None = None
+        self.has_witnesses = False
+        self.new_blocks: set[Block] | None = None
         self.expert_skew = EXPERT_SKEW
         self.before_allocation: Action = lambda: None
         self.on_out_of_memory: Action = lambda: None
@@ -238,6 +252,10 @@ class Machine:
             self._blocks[block.address] = block
             return block.address
 
+    def blocks(self) -> list[Block]:
+        """Return the allocations on all GPUs. The caller holds the lock."""
+        return list(self._blocks.values())
+
     def name_memory(self, tensor: Tensor, purpose: str) -> None:
         """Label a tensor's allocation with ``purpose`` for the memory report. The caller holds the lock."""
         if use := self.allocators[tensor.get_device()].uses.get(tensor.untyped_storage().data_ptr()):
@@ -263,6 +281,7 @@ class Machine:
             self.streams.execute(self.streams.clocks[self.backend.current_stream(-1)])
             new.written = old.written
             new.invented = old.invented
+            new.missed_writes = old.missed_writes + bool(old.spans)
             if old.has_values:
                 ctypes.memmove(target, source, size)
             else:
@@ -297,6 +316,7 @@ class Machine:
         if block is None:
             raise RuntimeError(f"CUDA error: illegal memory access: {list(tensor.shape)} has no storage")
         if block.has_values is None:
+            block.dtype = tensor.dtype
             inexact = tensor.dtype.is_floating_point or tensor.dtype.is_complex
             factor = INDEX_FACTOR if exact and tensor.dtype in INDEX_TYPES else INTEGER_FACTOR
             block.has_values = block.requested <= self.compute_bytes * (1 if inexact else factor)
@@ -317,6 +337,9 @@ class Machine:
             work = work or Work(name, "memory", bytes=sum(distinct_bytes(each.tensor) for each in accesses))
             self.recorder.add_work(recording.LAUNCH, stream, work)
         spread_invented(accesses)
+        for access in accesses if self.has_witnesses else ():
+            if access.writes and access.block is not None and not access.has_values:
+                access.block.missed_writes += 1  # ``witnesses.follow`` takes that back
         operation = Operation(name, program_place(), stream, self.streams.tick(stream))
         for tensor, block, writes in accesses:
             if block is not None and self._checks_races:

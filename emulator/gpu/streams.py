@@ -73,6 +73,10 @@ class Streams:
                     del self._queues[stream]
                 action()
 
+    def execute_all(self) -> None:
+        for stream in list(self._queues):
+            self.execute(self.clocks[stream])
+
     def _unfinished(self, clock: Clock) -> list[Stream]:
         return [s for s, queue in self._queues.items() if queue[0][0][s] <= clock.get(s, 0)]
 

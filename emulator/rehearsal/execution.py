@@ -1,5 +1,5 @@
 """Adapts the ``Trainer`` to a run on mock GPUs. It records every step for checking, injects faults, and makes
-replicas exchange a small stand-in if the model is too large."""
+replicas exchange witnesses of the tensors that are too large."""
 
 from __future__ import annotations
 
@@ -21,23 +21,31 @@ from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.compute_memory import OnHost
 from ftruntime.ftar import backends
 from ftruntime.ftar.waiting import Pace
-from ftruntime.protocol.config import CatchUp, JobConfig, Timeouts
+from ftruntime.protocol.config import CatchUp, Ftar, JobConfig, Timeouts
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.checkpoints import dcp_storage
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
+from ftruntime.train.configure import RANGE_BYTES
 from ftruntime.train.execution import Execution
+from ftruntime.train.feeds import Feed
+from ftruntime.train.feeds.iterated import IteratedFeed
+from ftruntime.train.feeds.source import SourceFeed
+from ftruntime.train.loop.body import Body
 from ftruntime.train.membership.environment import Environment
+from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.state.trainee import TorchTrainee
 
 from ..gpu.machine import Machine
+from .fed_samples import StreamCheck, data_ranks
 from .light_ranks import Pass
-from .miniature import CHUNK_BYTES, Miniature
 from .progress import busy_file
-from .report import RealPart, Sizes, report
+from .report import RealPart, Sizes, Unexamined, report
 from .script_driver import RehearsedDriver
 from .settings import Rehearsal
 from .striking import injector_of
+from .witnessed_state import WitnessedState
+from .witnessed_trainee import CHUNK_BYTES, WitnessedGradients, WitnessedTrainee
 
 UNCROWDED = 4  # so many ranks on a core poll as on a real host
 POLL_SHARE_S = 2e-3  # between idle polls, for each further rank: polls then fill about a fifth of the core
@@ -54,29 +62,34 @@ def changed_settings(asked: Struct, used: Struct, prefix: str = "") -> Iterator[
 
 
 class RehearsedExecution(Execution):
-    """Connects a ``Trainer`` to its driver on mock GPUs, adding fault injection and, if needed, a small
-    stand-in for the model's state and gradients."""
+    """Connects a ``Trainer`` to its driver on mock GPUs, adding fault injection and witnesses."""
 
     rehearsal: ClassVar[Rehearsal]
     machine: ClassVar[Machine]
-    _miniature: Miniature | None = None
     _measured = False
-    _is_whole: ClassVar[bool]  # whether the driver gets the script's own state
+    # ``adapt`` finds these, before there is an instance.
+    _state: ClassVar[WitnessedState]
+    _full_size: ClassVar[Ftar | None]  # the script's buckets and slots, if witnesses stand for its gradients
     has_phases = False
 
     @classmethod
     def adapt(cls, trainee: TorchTrainee, config: JobConfig) -> JobConfig:
         """Adapt the job's configuration to mock GPUs, and stretch its timeouts."""
         sums = cls._rehearsed_sums(config.ftar.sums)
-        has_values = all(cls.machine.access(tensor).has_values for tensor in trainee.tensors)
-        is_small = has_values and sum(config.ftar.buckets) <= cls.machine.compute_bytes
-        cls._is_whole = all(gathered(is_small)) and (sums != "ring" or trainee.place.on_cpu)
-        cls._is_whole &= bool(cls.rehearsal.replicas) or not cls.rehearsal.folded
-        cls.resumes = cls._is_whole and bool(cls.rehearsal.replicas)
+        cls._state = WitnessedState(cls.machine, trainee)
+        is_small = all(gathered(sum(config.ftar.buckets) <= cls.machine.compute_bytes))
+        is_whole = is_small and (sums != "ring" or trainee.place.on_cpu)
+        cls.resumes = bool(cls.rehearsal.replicas)
         if cls.rehearsal.folded:  # an index for the whole checkpoint would need the files of all ranks
             vars(dcp_storage).update(ONE_INDEX_RANKS=0, JOINED_ENTRIES=0)
         # The checker expects sums that were not rounded on their way.
         used = replace(config, ftar=replace(config.ftar, sums=sums, wire_dtype="same"), stragglers="ignore")
+        cls._full_size = None if is_whole else used.ftar
+        if not is_whole:
+            used = replace(used, ftar=replace(used.ftar, chunk_bytes=CHUNK_BYTES))
+        if cls._state.large:
+            ranges = max(CatchUp().ranges, *gathered(-(-sum(map(len, trainee.state())) // RANGE_BYTES)))
+            used = replace(used, catch_up=replace(used.catch_up, ranges=min(ranges, used.catch_up.ranges)))
         cls._note_changes(config, used)
         if config.ftar.sums == "ftar" != sums:
             cls.machine.substitute("FTAR", "not run; pip install 'fthsdp[cuda,rdma]' lets it run")
@@ -97,12 +110,37 @@ class RehearsedExecution(Execution):
         self.audit = me.journals is not None
         self._injector = injector_of(self.rehearsal, (me.replica, me.position))
         self._injector.on_doom = partial(setattr, self.machine, "fault", self._injector.fail_device)
-        if not self._is_whole:
-            needs_host = config.ftar.sums == "ring" and not trainee.place.on_cpu
-            self._miniature = Miniature(trainee, config.ftar, OnHost() if needs_host else trainee.place)
+        self._unexamined: set[str] = set()
+        self._has_witnesses = bool(self._state.large or self._full_size)
+        # Such a run saves into the script's own folder, where no real job may take the state for its own.
+        if not self.rehearsal.replicas and (self._has_witnesses or self.rehearsal.folded):
             shapes = [(part.name, part.tensor.shape) for part in trainee.content.parts]
             digest = zlib.crc32(repr(gathered(zlib.crc32(repr(shapes).encode()))).encode())
             self.state_digest = f"miniature-{digest}"
+
+    def watch(self, body: Body, layout: ReplicaLayout, feed: Feed) -> None:
+        """Prepare the witnesses of the gradients, and the check of the samples that the ranks are fed."""
+        machine, trainee = self.machine, self.trainee
+        if self._full_size is None:
+            self._witnessed = WitnessedTrainee(machine, trainee, self._note_unexamined)
+        else:
+            needs_host = self.config.ftar.sums == "ring" and not trainee.place.on_cpu
+            place = OnHost() if needs_host else trainee.place
+            self._witnessed = WitnessedGradients(
+                machine, trainee, self._note_unexamined, self._full_size, place, layout
+            )
+        parts = data_ranks(layout)
+        self._pass = Pass(0, 1 if isinstance(feed, SourceFeed) else feed.batch, layout.batch_ranks, parts)
+        if (own := parts[self.me.position]) != layout.batch_index:
+            machine.warn(f"it reads share {layout.batch_index} of the samples, and its mesh says share {own}")
+        if isinstance(feed, IteratedFeed) and self.rehearsal.replicas:
+            body.verify_fed = StreamCheck(feed, layout.batch_ranks, machine.warn)
+
+    def _note_unexamined(self) -> None:
+        for name in self._state.unfollowed():
+            if name not in self._unexamined:
+                self._unexamined.add(name)
+                report(self.rehearsal.folder, Unexamined(name))
 
     @classmethod
     def _network_fails(cls) -> bool:
@@ -130,11 +168,9 @@ class RehearsedExecution(Execution):
                 write_folding(self.rehearsal.folder, folding)
         if settings.config.ftar.sums == "ftar" and not self.trainee.in_place:
             self._prepare_ftar(settings.replica, settings.position)
-        if self._miniature is None:
-            self._driver = RehearsedDriver(settings, self.trainee, shelf, self.trainee.place)
-        else:
+        if self.state_digest:
             settings = replace(settings, checkpoints=self.me.checkpoints)
-            self._driver = RehearsedDriver(settings, self._miniature, None, self._miniature.place)
+        self._driver = RehearsedDriver(settings, self._witnessed, shelf, self._witnessed.place)
         self._driver.join(self._injector)
         return self._driver
 
@@ -159,12 +195,10 @@ class RehearsedExecution(Execution):
             report(self.rehearsal.folder, RealPart(f"FTAR's {part}"))
 
     def _protocol_config(self, config: JobConfig) -> JobConfig:
-        """Fit the configuration to the miniature, if the driver gets one."""
+        """Fit the configuration to the buckets that the driver gets."""
         self._note_substitutes(config)
-        if self._miniature is None:
-            return config
-        ftar = replace(config.ftar, buckets=self._miniature.bucket_bytes, chunk_bytes=CHUNK_BYTES)
-        used = replace(config, ftar=ftar, catch_up=replace(config.catch_up, ranges=CatchUp().ranges))
+        buckets = self._witnessed.bucket_bytes(config.ftar.buckets)
+        used = replace(config, ftar=replace(config.ftar, buckets=buckets))
         self._note_changes(config, used)
         return used
 
@@ -178,30 +212,44 @@ class RehearsedExecution(Execution):
             substitute("RDMA", "nixl wrote between the processes of this host")
         if used.ftar.sums == "ftar" and self._network_fails():
             substitute("FTAR's native loop", "its reference in Python ran, so that network faults reach it")
-        if self._miniature is not None:
-            substitute("gradients, catch-up and checkpoints", "a miniature of 16 numbers for each bucket")
+        if self._full_size is not None:
+            substitute("gradients", "one number for each parameter, derived from the samples")
+        if self._state.large:
+            substitute("large tensors of the state", "one element of each was updated, fetched and saved")
         if self.rehearsal.heartbeat_s != 1:
             substitute("heartbeats in a replica", f"every {self.rehearsal.heartbeat_s:g} s, not every second")
-        if self.rehearsal.replicas and not self.resumes:
-            substitute("resuming", "a restart compared neither its settings nor its source with the job's")
-            substitute("admission", "it compared placeholders, and had no numeric self-test")
+        if self.rehearsal.replicas and self._has_witnesses:
+            substitute("admission", "it compared placeholders where operations were skipped")
+
+    def _name_parts(self) -> None:
+        """Tell the journal the names of what the driver sums and compares."""
+        journal = self._driver.journal
+        names = self.trainee.content.param_names
+        gradients = [
+            (names[param], bucket, start, numel)
+            for bucket, group in enumerate(self._witnessed.groups)
+            for param, start, numel in group.pieces
+        ]
+        if journal.facts is not None:
+            journal.facts = journal.facts._replace(gradients=gradients, parts=self.trainee.names())
 
     def works(self, ordered: Iterator[Work]) -> Iterator[Work]:
         """Yield each of the driver's gradient requests (``Work``) with full-size buckets, and inject the
         faults that are due. Raises ConfigError if the first step shows that the round timeout is
         too short."""
+        self._name_parts()
         for work in steps(self._injector, ordered):
             for byte in bytes_to_spoil(self._injector, self.trainee):
                 self.machine.as_hardware(partial(byte.bitwise_xor_, FLIPPED_BIT))
             flops = self.machine.flops
             if self.rehearsal.on_cpu:
                 self._injector.fail_device()
-            given = self._miniature.full_size(work) if self._miniature and work.is_ordered else work
+            given = self._witnessed.for_script(work) if work.is_ordered else work
             self._mark_busy(True)
             yield given
             self._mark_busy(False)
             if work.is_ordered:
-                self._driver.tell_light_ranks(Pass(given.corpus_digest, self.own_batch))
+                self._driver.tell_light_ranks(self._pass._replace(corpus_digest=given.corpus_digest))
             if not self._measured:
                 self._measure((self.machine.flops - flops) / self.machine.model.peak_flops)
         self._mark_busy(True)
@@ -215,7 +263,7 @@ class RehearsedExecution(Execution):
         self._measured = True
         limit_s = self.config.timeouts.round / self._factor()
         sizes = sum(self.config.ftar.buckets), sum(tensor.nbytes for tensor in self.trainee.tensors)
-        report(self.rehearsal.folder, Sizes(*sizes, step_s, self._miniature is not None))
+        report(self.rehearsal.folder, Sizes(*sizes, step_s, self._has_witnesses))
         if step_s > limit_s:
             raise ConfigError(
                 f"timeouts.round is {limit_s:g} s, and a step needs {step_s:.3g} s even at the peak rate of "

@@ -55,11 +55,14 @@ MESSAGE_KINDS: Final = (*NETWORK_KINDS, "slow", "donor_lost", "donor_slow", "cor
 class Pass(NamedTuple):
     """Says that the script has finished a forward and backward pass.
 
-    batch:  the samples of a rank's microbatch, or 0 unless each rank has samples of its own
+    batch:  so many samples are dealt to each of the ``parts`` data-parallel ranks in turn
+    data_ranks:  the data-parallel index of each position
     """
 
     corpus_digest: int
     batch: int
+    parts: int
+    data_ranks: Sequence[int]
 
 
 class LightProcesses:
@@ -142,10 +145,9 @@ class LoopWorker(Worker):
 
     def _compute(self, work: Work, done: Pass) -> None:
         work.corpus_digest = done.corpus_digest
-        if done.batch:
-            part = self._settings.position
-            starts = batch_starts(work.ranges, done.batch, part, self._settings.config.ranks_per_replica)
-            work.fed = Fed(part, [(stream, start, done.batch) for stream, start in starts])
+        part = done.data_ranks[self._settings.position]
+        starts = batch_starts(work.ranges, done.batch, part, done.parts)
+        work.fed = Fed(part, [(stream, start, done.batch) for stream, start in starts])
         for bucket, block in enumerate(work.grads):
             block[:] = self.shard.gradient(work, bucket)
             work.ready(bucket)

@@ -85,7 +85,13 @@ class Sizes(msgspec.Struct, tag=True):
     gradient_bytes: int
     state_bytes: int
     step_s: float
-    miniature: bool
+    witnessed: bool  # whether witnesses stood for the gradients or for tensors of the state
+
+
+class Unexamined(msgspec.Struct, tag=True):
+    """Names a tensor of the state whose changes the mock could not follow: its loss would not show."""
+
+    tensor: str
 
 
 class Unfold(msgspec.Struct, tag=True):
@@ -94,7 +100,9 @@ class Unfold(msgspec.Struct, tag=True):
     ranks: list[int]
 
 
-Report: TypeAlias = Finding | RankFailure | Stall | Stopped | Usage | Sizes | RealPart | Substitute | Unfold
+Report: TypeAlias = (
+    Finding | RankFailure | Stall | Stopped | Usage | Sizes | RealPart | Substitute | Unfold | Unexamined
+)
 
 
 def own_rank() -> str:

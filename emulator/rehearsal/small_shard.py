@@ -16,6 +16,12 @@ BUCKET_BYTES = 4 * ELEMENTS
 RATE = 0.1
 
 
+def numbers_of_samples(work: Work, position: int, bucket: int, count: int) -> Any:
+    """Return ``count`` float32 numbers that depend only on the samples of ``work``, and on their place."""
+    key = repr((work.ranges, work.corpus_digest, position, bucket)).encode()
+    return np.frombuffer(hashlib.shake_128(key).digest(2 * count), np.int16) / np.float32(10_000)
+
+
 class SmallShard:
     """Trains a few numbers for each bucket towards a target that is derived from the step's samples."""
 
@@ -28,8 +34,7 @@ class SmallShard:
 
     def gradient(self, work: Work, bucket: int) -> Any:
         """Return the bytes of the gradient of ``bucket``."""
-        key = repr((work.ranges, work.corpus_digest, self._position, bucket)).encode()
-        target = np.frombuffer(hashlib.shake_128(key).digest(2 * ELEMENTS), np.int16) / np.float32(10_000)
+        target = numbers_of_samples(work, self._position, bucket, ELEMENTS)
         count = sum(samples.count for samples in work.ranges)
         return (count * (self._numbers[bucket] - target)).view(np.uint8)
 

@@ -96,7 +96,7 @@ def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
     if sizes := largest_sizes(reports):
         gradients = format_bytes(sizes.gradient_bytes)
         state = format_bytes(sizes.state_bytes)
-        how = "in miniature" if sizes.miniature else "whole"
+        how = "with witnesses for large tensors" if sizes.witnessed else "whole"
         yield f"a rank has {gradients} of gradients and {state} of state; they travelled {how}"
         yield f"a step's matmuls need {sizes.step_s:.2g} s at the GPU's peak rate"
 

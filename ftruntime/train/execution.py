@@ -8,7 +8,10 @@ from ftruntime.driver import Driver, Settings, Work
 from ftruntime.protocol.config import JobConfig
 
 from .checkpoints.dcp_storage import TorchShelf
+from .feeds import Feed
+from .loop.body import Body
 from .membership.environment import Environment
+from .model.layout import ReplicaLayout
 from .state.trainee import TorchTrainee
 
 
@@ -18,7 +21,6 @@ class Execution:
     audit:         whether to record data for ``fthsdp check`` even if the script does not ask for it
     resumes:       whether the job may continue with other settings (``resumption.py``)
     has_phases:    whether another Trainer may follow this one in the script
-    own_batch:     a rank's microbatch if whole batches are dealt to all ranks in turn, and otherwise 0
     state_digest:  the hash of a mock state that a subclass gives the driver instead of the trainee's, or "".
                    If it is set, the trainee's own state is neither hashed nor saved
     """
@@ -26,7 +28,6 @@ class Execution:
     audit = False
     resumes = True
     has_phases = True
-    own_batch = 0
     state_digest = ""
 
     def __init__(self, me: Environment, trainee: TorchTrainee, config: JobConfig) -> None:
@@ -39,6 +40,9 @@ class Execution:
         """Return the configuration to run in place of the script's. All ranks of a replica call this
         together, before ``resumes`` is read."""
         return config
+
+    def watch(self, body: Body, layout: ReplicaLayout, feed: Feed) -> None:
+        """Learn how the loop is fed. All ranks of a replica call this together, before ``driver``."""
 
     def driver(self, settings: Settings, shelf: TorchShelf | None) -> Driver:
         return Driver(settings, self.trainee, shelf, self.trainee.place)

@@ -158,8 +158,7 @@ class RankProcess:
             trainee.in_place = self.body.gradients.has_one_scale = True
         trainee.norm_of_buckets = SquareNorm(trainee.groups, trainee.place, self._layout)
         self._execution = execution(me, trainee, self.config)
-        if self._layout.batch_ranks == me.ranks and not isinstance(self._feed, SourceFeed):
-            self._execution.own_batch = self._feed.batch
+        self._execution.watch(self.body, self._layout, self._feed)
         self.audit |= self._execution.audit
         shelf = self._name_initial_state(script.settings)
         if execution.resumes:

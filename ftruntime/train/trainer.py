@@ -161,7 +161,7 @@ class Trainer(Job):
 
     def _make_guards(self) -> StateGuards:
         forgotten = None
-        # Mock GPUs have no values to compare, and a whole replica has looked before any can shrink.
+        # A dry run without replicas never restarts, and a whole replica has looked before any can shrink.
         if self.execution.resumes and not self.me.missing:
             forgotten = ForgottenState(self.trainee, self._process.hooks._asdict(), self._buffers)
         return Guards(self.trainee, self._body, self.me.replicas == self.me.ranks == 1, forgotten)

@@ -69,7 +69,7 @@ def refuse_other_model(trainee: TorchTrainee, path: Path, remedy: str) -> None:
     """
     entries = trainee.model.state_dict().items()
     own = {WRAPPERS.sub("", name): list(value.shape) for name, value in entries if torch.is_tensor(value)}
-    shapes = _of_all_ranks(own)
+    shapes = _of_all_ranks({name: own[name] for name in own if name not in trainee.content.stand_ins})
     position, ranks = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
     with _failing_together():
         seen = stored_shapes(path, position, ranks)

@@ -34,7 +34,7 @@ class Names:
     def __init__(self, trainee: TorchTrainee) -> None:
         self._optimizers = trainee.optimizers
         self._names = trainee.content.param_names
-        self._parts = [part._replace(tensor=_without_memory(part.tensor)) for part in trainee.content.parts]
+        self._parts = [part._replace(tensor=_without_memory(part.tensor)) for part in trainee.content.stored]
         self.values_bytes = len(trainee.content.values)
         # Called now, not during a save: state_dict() makes FSDP free what a forward pass has gathered (!).
         every = {WRAPPERS.sub("", name): value for name, value in trainee.model.state_dict().items()}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
@@ -43,6 +43,7 @@ class Body:
         self._waits: GatherWaits | None = None
         self._for_second_pass: list[Batch] | None = None
         self._parts: list[list[str]] = []  # of a sketch, once one is wanted
+        self.verify_fed: Callable[[Fed, list[Batch]], Fed] = lambda fed, batches: fed  # a dry run does
         self.shared = SharedValues()
         trainee.on_contributed = self.shared.committed
         self._attempted = -1  # the step that the body last ran for
@@ -59,7 +60,8 @@ class Body:
         batches = self._read(work)
         if work.plan is not None:
             runs = self._feed.fed(work.ranges, batches)
-            work.fed = Fed(self._layout.batch_index, runs, isinstance(self._feed, IteratedFeed))
+            fed = Fed(self._layout.batch_index, runs, isinstance(self._feed, IteratedFeed))
+            work.fed = self.verify_fed(fed, batches)
         attempt = Attempt(
             work=work,
             config=config,

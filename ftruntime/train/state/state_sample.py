@@ -46,8 +46,8 @@ class StateSampler:
         sampled = set(map(id, parts))
         self._views, self._places = [], []
         start = 0
-        for part in self._state.parts:
-            shard = local(part.tensor)
+        for part, stored in zip(self._state.parts, self._state.stored, strict=True):
+            shard = local(stored.tensor)
             size = shard.numel() * shard.element_size()
             if size and id(part) in sampled and shard.device == self._device:
                 stride = min(STRIDE, size // LEAST | 1)

@@ -173,7 +173,7 @@ class TorchTrainee:
             return found[0]  # the copy stays in use until the process has ended
         self.content.accept_writes()
         schedule_free = any(hasattr(optimizer, "eval") for optimizer in self.optimizers.all)
-        changed = self._frozen.restore(self.content.parts, round_trips=schedule_free)
+        changed = self._frozen.restore(self.content.stored, round_trips=schedule_free)
         self.content.accept_writes()
         self._frozen = None
         return changed

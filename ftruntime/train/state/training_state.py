@@ -7,7 +7,7 @@ object's state_dict and, after the first update, the optimizers' counters and th
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -43,6 +43,7 @@ class State:
     values_bytes:  the bytes reserved for non-tensor values. The default is 64 KiB; if the initial values need
                    more, it is at least four times their size
     last_update:   the statistics (loss, norm and so on) of the update that led to this state, or None
+    stand_ins:     by a tensor's name, returns what is copied and saved in its place; only for mock GPUs
     """
 
     def __init__(
@@ -57,6 +58,7 @@ class State:
     ) -> None:
         self._optimizers = optimizers
         self.last_update: list[Any] | None = None
+        self.stand_ins: Mapping[str, Callable[[Part], Part]] = {}
         self._buffers = buffers
         self.param_names = {param: WRAPPERS.sub("", name) for name, param in model.named_parameters()}
         self._params = [part for param, name in self.param_names.items() for part in _parts_of(name, param)]
@@ -83,6 +85,12 @@ class State:
         return [*self._params, *(part for one in self.objects for part in one.parts)]
 
     @property
+    def stored(self) -> list[Part]:
+        return [
+            self.stand_ins[part.name](part) if part.name in self.stand_ins else part for part in self.parts
+        ]
+
+    @property
     def owners(self) -> list[Tensor | None]:
         """The parameter to which each of ``parts`` belongs, as its data or optimizer state, or else None."""
         params = [part.tensor if part.tensor in self.param_names else None for part in self._params]
@@ -92,7 +100,7 @@ class State:
     def views(self) -> list[Any]:
         """Return the memory of each non-empty tensor, then of the serialised non-tensor values: memoryviews
         on the host, and byte tensors on a device."""
-        flat = [bytes_of(part.tensor) for part in self.parts if local(part.tensor).numel()]
+        flat = [bytes_of(part.tensor) for part in self.stored if local(part.tensor).numel()]
         return [
             *(part.numpy().data if part.device.type == "cpu" else part for part in flat),
             self.values.data,

@@ -1,0 +1,67 @@
+"""Lets the checker see which samples each rank of a dry run was fed, in any layout and for streams."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import torch
+
+from ftruntime.driver.worker import Fed
+from ftruntime.train.feeds import Batch
+from ftruntime.train.feeds.bookmarks import Bookmarks
+from ftruntime.train.feeds.content import fingerprint
+from ftruntime.train.feeds.iterated import IteratedFeed
+from ftruntime.train.feeds.shard_reader import IDLE, ShardReader
+from ftruntime.train.model.layout import SAME_SAMPLES, ReplicaLayout
+from ftruntime.train.model.replica_collectives import gathered
+
+MAX_READERS = 4  # each may have worker processes
+
+
+def data_ranks(layout: ReplicaLayout) -> list[int]:
+    """Return the data-parallel index of each position of the replica. All its ranks call it together."""
+    if (mesh := layout._mesh) is None:
+        return (
+            list(range(layout.ranks)) if layout.batch_ranks == layout.ranks else gathered(layout.batch_index)
+        )
+    names = mesh.mesh_dim_names or ("dp",)
+    shape = torch.Size(1 if name in SAME_SAMPLES else n for name, n in zip(names, mesh.shape, strict=True))
+    indices = torch.arange(shape.numel(), device="cpu").view(shape).expand(mesh.shape).flatten()
+    return indices[mesh.mesh.flatten().argsort()].tolist()
+
+
+class StreamCheck:
+    """Compares each batch that ``feed`` hands out with that of a reader which starts at the shard's
+    beginning, and so knows no bookmark, cache or restart. ``found`` gets a line about each difference."""
+
+    def __init__(self, feed: IteratedFeed, ranks: int, found: Callable[[str], object]) -> None:
+        self._feed = feed
+        self._ranks = ranks
+        self._found = found
+        self._readers: dict[int, ShardReader] = {}  # by shard, the least recently used first
+        self._varies = False
+
+    def __call__(self, asked: Fed, batches: Sequence[Batch]) -> Fed:
+        """Return the runs of ``asked`` whose batches have the right content. If two readings of the data
+        differ, content proves nothing, and ``asked`` is returned as it is."""
+        runs = []
+        for (stream, start, count), batch in zip(asked.runs, batches, strict=False):
+            if self._varies:
+                break
+            shard = stream * self._ranks + asked.part
+            number = start // (count * self._ranks)
+            expected = self._read(shard, number)
+            if expected == (fingerprint(batch.content) if batch.samples else ""):
+                runs.append((stream, start, count))
+                continue
+            del self._readers[shard]
+            self._varies = self._read(shard, number) != expected
+            if not self._varies:
+                self._found(f"it was fed other samples than batch {number} of shard {shard} of the stream")
+        return asked if self._varies else Fed(asked.part, runs)
+
+    def _read(self, shard: int, number: int) -> str:
+        reader = self._readers.pop(shard, None) or self._feed._open_shard(shard, Bookmarks(None, 1))
+        self._readers = dict([*self._readers.items(), (shard, reader)][-MAX_READERS:])
+        content, _ = reader.get(number)
+        return "" if content is IDLE else fingerprint(content)

@@ -1,0 +1,211 @@
+"""Stands between the driver and a Trainer's model on mock GPUs, and replaces large gradients by witnesses.
+
+The Trainer collects its gradients at full size. If they are large, replicas sum one number for each
+parameter, which is derived from the step's samples. That sum becomes the parameter's gradient in the shipped
+update. The loss, the metrics and the changes of buffers (``Totals``) are summed as they are.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ftruntime.driver import Work
+from ftruntime.driver.compute_memory import ComputeMemory, OnHost
+from ftruntime.driver.device.gradient_blocks import GradientBlocks
+from ftruntime.driver.worker import StateSample
+from ftruntime.protocol.config import Ftar
+from ftruntime.protocol.plan import Plan
+from ftruntime.rank_memory import slot_bytes
+from ftruntime.train.model.accelerator import as_tensor
+from ftruntime.train.model.bucket_groups import Group, Piece
+from ftruntime.train.state.norms import Copies, SquareNorm
+from ftruntime.train.state.trainee import TorchTrainee
+
+from ..gpu import witnesses
+from ..gpu.machine import Machine, host_view
+from .small_shard import ELEMENTS, numbers_of_samples
+
+CHUNK_BYTES: Final = 16 << 10
+
+
+class WitnessedTrainee:
+    """A ``Trainee`` that follows witnesses while ``trainee`` changes its state, and then calls ``changed``.
+
+    place, groups:  the memory and the gradient buckets that the driver sees
+    """
+
+    dtype = "float32"
+
+    def __init__(self, machine: Machine, trainee: TorchTrainee, changed: Callable[[], object]) -> None:
+        self._machine = machine
+        self._trainee = trainee
+        self._changed = changed
+        self.in_place = trainee.in_place
+        self.place = trainee.place
+        self.groups = trainee.groups
+
+    def bucket_bytes(self, sizes: tuple[int, ...]) -> tuple[int, ...]:
+        """Return the sizes of the driver's buckets, given those of the script's."""
+        return sizes
+
+    def for_script(self, work: Work) -> Work:
+        """Return the work that the script computes when the driver asks for ``work``."""
+        return work
+
+    def _for_update(self, sums: Sequence[Any]) -> Sequence[Any]:
+        return sums
+
+    def _for_driver(self, view: Any) -> Any:
+        if self.place.on_cpu and isinstance(view, Tensor):
+            self._machine.sync_device(view.get_device())
+            return host_view(view).numpy().data
+        return view
+
+    def state(self) -> list[Any]:
+        return list(map(self._for_driver, self._trainee.state()))
+
+    def names(self) -> list[str]:
+        return self._trainee.names()
+
+    def compared(self) -> list[tuple[str, Any]]:
+        return [(name, self._for_driver(view)) for name, view in self._trainee.compared()]
+
+    def sample_state(self) -> StateSample | None:
+        sample = self._trainee.sample_state()
+        if sample is not None and self.place.on_cpu:
+            return sample._replace(block=sample.block.cpu().numpy())
+        return sample
+
+    def turns(self) -> list[int]:
+        return self._trainee.turns()
+
+    def square_norm(self, sums: Sequence[Any]) -> float:
+        return self._trainee.square_norm(sums)
+
+    def apply(self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float]) -> None:
+        with self._changing():
+            self._trainee.apply(self._for_update(sums), plan, scalars)
+
+    def apply_in_turn(
+        self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float], free: Callable[[int], None]
+    ) -> None:
+        with self._changing():
+            self._trainee.apply_in_turn(self._for_update(sums), plan, scalars, free)
+
+    def installed(self) -> None:
+        with self._changing():
+            self._trainee.installed()
+
+    def warm_up(self) -> None:
+        self._trainee.warm_up()
+
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        with witnesses.updating(self._machine):
+            yield
+        self._changed()
+
+
+class WitnessedGradients(WitnessedTrainee):
+    """Also replaces the gradients. ``ftar`` has the sizes of the real buckets and slots."""
+
+    def __init__(
+        self,
+        machine: Machine,
+        trainee: TorchTrainee,
+        changed: Callable[[], object],
+        ftar: Ftar,
+        place: ComputeMemory,
+        layout: Copies,
+    ) -> None:
+        super().__init__(machine, trainee, changed)
+        self.place = place
+        self._ftar = ftar
+        more = len(trainee.losses.bucket_bytes) if trainee.losses else 0
+        self._full_groups = trainee.groups * (1 + more // len(trainee.groups))
+        self.groups = list(map(_witnesses_of, self._full_groups))
+        self._count = len(self.groups)
+        self._norm = SquareNorm(self.groups, OnHost(), layout)
+        self._full: Work | None = None
+        self._sums: list[Tensor] = []
+        self._slots: Any = None
+
+    def bucket_bytes(self, sizes: tuple[int, ...]) -> tuple[int, ...]:
+        return (*(4 * group.elements for group in self.groups), *sizes[self._count :])
+
+    def for_script(self, work: Work) -> Work:
+        """Return a copy of ``work`` with full-size buckets.
+
+        As in a real job, the GPU holds the gradients, and with several replicas their sums and the slots.
+        """
+        place = self._trainee.place
+        self._release()
+        self._sums = [] if self.in_place else list(map(self._take, self._ftar.buckets))
+        if self._slots is None and self._ftar.sums == "ftar" and not (place.on_cpu or self.in_place):
+            self._slots = place.take(slot_bytes(self._ftar.slots, self._ftar.chunk_bytes))
+        memory = copy.copy(place)
+        if not place.on_cpu:
+            vars(memory)["take"] = self._take
+        full = self._full = copy.copy(work)
+        full.grads = GradientBlocks(memory, self._ftar.buckets).gradients()
+        full.scales = None if place.on_cpu else {}
+        full._report = partial(self._ready, work)
+        return full
+
+    def _take(self, size: int) -> Tensor:
+        """Allocate a bucket. Its first access says that it holds floats, which decides if it has values."""
+        floats = torch.empty(size // 4, dtype=torch.float32, device=self._trainee.device)
+        self._machine.access(floats)
+        return floats.view(torch.uint8)
+
+    def _ready(self, work: Work, full: Work, bucket: int, event: Any) -> None:
+        work.corpus_digest = full.corpus_digest
+        work.sample_digests = full.sample_digests
+        work.fed = full.fed
+        if bucket < self._count:
+            numbers = numbers_of_samples(work, self._trainee.address[1], bucket, self.groups[bucket].elements)
+            small = (sum(samples.count for samples in work.ranges) * numbers).view(np.uint8)
+        else:
+            small = self._trainee.place.fetch(full.grads[bucket], event)
+        if self.place.on_cpu:
+            self.place.load([work.grads[bucket]], small)
+        else:  # a blocking copy would make the host wait for each reduce-scatter, as no real job's does
+            work.grads[bucket].copy_(torch.from_numpy(small).pin_memory(), non_blocking=True)
+        work.ready(bucket, self.place.mark())
+
+    def _release(self) -> None:
+        if self._full is not None:
+            self._full.grads = []
+        self._sums = []
+
+    def _on_host(self, sums: Sequence[Any]) -> list[Any]:
+        joined = torch.cat([as_tensor(block) for block in sums[: self._count]])  # for one wait in all
+        ends = np.cumsum([len(block) for block in sums[: self._count]])
+        return np.split(np.asarray(self.place.fetch(joined)), ends[:-1])
+
+    def square_norm(self, sums: Sequence[Any]) -> float:
+        return self._norm(self._on_host(sums)) * float(self._trainee.scale) ** 2
+
+    def _for_update(self, sums: Sequence[Any]) -> Sequence[Any]:
+        own = self._full.grads if self.in_place and self._full is not None else []
+        full = (own or self._sums or list(map(self._take, self._ftar.buckets)))[: self._count]
+        self._release()
+        for group, block, small in zip(self._full_groups, full, self._on_host(sums), strict=True):
+            flat = as_tensor(block).view(torch.float32)
+            for (_, start, numel), value in zip(group.pieces, small.view(np.float32).tolist(), strict=False):
+                witnesses.keep(self._machine, flat[start : start + numel], value)
+        return [*full, *sums[self._count :]]
+
+
+def _witnesses_of(group: Group) -> Group:
+    """Return a bucket with one number for each parameter of ``group``, padded for a ring to divide."""
+    pieces = tuple(Piece(piece.param, at, 1) for at, piece in enumerate(group.pieces))
+    return Group(ELEMENTS * (1 + len(pieces) // ELEMENTS), pieces, None)
