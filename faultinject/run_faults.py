@@ -1,8 +1,7 @@
 """Draws faults for a job of real processes on mock GPUs (``fthsdp run --replicas``).
 
-Each is one that the job can meet and must survive: its target reaches its onset in every step, and it is over
-within seconds. Hangs are left out, since each takes a whole timeout, and so is silent corruption, which two
-replicas cannot outvote.
+Each is one that the job must survive, and begins in a start, a step, a save or the recovery from the fault
+before it. Silent corruption is left out, since two replicas cannot outvote it.
 """
 
 from __future__ import annotations
@@ -14,12 +13,33 @@ from typing import Any, Final, cast
 from .fuzz.draw import draw_fields
 from .live.effects import NETWORK_KINDS, STORE_KINDS
 from .live.injector import DEVICE_ERRORS
+from .onsets import PHASES, draw_duration, spread
+from .points import POINTS
 from .shape import JobShape
-from .vocabulary import JOB_KINDS, KINDS, AnyFault
+from .vocabulary import JOB_KINDS, KINDS, AnyFault, kind_of
 
 STEP_POINTS: Final = ("compute.launch", "compute.bucket", "round.measured", "apply.begin", "apply.done")
 COMMIT_POINTS: Final = ("round.reduced", "leader.voted", "store.commit")  # a leader reaches them in each step
 WHOLE_JOB_KINDS: Final = ("all_replicas_crash", "job_killed", "all_replicas_raise")
+SAVE_POINTS: Final = tuple(PHASES["save"].split())
+SCHEDULER_KINDS: Final = ("notice", "launcher_killed")
+DISK_KINDS: Final = ("disk_full", "disk_slow")
+ENDS_A_REPLICA: Final = ("crash", "node_lost", "hang", *DEVICE_ERRORS)
+# These act in the script's loop. A full disk at the last save rightly fails the job.
+ONLY_IN_STEPS: Final = ("hang", "all_replicas_raise", "disk_full", *DEVICE_ERRORS)
+LONGEST_S: Final = 45.0  # these seconds are real, unlike the simulator's
+
+
+def _points(phase: str, *prefixes: str) -> tuple[str, ...]:
+    return tuple(point for point in PHASES[phase].split() if point.startswith(prefixes))
+
+
+START_POINTS: Final = _points("start", "start.", "store.")
+FETCH_POINTS: Final = _points("recovery", "fetch.", "install.")
+DONOR_POINTS: Final = _points("recovery", "donor.")
+RESTORE_POINTS: Final = _points("recovery", "restore.")
+# Which replica saves, serves a state or restores one depends on timing.
+OCCASIONAL_POINTS: Final = (*SAVE_POINTS, *FETCH_POINTS, *DONOR_POINTS, *RESTORE_POINTS)
 # A family is drawn first, or the many kinds of network faults would crowd out the rest.
 FAMILIES: Final = (
     ("crash",),
@@ -28,6 +48,8 @@ FAMILIES: Final = (
     WHOLE_JOB_KINDS,
     ("pause", *NETWORK_KINDS),
     STORE_KINDS,
+    SCHEDULER_KINDS,
+    (*DISK_KINDS, "hang"),
 )
 DRAWN_KINDS: Final = tuple(kind for family in FAMILIES for kind in family)
 
@@ -38,20 +60,61 @@ def families_for(shape: JobShape, kinds: Sequence[str] = DRAWN_KINDS) -> list[li
     return list(filter(None, ([kind for kind in family if kind in possible] for family in FAMILIES)))
 
 
-def draw_fault(r: Random, kind: str, step: int, shape: JobShape, gpus: Sequence[int] = ()) -> AnyFault:
-    """Draw a fault of ``kind`` in ``step``. A GPU fails only at one of the positions ``gpus``, if given."""
+def draw_faults(
+    r: Random, planned: Sequence[tuple[str, int]], shape: JobShape, gpus: Sequence[int] = ()
+) -> tuple[AnyFault, ...]:
+    """Draw a fault for each (kind, step) of ``planned``. The step applies unless it hits a start or a
+    recovery. A GPU fails only at one of the positions ``gpus``, if given."""
+    faults: list[AnyFault] = []
+    for kind, step in planned:
+        faults.append(draw_fault(r, kind, step, shape, gpus, faults[-1] if faults else None))
+    return tuple(faults)
+
+
+def draw_fault(
+    r: Random,
+    kind: str,
+    step: int,
+    shape: JobShape,
+    gpus: Sequence[int] = (),
+    after: AnyFault | None = None,
+) -> AnyFault:
+    """Draw a fault of ``kind``. It begins in ``step``, or in any phase if it comes ``after`` another."""
+    fields = _fields(r, kind, shape, gpus)
+    has_target = kind in (*ENDS_A_REPLICA, *NETWORK_KINDS, "pause", "disk_full")
+    at_leader = not has_target or fields.get("rank", (0, 1))[1] == 0
+    phases: list[tuple[str, ...]] = [STEP_POINTS + COMMIT_POINTS]
+    if after is not None and kind not in ONLY_IN_STEPS:
+        phases = [START_POINTS, *phases, SAVE_POINTS, *_recovery_from(after, shape)]
+    point = r.choice([point for point in r.choice(phases) if at_leader or POINTS[point].where == "rank"])
+    if "rank" in fields and point in FETCH_POINTS + DONOR_POINTS:
+        recovering = cast(Any, after).rank[0]
+        fields["rank"] = (recovering + (point in DONOR_POINTS)) % shape.replicas, fields["rank"][1]
+    if point not in STEP_POINTS + COMMIT_POINTS + SAVE_POINTS:
+        step = 0  # a new process counts from there until it has a state
+    return cast(AnyFault, (KINDS | JOB_KINDS)[kind](step=step, point=point, **fields))
+
+
+def _recovery_from(fault: AnyFault, shape: JobShape) -> list[tuple[str, ...]]:
+    """Return the phases that the job goes through because of ``fault``."""
+    if fault.point in START_POINTS or kind_of(fault) not in (*ENDS_A_REPLICA, *WHOLE_JOB_KINDS, "notice"):
+        return []
+    has_survivors = kind_of(fault) in ENDS_A_REPLICA and shape.replicas > 1
+    return [FETCH_POINTS, DONOR_POINTS] if has_survivors else [RESTORE_POINTS]
+
+
+def _fields(r: Random, kind: str, shape: JobShape, gpus: Sequence[int]) -> dict[str, Any]:
     fields: dict[str, Any] = {}
-    if kind in ("crash", "node_lost", *DEVICE_ERRORS):
+    if kind in (*ENDS_A_REPLICA, "disk_full"):
         # Leaders are few, and the two-phase commit depends on them.
-        anywhere = r.randrange(shape.ranks_per_replica) if r.randrange(4) else 0
-        fields["rank"] = (
-            r.randrange(shape.replicas),
-            r.choice(gpus) if gpus and kind in DEVICE_ERRORS else anywhere,
-        )
+        position = r.randrange(shape.ranks_per_replica) if r.randrange(4) else 0
+        if gpus and kind in ("hang", *DEVICE_ERRORS):
+            position = gpus[position % len(gpus)]
+        fields["rank"] = r.randrange(shape.replicas), position
     elif kind in KINDS:
         fields = draw_fields(r, kind, shape)
-    fields |= {"duration": float(r.randint(1, 4))} if "duration" in fields else {}
-    fields |= {"seconds": r.choice((0.01, 0.1, 0.5))} if "seconds" in fields else {}
-    at_leader = kind in (*WHOLE_JOB_KINDS, *STORE_KINDS) or fields.get("rank", (0, 1))[1] == 0
-    point = r.choice(STEP_POINTS + COMMIT_POINTS * at_leader)
-    return cast(AnyFault, (KINDS | JOB_KINDS)[kind](step=step, point=point, **fields))
+    if "duration" in fields or kind in DISK_KINDS:
+        fields["duration"] = min(LONGEST_S, draw_duration(r))
+    if "seconds" in fields or kind == "disk_slow":
+        fields["seconds"] = spread(r, 0.01, 5.0 if kind == "disk_slow" else 0.5)
+    return fields

@@ -17,7 +17,7 @@ from .budget import fits_budget
 from .decode import refuse_unknown
 from .fuzz.draw import draw_fields
 from .points import POINTS
-from .run_faults import DRAWN_KINDS, draw_fault, families_for
+from .run_faults import DRAWN_KINDS, draw_faults, families_for
 from .schedule import Schedule
 from .shape import JobShape
 from .vocabulary import KINDS, AnyFault, Phase
@@ -47,14 +47,16 @@ def run_schedules(
     shape: JobShape, *, max_faults: int = 3, kinds: Iterable[str] = DRAWN_KINDS, max_step: int = 5
 ) -> st.SearchStrategy[Schedule]:
     """Return a strategy for the fixture ``dry_run``: 1 to ``max_faults`` faults that a real job on nodes can
-    meet and must survive. They hit ranks, GPUs, nodes, the network, the store or the whole job, and may
-    overlap. The script must train more than ``max_step`` steps. Raises ScheduleError for other ``kinds``."""
+    meet and must survive. They hit ranks, GPUs, nodes, the network, the disk, the store, the launcher or the
+    whole job, in starts, steps, saves and recoveries. The script must train more than ``max_step`` steps.
+    Raises ScheduleError for other ``kinds``."""
     names = list(kinds)
     refuse_unknown(names, DRAWN_KINDS, "kinds: ", "a kind of fault that is drawn for a real job")
     kind = st.one_of([st.sampled_from(family) for family in families_for(shape, names)])
-    one = st.builds(draw_fault, st.randoms(), kind, st.integers(0, max_step), st.just(shape))
-    drawn = st.lists(one, min_size=1, max_size=max_faults, unique=True)
-    return drawn.map(lambda faults: Schedule(job=shape, faults=tuple(faults)))
+    planned = st.lists(st.tuples(kind, st.integers(0, max_step)), min_size=1, max_size=max_faults)
+    # Hypothesis's own numbers favour the first choice, and would seldom leave the healthy step.
+    drawn = st.builds(draw_faults, st.randoms(use_true_random=True), planned, st.just(shape))
+    return drawn.map(lambda faults: Schedule(job=shape, faults=faults))
 
 
 def faults(

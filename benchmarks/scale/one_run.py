@@ -55,7 +55,11 @@ def command_for(folder: Path, ranks: int, *options: str) -> list[str]:
 def measure(out: Path, ranks: int, faults: int, seed: int) -> Run:
     """Run two replicas with ``ranks`` in all, including the check."""
     folder = out / f"{ranks}-{seed}"
-    command = command_for(folder, ranks, f"--random-faults={faults}", f"--seed={seed}")
+    return measured(command_for(folder, ranks, f"--random-faults={faults}", f"--seed={seed}"), folder)
+
+
+def measured(command: list[str], folder: Path) -> Run:
+    """Run ``command``, a dry run whose results go into ``folder``."""
     before = os.times()
     peak_bytes = light_bytes = 0
     light_cpu_s: dict[psutil.Process, float] = {}
@@ -76,11 +80,12 @@ def measure(out: Path, ranks: int, faults: int, seed: int) -> Run:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 run.wait(SAMPLE_S)
     _, _, user_s, system_s, wall_s = (b - a for a, b in zip(before, os.times(), strict=True))
-    check = json.loads((folder / "rehearsal.json").read_text())["check"]
+    summary = folder / "rehearsal.json"  # a job that is refused for its size has none
+    check = summary.exists() and json.loads(summary.read_text())["check"]
     steps = check["steps_committed"] if check else 0
     found = Run(
         run.returncode,
-        kinds_in(folder),
+        kinds_in(folder) if summary.exists() else "",
         steps,
         wall_s,
         user_s + system_s,
@@ -88,7 +93,7 @@ def measure(out: Path, ranks: int, faults: int, seed: int) -> Run:
         sum(light_cpu_s.values()),
         light_bytes,
     )
-    print(f"{ranks} ranks, seed {seed}: {found}", flush=True)
+    print(f"{folder.name}: {found}", flush=True)
     return found
 
 

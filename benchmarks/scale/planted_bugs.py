@@ -2,6 +2,7 @@
 
     python -m benchmarks.scale.planted_bugs
     python -m benchmarks.scale.planted_bugs --job "--replicas 3 --ranks 1024 --nodes 6"
+    python -m benchmarks.scale.planted_bugs --script llama.py --slowdown 4
 
 Each bug gets runs with three drawn faults, with one seed after another, until one fails or the time is over.
 The name "unchanged" plants nothing, and shows whether this machine raises false alarms.
@@ -36,14 +37,15 @@ def plant(mutant: Mutant, copy: Path) -> None:
         (copy / f"{module.replace('.', '/')}.py").write_text(source)
 
 
-def run(copy: Path, job: str, seed: int) -> tuple[str, str]:
+def run(copy: Path, job: str, seed: int, script: str) -> tuple[str, str]:
     """Run ``job`` with the source in ``copy``. Return its kinds of faults, and its first problem or ""."""
+    name, *arguments = script.split()
     folder = copy / f"seed-{seed}"
     options = f"--mock-gpu h100:8 {job} --random-faults 3 --seed {seed}".split()
     command = [sys.executable, "-m", "fthsdp", "run", *options, f"--folder={folder}"]
     with folder.with_suffix(".txt").open("wb") as log:
         status = subprocess.call(
-            [*command, "--", str(ROOT / "examples/at_scale.py")],
+            [*command, "--", str(ROOT / "examples" / name), *arguments],
             cwd=copy,
             env=os.environ | {"PYTHONPATH": str(copy)},
             stdout=log,
@@ -63,7 +65,7 @@ def hunt(mutant: Mutant, first_seed: int, out: Path, options: argparse.Namespace
     job = options.job or mutant.job
     deadline = time.monotonic() + 60 * options.minutes
     for seed in itertools.count(first_seed):
-        faults, finding = run(out / mutant.name, f"{job} --slowdown {options.slowdown}", seed)
+        faults, finding = run(out / mutant.name, f"{job} --slowdown {options.slowdown}", seed, options.script)
         if finding or time.monotonic() > deadline:
             break
     return f"| `{mutant.name}` | `{job}` | {seed} | {faults} | {finding[:120] or 'nothing'} |"
@@ -73,6 +75,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="NAME[:FIRST_SEED]", help="default: all, from seed 0")
     parser.add_argument("--job", help="the size, as options of fthsdp run; default: the least for each bug")
+    parser.add_argument("--script", default="at_scale.py", help="in examples, with its arguments")
     parser.add_argument("--minutes", type=float, default=10, help="after which a bug gets no further run")
     parser.add_argument("--slowdown", type=float, default=1, help="the factor on all timeouts")
     parser.add_argument("--write", action="store_true", help="put the table into planted_bugs.md")

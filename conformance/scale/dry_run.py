@@ -9,7 +9,7 @@ import shlex
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -34,6 +34,13 @@ def _kind_of(failure: str) -> list[str]:
     return re.findall(r"[A-Za-z_]+", failure.partition("\n")[0])[:5]
 
 
+def _flags(options: Mapping[str, Any]) -> Iterator[str]:
+    for name, value in options.items():
+        for each in value if isinstance(value, list | tuple | range) else [value]:
+            if each is not None and each is not False:
+                yield f"--{name.replace('_', '-')}" + ("" if each is True else f"={each}")
+
+
 class DryRun:
     """Runs jobs with ``fthsdp run --replicas``, each in a new subfolder of ``folder``."""
 
@@ -45,25 +52,35 @@ class DryRun:
     def __call__(
         self,
         script: str | Sequence[str],
-        schedule: Schedule,
+        schedule: Schedule | None = None,
         *,
         nodes: int = 0,
         seed: int = 0,
         mock_gpu: str = "h100:8",
+        **options: Any,
     ) -> dict[str, Any]:
         """Run ``script`` in a job of the shape ``schedule.job`` under its faults, and return the summary.
 
-        The other arguments are options of ``fthsdp run``; by default a replica has two nodes. If the run
-        fails, this leaves out each fault without which it fails alike, and raises AssertionError with the
-        command that replays it. Raises ConfigError for bad input.
+        The other arguments are options of ``fthsdp run``, such as ``compute_mib=4``, ``fold=True`` or
+        ``unfold=[8, 16]``; by default a replica has two nodes. If the run fails, this leaves out each fault
+        of the schedule without which it fails alike, and raises AssertionError with the command that replays
+        it. Raises ConfigError for bad input.
         """
         __tracebackhide__ = True
-        if (shape := schedule.job) is None:
-            raise ConfigError("the schedule has no job: give it job=JobShape(...)")
-        nodes = nodes or shape.replicas * math.gcd(2, shape.ranks_per_replica)
-        options = f"--mock-gpu {mock_gpu} --replicas {shape.replicas} --ranks {shape.ranks_per_replica}"
+        if "folder" in options or ("faults" in options and schedule):
+            raise ConfigError("dry_run gives each run its folder, and its schedule as faults: leave that out")
+        schedule = schedule or Schedule(faults=())
+        if (shape := schedule.job) is not None:
+            options = {"replicas": shape.replicas, "ranks": shape.ranks_per_replica} | options
+        if "replicas" not in options:
+            raise ConfigError(
+                "the schedule has no job: give it job=JobShape(...), or give replicas= and ranks="
+            )
+        if not options.get("fold"):
+            nodes = nodes or options["replicas"] * math.gcd(2, options.get("ranks", 1))
+        options = {"mock_gpu": mock_gpu, **options, "nodes": nodes or None, "seed": seed}
         command = shlex.split(script) if isinstance(script, str) else map(str, script)
-        words = (*f"{options} --nodes {nodes} --seed {seed} --".split(), *command)
+        words = (*_flags(options), "--", *command)
         summary, failure = self._outcome(schedule, words)
         if not failure:
             return summary

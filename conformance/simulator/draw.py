@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from random import Random
 from typing import Any, Final
 
 from msgspec.structs import replace
 
+from faultinject.onsets import LONGEST_OUTAGE_S, PHASES, draw_duration, spread
 from faultinject.points import POINTS
 from faultinject.vocabulary import JOB_KINDS, KINDS
 
@@ -16,7 +16,6 @@ from .history import Change, History, Injection, Launch, Script, Way
 
 TRAINER_EVERY: Final = 4  # of a campaign's histories; they cost about as much as the others together
 LONGEST_SAVE_S: Final = 200.0
-LONGEST_OUTAGE_S: Final = 800.0  # longer than any timeout
 
 # The kinds that are simulated, each with its weight. Those that cost minutes of virtual time have less.
 ANY_WAY: Final = {
@@ -56,18 +55,6 @@ LAUNCHED: Final = {
 ON_NODES: Final = {"node_lost": 5, "partition": 5}
 WITH_TRAINER: Final = {"evaluation": 2, "corrupt_parameter": 2}
 
-# The points of each phase of a job. Only an earlier fault leads to those of a recovery.
-PHASES: Final = {
-    "start": "launcher.start store.read store.register store.put start.connect start.warm_up "
-    "start.warm prepared",
-    "step": "compute.launch compute.bucket round.reduced round.measured vote.yes leader.voted store.commit "
-    "store.taken store.news apply.begin apply.done",
-    "save": "checkpoint.save checkpoint.saved store.checkpoint",
-    "recovery": "launcher.start store.register start.warm fetch.ask fetch.stage install.begin hold.begin "
-    "tap.ask tap.post donor.freeze donor.send donor.release leader.sealing leader.sealed round.drop "
-    "compute.reuse store.close store.recover store.rollback restore.begin restore.done link.lost",
-}
-
 
 def numbered(seed: int, number: int, script: Script | None = None) -> History:
     """Return history ``number`` of a campaign, which depends on nothing else."""
@@ -77,8 +64,8 @@ def numbered(seed: int, number: int, script: Script | None = None) -> History:
 
 def draw_history(r: Random, script: Script) -> History:
     """Draw a job, its launches and their faults."""
-    step_s = _spread(r, 0.02, 1.0 if r.random() < 0.85 else 10.0)
-    save_steps = _spread(r, *r.choice(((0.01, 1), (0.01, 1), (1, 10), (1, 10), (0.01, 1000))))
+    step_s = spread(r, 0.02, 1.0 if r.random() < 0.85 else 10.0)
+    save_steps = spread(r, *r.choice(((0.01, 1), (0.01, 1), (1, 10), (1, 10), (0.01, 1000))))
     launches = _launches(r, script, is_long=1 < save_steps < 10)
     # A Trainer's data often ends in the last launch, which shows whether each sample was trained.
     most_samples = launches[-1].until * max(2 * one.replicas * one.ranks for one in launches)
@@ -94,11 +81,6 @@ def draw_history(r: Random, script: Script) -> History:
     firsts = [0, *(launch.until for launch in launches)]
     with_faults = (replace(one, faults=_faults(r, history, one, firsts[n])) for n, one in enumerate(launches))
     return replace(history, launches=tuple(with_faults))
-
-
-def _spread(r: Random, least: float, most: float) -> float:
-    """Draw a number whose orders of magnitude are all equally likely."""
-    return float(f"{math.exp(r.uniform(math.log(least), math.log(most))):.2g}")
 
 
 def _launches(r: Random, script: Script, is_long: bool) -> tuple[Launch, ...]:
@@ -189,7 +171,7 @@ def _onset(r: Random, history: History, steps: range, follows: bool) -> dict[str
     phases = ("time", "time", "recovery", "recovery") if follows else ("time", "start", "end", "step", "step")
     phase = r.choice((*phases, "step", "save"))
     if phase == "time" and follows:
-        return {"at": r.choice((0.0, _spread(r, 0.001, 1 + 2 * history.step_s + history.save_s)))}
+        return {"at": r.choice((0.0, spread(r, 0.001, 1 + 2 * history.step_s + history.save_s)))}
     if phase == "time":
         return {"at": round(r.uniform(0, 2 + len(steps) * history.step_s + history.save_s), 3)}
     if phase == "end":
@@ -204,16 +186,16 @@ def _fields(r: Random, kind: str, launch: Launch, at_leader: bool) -> dict[str, 
     host = {"host": (replica, 0)}
     node = host if launch.way == "nodes" else rank
     parties: list[int | str] = ["store", *(other for other in range(launch.replicas) if other != replica)]
-    lasts = {"duration": _spread(r, 0.1, r.choices((25.0, 150.0, LONGEST_OUTAGE_S), (15, 4, 1))[0])}
+    lasts = {"duration": draw_duration(r)}
     choices: dict[str, list[dict[str, Any]]] = {
         "crash": [rank, rank, rank, {"replica": replica}, host, {"building": 0}],
         "pause": [rank | lasts, node | lasts, {"replica": replica} | lasts],
         "link_flap": [rank | lasts, node | lasts],
         "partition": [{"groups": ((replica,), tuple(r.sample(parties, r.randint(1, len(parties)))))} | lasts],
-        "message_delay": [{**rank, "seconds": _spread(r, 0.005, 0.3), "duration": 60.0}],
-        "notice": [{"seconds": 30.0}, {"seconds": 30.0}, {"seconds": _spread(r, 0.1, 120)}],
+        "message_delay": [{**rank, "seconds": spread(r, 0.005, 0.3), "duration": 60.0}],
+        "notice": [{"seconds": 30.0}, {"seconds": 30.0}, {"seconds": spread(r, 0.1, 120)}],
         "drain": [{"replica": replica, "sigterm": True} | lasts],
-        "disk_slow": [{"seconds": _spread(r, 0.01, LONGEST_OUTAGE_S)} | lasts],
+        "disk_slow": [{"seconds": spread(r, 0.01, LONGEST_OUTAGE_S)} | lasts],
         "checkpoint_unreadable": [lasts, {"replica": replica} | lasts],
         "store_slow": [{"factor": 1e6} | lasts],
         "checkpoint_damaged": [{"position": 0, "damage": how} for how in ("torn", "truncated", "missing")],

@@ -45,7 +45,7 @@ from .script_driver import RehearsedDriver
 from .settings import Rehearsal
 from .striking import injector_of
 from .witnessed_state import WitnessedState
-from .witnessed_trainee import CHUNK_BYTES, WitnessedGradients, WitnessedTrainee
+from .witnessed_trainee import WitnessedGradients, WitnessedTrainee, for_witnesses
 
 UNCROWDED = 4  # so many ranks on a core poll as on a real host
 POLL_SHARE_S = 2e-3  # between idle polls, for each further rank: polls then fill about a fifth of the core
@@ -86,7 +86,7 @@ class RehearsedExecution(Execution):
         used = replace(config, ftar=replace(config.ftar, sums=sums, wire_dtype="same"), stragglers="ignore")
         cls._full_size = None if is_whole else used.ftar
         if not is_whole:
-            used = replace(used, ftar=replace(used.ftar, chunk_bytes=CHUNK_BYTES))
+            used = replace(used, ftar=for_witnesses(trainee, used.ftar))
         if cls._state.large:
             ranges = max(CatchUp().ranges, *gathered(-(-sum(map(len, trainee.state())) // RANGE_BYTES)))
             used = replace(used, catch_up=replace(used.catch_up, ranges=min(ranges, used.catch_up.ranges)))
@@ -109,7 +109,7 @@ class RehearsedExecution(Execution):
         super().__init__(me, trainee, config)
         self.audit = me.journals is not None
         self._injector = injector_of(self.rehearsal, (me.replica, me.position))
-        self._injector.on_doom = partial(setattr, self.machine, "fault", self._injector.fail_device)
+        self._injector.on_doom = self._doom_device
         self._unexamined: set[str] = set()
         self._has_witnesses = bool(self._state.large or self._full_size)
         # Such a run saves into the script's own folder, where no real job may take the state for its own.
@@ -136,6 +136,13 @@ class RehearsedExecution(Execution):
         if isinstance(feed, IteratedFeed) and self.rehearsal.replicas:
             body.verify_fed = StreamCheck(feed, layout.batch_ranks, machine.warn)
 
+    def _doom_device(self, kind: str) -> None:
+        self.machine.fault = self._injector.fail_device
+        if kind == "hang":  # the other replicas give up on it after two of these timeouts
+            watchdog = self._driver.watchdog
+            watchdog._limit_s = min(watchdog._limit_s, 3 * self.config.timeouts.chunk)
+            self.machine.substitute("FTHSDP_HANG_SECONDS", f"{watchdog._limit_s:g} at the rank that hung")
+
     def _note_unexamined(self) -> None:
         for name in self._state.unfollowed():
             if name not in self._unexamined:
@@ -159,7 +166,8 @@ class RehearsedExecution(Execution):
     def driver(self, settings: Settings, shelf: TorchShelf | None) -> Driver:
         """Create a driver that injects faults, and starts the ranks that do not run the script."""
         # The report says which all-reduce has run, so no other may take its place.
-        settings = replace(settings, config=self._protocol_config(settings.config), fallbacks=())
+        settings = replace(settings, fallbacks=())
+        self._note_substitutes(settings.config)
         if self.rehearsal.folded:
             seating = self.rehearsal.seating(settings.config.fan_out)
             settings = replace(settings, positions=() if self.rehearsal.nodes else seating.positions)
@@ -193,14 +201,6 @@ class RehearsedExecution(Execution):
         parts += ["one-sided writes"] if self.config.replicas > 1 else []
         for part in parts:
             report(self.rehearsal.folder, RealPart(f"FTAR's {part}"))
-
-    def _protocol_config(self, config: JobConfig) -> JobConfig:
-        """Fit the configuration to the buckets that the driver gets."""
-        self._note_substitutes(config)
-        buckets = self._witnessed.bucket_bytes(config.ftar.buckets)
-        used = replace(config, ftar=replace(config.ftar, buckets=buckets))
-        self._note_changes(config, used)
-        return used
 
     def _note_substitutes(self, used: JobConfig) -> None:
         substitute = self.machine.substitute
@@ -244,7 +244,7 @@ class RehearsedExecution(Execution):
             flops = self.machine.flops
             if self.rehearsal.on_cpu:
                 self._injector.fail_device()
-            given = self._witnessed.for_script(work) if work.is_ordered else work
+            given = self._witnessed.for_script(work)
             self._mark_busy(True)
             yield given
             self._mark_busy(False)
@@ -262,7 +262,8 @@ class RehearsedExecution(Execution):
     def _measure(self, step_s: float) -> None:
         self._measured = True
         limit_s = self.config.timeouts.round / self._factor()
-        sizes = sum(self.config.ftar.buckets), sum(tensor.nbytes for tensor in self.trainee.tensors)
+        buckets = (self._full_size or self.config.ftar).buckets
+        sizes = sum(buckets), sum(tensor.nbytes for tensor in self.trainee.tensors)
         report(self.rehearsal.folder, Sizes(*sizes, step_s, self._has_witnesses))
         if step_s > limit_s:
             raise ConfigError(

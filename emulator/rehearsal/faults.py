@@ -7,20 +7,24 @@ from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
 
-import msgspec
-
-from faultinject import POINTS, AnyFault, JobShape, kind_of, load, loads, ranks_of, vocabulary
+from faultinject import POINTS, AnyFault, JobShape, kind_of, load, ranks_of, run_faults, vocabulary
 from faultinject.live.effects import EFFECTS, NETWORK_KINDS, STORE_KINDS
-from faultinject.live.injector import DEVICE_ERRORS
 from faultinject.live.injector import struck_file as struck_file
+from faultinject.run_faults import (
+    DISK_KINDS,
+    DRAWN_KINDS,
+    ENDS_A_REPLICA,
+    OCCASIONAL_POINTS,
+    SCHEDULER_KINDS,
+    WHOLE_JOB_KINDS,
+    families_for,
+)
 from faultinject.run_faults import STEP_POINTS as STEP_POINTS
-from faultinject.run_faults import WHOLE_JOB_KINDS, draw_fault, families_for
 from ftruntime.protocol.errors import ConfigError
 
-JOB_KINDS = ("node_lost", *WHOLE_JOB_KINDS)
-KINDS = (*EFFECTS, *JOB_KINDS)
-RANDOM_KINDS = ("crash", "pause", *DEVICE_ERRORS)  # hangs are left out, since each takes a whole timeout
-RANK_KINDS = (*RANDOM_KINDS, "hang", "node_lost")  # each ends at most one life of each replica that it hits
+JOB_KINDS = ("node_lost", *WHOLE_JOB_KINDS, *SCHEDULER_KINDS)
+KINDS = (*EFFECTS, *JOB_KINDS, *DISK_KINDS)
+RANK_KINDS = (*ENDS_A_REPLICA, "pause")  # each ends at most one life of each replica that it hits
 # The rank at which one of these begins must run the program, and so cannot be folded.
 GPU_KINDS = tuple(kind for kind in EFFECTS if kind not in ("crash", "pause", *NETWORK_KINDS, *STORE_KINDS))
 STEPS_APART = 3
@@ -29,12 +33,19 @@ SCHEDULE = "schedule.json"  # in the job's folder
 
 def read_faults(file: Path | None, shape: JobShape) -> tuple[AnyFault, ...]:
     """Return the faults of the schedule in ``file``, if one is given. Raises ScheduleError."""
-    kinds = vocabulary.KINDS | {kind: vocabulary.JOB_KINDS[kind] for kind in JOB_KINDS}
+    kinds = vocabulary.KINDS | {kind: vocabulary.JOB_KINDS[kind] for kind in (*JOB_KINDS, "disk_slow")}
     return load(file, shape, kinds).faults if file else ()
 
 
 def has_struck(folder: Path, index: int) -> bool:
     return struck_file(folder, index, "anywhere").exists()
+
+
+def missed_occasions(folder: Path, faults: Sequence[AnyFault]) -> list[int]:
+    """Return the indices of the faults that waited in vain for a save or a recovery, while another fault was
+    injected. That one may have changed who saves or recovers, so the run does not fail for these."""
+    missed = [index for index in range(len(faults)) if not has_struck(folder, index)]
+    return [at for at in missed if faults[at].point in OCCASIONAL_POINTS and len(missed) < len(faults)]
 
 
 def check_faults(faults: Sequence[AnyFault], has_nodes: bool = False) -> None:
@@ -53,9 +64,10 @@ def check_faults(faults: Sequence[AnyFault], has_nodes: bool = False) -> None:
 
 
 def as_crashes(fault: AnyFault, shape: JobShape) -> list[AnyFault]:
-    """Return the crashes of replicas that the loss of a node or job amounts to, or else just ``fault``."""
+    """Return the crashes of replicas that the loss of a node or job amounts to, or else ``fault``, if
+    the emulator knows its kind."""
     if kind_of(fault) not in JOB_KINDS:
-        return [fault]
+        return [fault] if kind_of(fault) in vocabulary.KINDS else []
     onset = {name: getattr(fault, name) for name in ("at", "step", "phase", "point")}
     return [vocabulary.Crash(replica=replica, **onset) for replica in victims(fault, shape)]
 
@@ -74,27 +86,15 @@ def victims(fault: AnyFault, shape: JobShape) -> dict[int, int]:
     return dict(reversed(ranks_of(fault, shape))) or dict.fromkeys(range(shape.replicas), 0)
 
 
-def draw_node_faults(count: int, seed: int, shape: JobShape, gpus: Sequence[int]) -> tuple[AnyFault, ...]:
-    """Return ``count`` random faults for a job on nodes, whose script runs at the positions ``gpus``. The
-    first always takes one replica out, so that every run has a catch-up."""
+def draw_faults(
+    count: int, seed: int, shape: JobShape, gpus: Sequence[int] = (), kinds: Sequence[str] = DRAWN_KINDS
+) -> tuple[AnyFault, ...]:
+    """Return ``count`` random faults for a job whose script runs at the positions ``gpus``, or else anywhere.
+    The first always takes one replica out, so that every run has a catch-up."""
     draw = random.Random(seed)
-    families = families_for(shape)
-    kinds = [draw.choice(draw.choice(families if index else families[:3])) for index in range(count)]
-    return tuple(draw_fault(draw, kind, 1 + STEPS_APART * i, shape, gpus) for i, kind in enumerate(kinds))
-
-
-def draw_faults(count: int, seed: int, shape: JobShape) -> tuple[AnyFault, ...]:
-    """Return ``count`` random faults that each hit one rank, at steps 1, 4, 7 and so on."""
-    draw = random.Random(seed)
-    faults = []
-    for index in range(count):
-        kind = draw.choice(RANDOM_KINDS)
-        rank = shape.rank_at(draw.randrange(shape.ranks))
-        fault = {
-            "kind": kind,
-            "rank": rank,
-            "step": 1 + STEPS_APART * index,
-            "point": draw.choice(STEP_POINTS),
-        }
-        faults.append(fault | ({"duration": draw.randint(1, 5)} if kind == "pause" else {}))
-    return loads(msgspec.json.encode({"schema": 1, "faults": faults}), shape).faults
+    families = families_for(shape, kinds)
+    firsts = [family for family in families if family[0] in ENDS_A_REPLICA]
+    drawn = [draw.choice(draw.choice(families if index else firsts)) for index in range(count)]
+    return run_faults.draw_faults(
+        draw, [(kind, 1 + STEPS_APART * i) for i, kind in enumerate(drawn)], shape, gpus
+    )

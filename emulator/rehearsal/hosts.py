@@ -16,7 +16,8 @@ import msgspec
 import psutil
 from msgspec.structs import replace
 
-from faultinject import JobShape, Schedule, dump
+from faultinject import JobShape, Schedule, dump, kind_of
+from faultinject.run_faults import DRAWN_KINDS
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.launch.job import Options
 from ftruntime.protocol.errors import ConfigError
@@ -104,7 +105,10 @@ def set_up(
     shape = JobShape(replicas=options.replicas, ranks_per_replica=options.ranks)
     nodes = shape.ranks // options.ranks_per_node if options.ranks_per_node > on_host else 0
     file, drawn, seed, unfold = choices or Choices()
-    faults, real = faults_and_ranks(shape, nodes, file, drawn or 0, seed, unfold, has_nodes=True)
+    kinds = [kind for kind in DRAWN_KINDS if kind != "notice"]
+    faults, real = faults_and_ranks(shape, nodes, file, drawn or 0, seed, unfold, True, kinds)
+    if "notice" in map(kind_of, faults):
+        raise ConfigError("a notice ends the nodes, which the launcher cannot start again: use fthsdp run")
     load = options.ranks_per_node // LIGHT_PER_PROCESS
     if nodes:  # the launcher starts only the ranks that run the script
         options = dataclasses.replace(

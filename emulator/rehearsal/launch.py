@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from conformance.journals.run_log import FAULTS
-from faultinject import kind_of
+from faultinject import Schedule, dump, kind_of
 from ftruntime.launch.command import run_job, run_node
 from ftruntime.launch.job import Options
 from ftruntime.launch.ranks.meeting import MeetingPoint
@@ -31,13 +31,14 @@ from ftruntime.wire import Endpoint, Loop
 from ..gpu.exchange import REAL_RANKS
 from ..gpu.models import parse_gpus
 from .children import Children
-from .faults import struck_file
+from .faults import SCHEDULE, struck_file
+from .hosts import check_memory
 from .light_ranks import CHECKPOINTS
 from .memory_fit import without_limit
 from .origin import ForkedOrigin
 from .report import Finding, RankFailure, Unfold, own_rank, read_reports, report, take_reports
 from .scheduler import POLL_S, Main, keep_job
-from .settings import MAX_PROCESSES, Rehearsal, script_ranks
+from .settings import MAX_PROCESSES, Rehearsal, unfolded
 from .step_time import take_recordings
 
 LOOPBACK = "127.0.0.1"
@@ -74,7 +75,7 @@ class Launch:
                 requests = [r for r in read_reports(self.rehearsal.folder) if isinstance(r, Unfold)]
                 if not requests:
                     break
-                self._unfold({rank for request in requests for rank in request.ranks}, starts_left)
+                self._unfold([request.ranks for request in requests], starts_left)
             if status:
                 self._measure_need(children)
         return status
@@ -100,19 +101,21 @@ class Launch:
             self.rehearsal = dataclasses.replace(self.rehearsal, on_cpu=True)
             return Children(has_gpus=False)
 
-    def _unfold(self, ranks: set[int], starts_left: int) -> None:
+    def _unfold(self, groups: list[list[int]], starts_left: int) -> None:
         old = self.rehearsal
-        real = tuple(sorted({*old.real_ranks, *ranks}))
-        if old.nodes:
-            real = script_ranks(old.shape, old.nodes, old.seed, real)
-        new = dataclasses.replace(old, real_ranks=real, started_s=time.monotonic())
+        ranks = set[int]().union(*groups)
+        new = dataclasses.replace(unfolded(old, groups), started_s=time.monotonic())
         if new.processes > MAX_PROCESSES or not starts_left:
             raise ConfigError(
                 f"the program needs the folded rank {max(ranks - {*old.real_ranks})}: name the peers of "
                 "send and recv and the roots of broadcast and scatter with --unfold, for at most "
                 f"{MAX_PROCESSES} processes in all, or run fewer ranks"
             )
-        options = " ".join(f"--unfold {rank}" for rank in real[1:])
+        if new.nodes:
+            check_memory(new.processes, new.nodes, new.shape.ranks - new.processes)
+        if new.faults:
+            dump(Schedule(job=new.shape, faults=new.faults), new.folder / SCHEDULE)
+        options = " ".join(f"--unfold {rank}" for rank in new.real_ranks[1:])
         echo(f"dry run: starting again with the ranks that the program needs, as with {options}")
         for name in JOB_STATE:
             shutil.rmtree(old.folder / name, ignore_errors=True)

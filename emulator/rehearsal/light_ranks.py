@@ -194,8 +194,10 @@ class LightHost:
         self._workers.append(worker)
         injector = LightInjector(self._rehearsal, (shared.replica, position))
         injector.parent = self._node
-        # The clock belongs to the loop, which other ranks share.
-        injector.faults = {index: f for index, f in injector.faults.items() if f.kind not in CLOCK_KINDS}
+        # The clock belongs to the loop, which other ranks share, and a slow disk would stop that loop.
+        left_out = (*CLOCK_KINDS, "disk_slow")
+        injector.faults = {index: f for index, f in injector.faults.items() if f.kind not in left_out}
+        injector.watch_disk()
         is_hit = any(
             injector.begins_here(index) or f.kind in MESSAGE_KINDS for index, f in injector.faults.items()
         )

@@ -14,9 +14,9 @@ from typing import Final
 
 import psutil
 
+from faultinject.live.driver import StrikingDriver
 from faultinject.live.injector import PHASE_POINTS
 from faultinject.run_faults import COMMIT_POINTS, STEP_POINTS
-from ftruntime.driver import Driver
 from ftruntime.launch.orders.head_change import HeadChange
 from ftruntime.protocol.blame import is_stalled
 from ftruntime.protocol.errors import ConfigError
@@ -40,7 +40,7 @@ PACED: Final = Substitute("the pace of steps", "survivors waited while a replica
 class Pacing:
     """Decides when the leader ``driver`` votes. ``until`` is the last step that the script has asked for."""
 
-    def __init__(self, rehearsal: Rehearsal, driver: Driver, session: Session, until: int) -> None:
+    def __init__(self, rehearsal: Rehearsal, driver: StrikingDriver, session: Session, until: int) -> None:
         self._rehearsal = rehearsal
         self._driver = driver
         self._session = session
@@ -61,9 +61,10 @@ class Pacing:
             return
         plan = head.plan
         if self._session.me == plan.contributors[0]:
-            progress = Progress(plan.base.step, head.until, len(plan.contributors))
+            replicas = {member.replica: member.incarnation for member in plan.contributors}
+            progress = Progress(plan.base.step, head.until, replicas)
             write_progress(self._rehearsal.folder, progress)
-        if self._rehearsal.faults and self._absent(head):
+        if self._rehearsal.faults and (self._absent(head) or self._cannot_save_last(head)):
             report(self._rehearsal.folder, PACED)
             latest = self._driver.loop.now() + self._driver.config.timeouts.round / 2
             self._driver.loop.after(POLL_S, partial(self._wait, round, latest, vote))
@@ -79,6 +80,7 @@ class Pacing:
         self._waited_s = self._waited_s + POLL_S if head.incarnations == self._incarnations else 0.0
         self._incarnations = head.incarnations
         why = next(filter(None, (self._delay_of(head, replica) for replica in self._absent(head))), "")
+        why = why or ("the disk is full" if self._cannot_save_last(head) else "")
         if why and self._waited_s > self._patience_s:
             report_stall(self._rehearsal.folder, f"after {self._waited_s:.0f} s, {why}")
         elif why and self._driver.loop.now() < latest:
@@ -86,6 +88,11 @@ class Pacing:
             self._driver.loop.after(POLL_S, partial(self._wait, round, latest, vote))
         else:
             self._vote(head, vote)
+
+    def _cannot_save_last(self, head: Head) -> bool:
+        """Return whether the job is about to end while a disk is full, for which it would rightly fail."""
+        full = self._driver.injector.struck("disk_full")
+        return head.end.step + 1 >= head.until and any(age_s < fault.duration for _, fault, age_s in full)
 
     def _absent(self, head: Head) -> list[int]:
         """Return the replicas that do not train in the open round, and have not left of their own accord."""
@@ -127,7 +134,7 @@ class Pacing:
     def _vote(self, head: Head, vote: Callable[[], object]) -> None:
         """Call ``vote``, but first add a step to the job if this round would end it too early."""
         # A fault that has struck since the last vote may not have shown yet.
-        needs_more = self._fault_is_due or self._absent(head)
+        needs_more = self._fault_is_due or self._absent(head) or self._cannot_save_last(head)
         self._fault_is_due = self._fault_is_due and self._awaits_fault()
         limit = self._until + EXTRA_STEPS * len(self._rehearsal.faults)
         if not (needs_more and 0 < self._until <= head.end.step + 1 == head.until < limit):

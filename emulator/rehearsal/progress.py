@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import math
+import shutil
+import sys
 import time
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -16,24 +18,26 @@ import msgspec
 from faultinject import kind_of
 from ftruntime.limits import hang_seconds
 from ftruntime.log.noted_config import CONFIG, noted_config
-from ftruntime.observe import echo
 from ftruntime.protocol.config import JobConfig
 
-from .faults import has_struck
+from .faults import struck_file
 from .settings import Rehearsal
 
 PROGRESS: Final = "lives/progress"
 STALL: Final = "lives/stall"
-LINE_S: Final = 5.0
+OUTPUT: Final = "output.log"  # of the launcher, the nodes and the ranks
+LINE_S: Final = 15.0  # between lines of progress, where there is no terminal for a bar
+BAR_COLUMNS: Final = 20
 PLACING_S: Final = 60.0
 
 
 class Progress(NamedTuple):
-    """Says that ``step`` of ``until`` steps are committed, and how many ``replicas`` train the next one."""
+    """Says that ``step`` of ``until`` steps are committed, and which ``replicas`` train the next one.
+    Each is given with its incarnation."""
 
     step: int
     until: int
-    replicas: int
+    replicas: dict[int, int]
 
 
 def write_progress(folder: Path, progress: Progress) -> None:
@@ -61,9 +65,13 @@ def patience_s(rehearsal: Rehearsal, config: JobConfig, start_s: float) -> float
 
 class ProgressWatch:
     """Follows the job of ``rehearsal`` from the process that has started it. With ``has_hosts``, the
-    job need not wait for a scheduler before it starts."""
+    job need not wait for a scheduler before it starts. ``is_alone`` says that nothing else prints."""
 
-    def __init__(self, rehearsal: Rehearsal, has_hosts: bool) -> None:
+    def __init__(self, rehearsal: Rehearsal, has_hosts: bool, is_alone: bool = False) -> None:
+        self._has_bar = is_alone and sys.stderr.isatty()
+        self._bar = ""
+        self._injected: set[int] = set()
+        self._has_trained: set[int] = set()
         self._placing_s = PLACING_S * rehearsal.timeout_factor if has_hosts else math.inf
         self._rehearsal = rehearsal
         self._began = self._moved = self._shown = time.monotonic()
@@ -74,16 +82,16 @@ class ProgressWatch:
             (rehearsal.folder / name).unlink(missing_ok=True)
 
     def look(self) -> str:
-        """Print a line of progress if one is due. Return why the job counts as stalled, or ""."""
+        """Show new faults, recoveries and the progress. Return why the job counts as stalled, or ""."""
         now = time.monotonic()
         folder = self._rehearsal.folder
+        self._show_faults()
         with contextlib.suppress(OSError, msgspec.MsgspecError):  # it is being written
             progress = msgspec.json.decode((folder / PROGRESS).read_bytes(), type=Progress)
             if progress != self._progress:
+                self._show_recoveries(progress)
                 self._progress, self._moved = progress, now
-        if now >= self._shown + LINE_S:
-            self._shown = now
-            echo(f"progress: {now - self._began:.0f} s, {self._state()}")
+        self._show_progress(now)
         if now - self._began > self._placing_s and not any(folder.glob("lives/*.lives")):
             return f"the launcher has started no replica in {now - self._began:.0f} s"
         is_new = not self._patience_s and self._config_version() != self._earlier_config
@@ -94,6 +102,42 @@ class ProgressWatch:
         if now - self._moved > self._patience_s:
             return f"no step for {now - self._moved:.0f} s: {self._state()}"
         return (folder / STALL).read_text() if (folder / STALL).exists() else ""
+
+    def say(self, event: str) -> None:
+        self.clear()
+        _write(f"{time.monotonic() - self._began:4.0f} s  {event}\n")
+
+    def clear(self) -> None:
+        """Take the progress bar off the terminal."""
+        self._draw("")
+
+    def _draw(self, bar: str) -> None:
+        if bar != self._bar:
+            self._bar = bar
+            _write(f"\r\x1b[K{bar[: shutil.get_terminal_size().columns - 1]}")
+
+    def _show_progress(self, now: float) -> None:
+        if self._has_bar:
+            step, until, _ = self._progress or (0, 0, None)
+            done = "#" * (BAR_COLUMNS * step // until if until else 0)
+            self._draw(f"{now - self._began:4.0f} s  [{done:-<{BAR_COLUMNS}}] {self._state()}")
+        elif now >= self._shown + LINE_S:
+            self._shown = now
+            _write(f"progress: {now - self._began:.0f} s, {self._state()}\n")
+
+    def _show_faults(self) -> None:
+        for index in range(len(self._rehearsal.faults)):
+            file = struck_file(self._rehearsal.folder, index, "anywhere")
+            if index not in self._injected and file.exists():
+                self._injected.add(index)
+                self.say(f"fault: {file.read_text()}")
+
+    def _show_recoveries(self, progress: Progress) -> None:
+        before = self._progress.replicas if self._progress else {}
+        for replica, incarnation in progress.replicas.items():
+            if replica in self._has_trained and before.get(replica) != incarnation:
+                self.say(f"recovery: replica {replica} trains again from step {progress.step}")
+        self._has_trained.update(progress.replicas)
 
     def _config_version(self) -> int:
         file = self._rehearsal.folder / "journals" / CONFIG
@@ -110,7 +154,11 @@ class ProgressWatch:
         if self._progress is None:
             return f"{rehearsal.shape.ranks:,} ranks are starting"
         step, until, replicas = self._progress
-        struck = sum(has_struck(rehearsal.folder, index) for index in range(len(rehearsal.faults)))
-        faults = f", {struck} of {len(rehearsal.faults)} faults have struck" if rehearsal.faults else ""
+        faults = f", {len(self._injected)} of {len(rehearsal.faults)} faults" if rehearsal.faults else ""
         end = f" of {until}" if until else ""
-        return f"step {step + 1}{end} with {replicas} of {rehearsal.replicas} replicas{faults}"
+        return f"step {step + 1}{end} with {len(replicas)} of {rehearsal.replicas} replicas{faults}"
+
+
+def _write(text: str) -> None:
+    with contextlib.suppress(OSError):  # a closed terminal must not end the job
+        print(text, end="", file=sys.stderr, flush=True)

@@ -69,6 +69,7 @@ def enter(is_fork: bool) -> None:
         injector = injector_of(rehearsal, (int(os.environ["FTHSDP_REPLICA"]), int(os.environ["RANK"])))
         at_start(injector)
         injector.follow_job_faults()
+        injector.watch_disk()
     if not is_python(rehearsal.command):
         _become(rehearsal.command)
     if "ftruntime.train.job" in sys.modules:

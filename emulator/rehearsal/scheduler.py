@@ -19,15 +19,15 @@ from typing import Final
 
 from faultinject import AnyFault, kind_of
 from faultinject.live.injector import DEVICE_ERRORS, store_of
+from faultinject.vocabulary.job import Notice
 from ftruntime.launch.nodes.host_records import HostRecords
 from ftruntime.launch.ranks.forks import Forked, detach
 from ftruntime.launch.ranks.parent_death import WARNINGS
 from ftruntime.launch.ranks.processes import REAL_RANKS
 from ftruntime.launch.ranks.signals import INTERRUPTS, Insistence
-from ftruntime.observe import inform, say
 
 from .faults import JOB_KINDS, has_struck, victims
-from .progress import ProgressWatch, busy_file
+from .progress import OUTPUT, ProgressWatch, busy_file
 from .report import Stall, Stopped, report
 from .settings import Rehearsal
 
@@ -107,8 +107,12 @@ def keep_node(main: Main) -> int:
     return status if status >= 0 else 1
 
 
-def _naming_ranks(rehearsal: Rehearsal, main: Main) -> int:
+def _naming_ranks(rehearsal: Rehearsal, is_quiet: bool, main: Main) -> int:
     """Run a launcher or a node, and tell it which ranks its processes are."""
+    if is_quiet:
+        with (rehearsal.folder / OUTPUT).open("ab") as output:
+            os.dup2(output.fileno(), 1)
+            os.dup2(output.fileno(), 2)
     if rehearsal.folded:
         os.environ[REAL_RANKS] = ",".join(map(str, rehearsal.real_ranks))
     return main()
@@ -117,15 +121,27 @@ def _naming_ranks(rehearsal: Rehearsal, main: Main) -> int:
 def keep_job(rehearsal: Rehearsal, launch: Main, nodes: Sequence[Main] = ()) -> int:
     """Run a launcher, and those of its ``nodes`` that are on this machine. Return the job's exit status."""
     folder = rehearsal.folder
-    watch = ProgressWatch(rehearsal, has_hosts=bool(nodes))
+    is_quiet = bool(rehearsal.command)  # ``fthsdp launch`` has none, and must say how nodes can join
+    watch = ProgressWatch(rehearsal, has_hosts=bool(nodes), is_alone=is_quiet)
     ahead = {index: f for index, f in enumerate(rehearsal.faults) if not has_struck(folder, index)}
     breaks_hosts = any(kind_of(fault) in DEVICE_ERRORS for fault in ahead.values())
-    launcher, *others = tasks = [Task(partial(_naming_ranks, rehearsal, main)) for main in (launch, *nodes)]
+    launcher, *others = tasks = [
+        Task(partial(_naming_ranks, rehearsal, is_quiet, main)) for main in (launch, *nodes)
+    ]
+    stops: list[Stopped] = []
+
+    def note_stop() -> None:
+        stops.append(Stopped())
+        report(folder, Stopped())
+
     try:
-        with _forwarding_signals(launcher, partial(report, folder, Stopped())):
+        with _forwarding_signals(launcher, note_stop):
             while (status := launcher.process.poll()) is None:
                 for index in [index for index in ahead if has_struck(folder, index)]:
-                    _strike(rehearsal, ahead.pop(index), launcher)
+                    fault = ahead.pop(index)
+                    if isinstance(fault, Notice):
+                        _preempt(tasks, fault.seconds * rehearsal.timeout_factor, watch, lambda: not stops)
+                    _strike(rehearsal, fault, launcher)
                 if any([node.revive() for node in others]):  # it has said why
                     launcher.send(signal.SIGUSR1)
                 if breaks_hosts:
@@ -139,9 +155,34 @@ def keep_job(rehearsal: Rehearsal, launch: Main, nodes: Sequence[Main] = ()) -> 
                     return 1
                 time.sleep(POLL_S)
     finally:
+        watch.clear()
         for task in tasks:
             task.kill()
     return status if status >= 0 else 1
+
+
+def _preempt(
+    tasks: Sequence[Task], grace_s: float, watch: ProgressWatch, requeues: Callable[[], bool]
+) -> None:
+    """Send the launcher SIGTERM, kill what is left of the job after ``grace_s``, and submit it again."""
+    launcher = tasks[0]
+    launcher.send(signal.SIGTERM)
+    latest = time.monotonic() + grace_s
+    while launcher.process.poll() is None and time.monotonic() < latest:
+        watch.look()
+        time.sleep(POLL_S)
+    if launcher.process.poll() is None:
+        watch.say(f"the job has not ended within {grace_s:g} s of SIGTERM, and is killed")
+    if launcher.process.poll() != 0 and requeues():
+        _submit_again(tasks)
+
+
+def _submit_again(tasks: Sequence[Task]) -> None:
+    for task in tasks:
+        task.kill()
+    time.sleep(10 * POLL_S)  # the store and the ranks die with them, and must have freed the folder
+    for task in tasks:
+        task.start()
 
 
 def _strike(rehearsal: Rehearsal, fault: AnyFault, launcher: Task) -> None:
@@ -150,13 +191,8 @@ def _strike(rehearsal: Rehearsal, fault: AnyFault, launcher: Task) -> None:
     if kind == "store_restart" and (store := store_of(launcher.process.pid)):
         with contextlib.suppress(ProcessLookupError):
             os.kill(store, signal.SIGKILL)
-    elif kind == "node_lost":  # the node would have passed its rank's line on
-        say("fault: a node was killed, and another takes its place")
-    elif kind == "job_killed":
-        launcher.kill()
-        time.sleep(10 * POLL_S)  # its store and ranks die with it, and must have freed the folder
-        say("fault: the job was killed, and is submitted again")
-        launcher.start()
+    elif kind in ("job_killed", "launcher_killed"):
+        _submit_again([launcher])
     kills = kind in ("crash", *JOB_KINDS, *DEVICE_ERRORS)
     for replica in victims(fault, rehearsal.shape) if kills else ():  # its leader may have left the file
         busy_file(rehearsal.folder, replica).unlink(missing_ok=True)
@@ -165,5 +201,4 @@ def _strike(rehearsal: Rehearsal, fault: AnyFault, launcher: Task) -> None:
 def _repair_hosts(records: HostRecords) -> None:
     for host, record in list(records.all.items()):
         if record.excluded_by == "hardware":
-            inform(f"host {host} counts as repaired")
             records.write(host, excluded_by="", reason="")

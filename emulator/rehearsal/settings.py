@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import os
 import random
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 
 from faultinject import AnyFault, JobShape, kind_of
+from faultinject.run_faults import DRAWN_KINDS
 from ftruntime.protocol.errors import ConfigError
 
 from ..gpu.models import EXPERT_SKEW
 from ..shortcuts.position_classes import Seating, classes, combined
-from .faults import GPU_KINDS, check_faults, draw_faults, draw_node_faults, is_shared, read_faults, victims
+from .faults import GPU_KINDS, check_faults, draw_faults, is_shared, read_faults, victims
 
 MAX_PROCESSES = 256
 LIGHT_PER_PROCESS = 512  # so many light ranks load a core as one rank with the script does
@@ -32,6 +33,8 @@ class Rehearsal:
     started_s:     the start on the monotonic clock; the ``at`` of a fault counts from it
     clock_offset_s:  by how much the launcher's monotonic clock is ahead of this host's
     on_cpu:        whether the program gets no GPUs, because the mock cannot be compiled
+    unfold:        the ranks that the user or the program has asked to run the program
+    drawn:         so many of the last ``faults`` are random
     """
 
     command: tuple[str, ...]
@@ -56,6 +59,8 @@ class Rehearsal:
     has_nodes: bool = False
     seed: int = 0
     on_cpu: bool = False
+    unfold: tuple[int, ...] = ()
+    drawn: int = 0
 
     @property
     def shape(self) -> JobShape:
@@ -132,19 +137,44 @@ def faults_and_ranks(
     seed: int,
     unfold: Iterable[int],
     has_nodes: bool,
+    kinds: Sequence[str] = DRAWN_KINDS,
 ) -> tuple[tuple[AnyFault, ...], tuple[int, ...]]:
     """Return the faults of ``file`` with ``drawn`` random ones, and the fewest positions that must run the
     program. ``nodes`` is as in ``Rehearsal``. Raises ConfigError and ScheduleError."""
     if (highest := max(unfold, default=0)) >= shape.ranks_per_replica:
         raise ConfigError(f"--unfold {highest} needs --ranks above {highest}")
-    faults = read_faults(file, shape) + draw_faults(0 if nodes else drawn, seed, shape)
+    kinds = [kind for kind in kinds if has_nodes or kind != "node_lost"]
+    faults = read_faults(file, shape) + draw_faults(0 if nodes else drawn, seed, shape, (), kinds)
     check_faults(faults, has_nodes)
-    hit = (p for fault in faults if kind_of(fault) in GPU_KINDS for p in victims(fault, shape).values())
-    real = tuple(sorted({0, *unfold, *hit}))
+    real = tuple(sorted(_needed(shape, faults, unfold)))
     if not nodes:
         return faults, real
     real = script_ranks(shape, nodes, seed, real)
-    return faults + draw_node_faults(drawn, seed, shape, real), real
+    return faults + draw_faults(drawn, seed, shape, real, kinds), real
+
+
+def _needed(shape: JobShape, faults: Iterable[AnyFault], unfold: Iterable[int]) -> set[int]:
+    hit = (p for fault in faults if kind_of(fault) in GPU_KINDS for p in victims(fault, shape).values())
+    return {0, *unfold, *hit}
+
+
+def unfolded(old: Rehearsal, groups: Iterable[Sequence[int]]) -> Rehearsal:
+    """Return the settings for another start, after the program has asked for these ``groups`` of ranks.
+
+    A rank that only the seed has chosen asks for a pipeline of its own, which would double the processes. So
+    rank 0's pipeline is tried in its place, and the drawn faults of GPUs move there.
+    """
+    if not old.nodes:
+        return replace(old, real_ranks=tuple(sorted(set(old.real_ranks).union(*groups))))
+    given = old.faults[: len(old.faults) - old.drawn]
+    needed = _needed(old.shape, given, old.unfold)
+    asked = set(needed)
+    for group in groups:
+        of_leader = {rank - min(group) for rank in group}
+        asked.update(of_leader if needed.isdisjoint(group) and not of_leader <= needed else group)
+    real = script_ranks(old.shape, old.nodes, old.seed, asked)
+    faults = given + draw_faults(old.drawn, old.seed, old.shape, real)
+    return replace(old, real_ranks=real, unfold=tuple(sorted(asked)), faults=faults)
 
 
 @lru_cache(1)

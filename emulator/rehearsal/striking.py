@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
+import re
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -15,7 +18,7 @@ import msgspec
 from conformance.journals.run_log import FAULTS
 from faultinject.live.effects import EFFECTS, nothing_yet
 from faultinject.live.injector import Injector, Written, struck_file
-from faultinject.run_faults import WHOLE_JOB_KINDS
+from faultinject.run_faults import DISK_KINDS, SCHEDULER_KINDS, WHOLE_JOB_KINDS
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Address
 
@@ -24,6 +27,7 @@ from .report import append_line
 from .settings import Rehearsal
 
 POLL_S = 0.02
+CHECKPOINT_FILE = re.compile(r"checkpoints/[^/]+/step-[^/]+/")
 
 
 class RehearsalInjector(Injector):
@@ -37,11 +41,11 @@ class RehearsalInjector(Injector):
             **EFFECTS,
             "store_restart": nothing_yet,
             **dict.fromkeys(JOB_KINDS, RehearsalInjector.lose),
-            "all_replicas_raise": nothing_yet,
+            **dict.fromkeys(("all_replicas_raise", *SCHEDULER_KINDS, *DISK_KINDS), nothing_yet),
         }
         super().__init__(faults, rehearsal.folder, lambda: address, effects, rehearsal.started_s)
         self.rehearsal = rehearsal
-        self.on_doom: Callable[[], object] = lambda: None
+        self.on_doom: Callable[[str], object] = lambda kind: None
         self._own = [
             victims(each, rehearsal.shape).get(address[0]) == address[1] for each in rehearsal.faults
         ]
@@ -58,14 +62,18 @@ class RehearsalInjector(Injector):
         if not super().claim(index, point, step, part):
             return False
         fault = self.faults[index]
-        say("fault: {} strikes rank {}/{} at {} of step {}".format(fault.kind, *self.address(), point, step))
+        lasts = "" if fault.duration is None else f" for {fault.duration:g} s"
+        line = "{}{} at rank {}/{}, in {} of step {}".format(fault.kind, lasts, *self.address(), point, step)
+        say(f"fault: {line}")
         noted: dict[str, Any] = fault if part is None else {"kind": fault.kind, "rank": self.address()}
         every = [{"kind": "crash", "replica": replica} for replica in range(self.rehearsal.replicas)]
-        for each in every if fault.kind in WHOLE_JOB_KINDS else [noted]:
+        for each in every if fault.kind in (*WHOLE_JOB_KINDS, *SCHEDULER_KINDS) else [noted]:
             self.log("fault", each)
         if fault.duration is not None:
             self.log("heal", noted, after_s=fault.duration + (fault.seconds or 0.0))
-        struck_file(self.folder, index, "anywhere").touch()
+        draft = struck_file(self.folder, index, f"line-{part}")
+        draft.write_text(line)
+        draft.replace(struck_file(self.folder, index, "anywhere"))
         return True
 
     def log(self, kind: str, *fields: object, after_s: float = 0.0) -> None:
@@ -96,9 +104,23 @@ class RehearsalInjector(Injector):
             if fault.kind in ("all_replicas_crash", "job_killed") and not has_struck(self.folder, index):
                 threading.Thread(target=follow, args=(index,), name="ft-fault", daemon=True).start()
 
+    def watch_disk(self) -> None:
+        """Let faults of the disk hit the checkpoint files that this process opens for writing."""
+
+        def audit(event: str, arguments: tuple[Any, ...]) -> None:
+            if event != "open" or not arguments[2] & os.O_WRONLY:
+                return
+            if CHECKPOINT_FILE.search(str(arguments[0])):
+                if self.active("disk_full"):
+                    raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)} (injected)", str(arguments[0]))
+                time.sleep(sum(fault.seconds for fault in self.active("disk_slow")))
+
+        if any(fault.kind in DISK_KINDS and self.begins_here(index) for index, fault in self.faults.items()):
+            sys.addaudithook(audit)
+
     def doom_device(self, kind: str, fault: Written | None = None) -> None:
         super().doom_device(kind, fault)
-        self.on_doom()
+        self.on_doom(kind)
 
 
 _injectors: dict[Address, RehearsalInjector] = {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -9,15 +10,17 @@ from functools import partial
 import msgspec
 
 from conformance.journals.run_log import read_folding
-from faultinject import kind_of
+from faultinject import AnyFault, kind_of
+from faultinject.vocabulary.job import Notice
 from ftruntime.protocol.redaction import masked_words
 from ftruntime.stores import at_rest
 
 from ..gpu.models import allowance_bytes, format_bytes, model_name
 from ..timing.costs import costs_of
 from ..timing.prediction import Prediction
-from .faults import has_struck
+from .faults import has_struck, missed_occasions
 from .memory_fit import Fit, judge, mock_error, needed_bytes, usages_in
+from .progress import OUTPUT
 from .report import (
     EXTENDED,
     Finding,
@@ -35,8 +38,12 @@ from .settings import Rehearsal
 
 MAX_FINDINGS = 10
 MAX_PURPOSES = 8
+SAVE_S = 30.0  # after SIGTERM, as Slurm and Kubernetes give by default
 FILE = "rehearsal.json"
 FORMAT = 1
+LAUNCHER_ERROR = re.compile(r" ERROR \[fthsdp launcher\] (.*)")
+LIGHT_MODEL = "the model at ranks without the script"
+MAIN_SUBSTITUTES = ("GPUs", "CUDA kernels", "NCCL", "FTAR", "RDMA", "gradients", "folded ranks", LIGHT_MODEL)
 
 
 def fit(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
@@ -80,15 +87,7 @@ def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
         real = ", ".join(map(str, rehearsal.real_ranks))
         yield f"ranks: {rehearsal.processes} of {rehearsal.shape.ranks:,} had a process (position {real})"
     if usages := usages_in(reports):
-        most = max(usages, key=lambda usage: usage.peak_bytes)
-        peak = format_bytes(most.peak_bytes)
-        capacity = format_bytes(most.capacity_bytes)
-        yield f"GPU memory: at most {peak} of {capacity} allocated, at rank {most.rank}"
-        reserved = format_bytes(_most_reserved(usages))
-        allowance = format_bytes(allowance_bytes(most.communicators))
-        yield f"at most {reserved} reserved; allow {allowance} more for the CUDA context and NCCL"
-        if most.peak_by_purpose:
-            yield f"the peak holds: {', '.join(_purposes(most))}"
+        yield from memory_figures(reports)
         computed = sum(usage.computed for usage in usages)
         skipped = sum(usage.skipped for usage in usages)
         meaning = ", so losses and saved weights are placeholders (--compute-mib)" if skipped else ""
@@ -99,6 +98,19 @@ def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
         how = "with witnesses for large tensors" if sizes.witnessed else "whole"
         yield f"a rank has {gradients} of gradients and {state} of state; they travelled {how}"
         yield f"a step's matmuls need {sizes.step_s:.2g} s at the GPU's peak rate"
+
+
+def memory_figures(reports: Sequence[Report]) -> Iterator[str]:
+    if usages := usages_in(reports):
+        most = max(usages, key=lambda usage: usage.peak_bytes)
+        peak = format_bytes(most.peak_bytes)
+        capacity = format_bytes(most.capacity_bytes)
+        yield f"GPU memory: at most {peak} of {capacity} allocated, at rank {most.rank}"
+        reserved = format_bytes(_most_reserved(usages))
+        allowance = format_bytes(allowance_bytes(most.communicators))
+        yield f"at most {reserved} reserved; allow {allowance} more for the CUDA context and NCCL"
+        if most.peak_by_purpose:
+            yield f"the peak holds: {', '.join(_purposes(most))}"
 
 
 def _purposes(usage: Usage) -> Iterator[str]:
@@ -129,7 +141,7 @@ def substitutes(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[Substit
         instead = (
             "16 numbers each, summed by the CPU ring; in collectives, a rank with the script stood for them"
         )
-        found.append(Substitute("the model at ranks without the script", instead))
+        found.append(Substitute(LIGHT_MODEL, instead))
     if rehearsal.folded and not rehearsal.nodes:
         found.append(Substitute("folded ranks", "taken to need the memory and time of those that ran"))
     if rehearsal.replicas and rehearsal.timeout_factor != 1:
@@ -148,6 +160,13 @@ def parts(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
     if reports:
         yield f"real: {', '.join(real_parts(rehearsal, reports))}"
         yield from (f"substituted: {each.part}: {each.instead}" for each in substitutes(rehearsal, reports))
+
+
+def substitutes_line(rehearsal: Rehearsal, reports: Sequence[Report]) -> str:
+    """Return one line on the substitutes, which names those that limit the verdict most."""
+    names = list(dict.fromkeys(each.part for each in substitutes(rehearsal, reports)))
+    named = [name for name in names if name in MAIN_SUBSTITUTES]
+    return f"substituted, and so not tested: {', '.join(named)}, and {len(names) - len(named)} more"
 
 
 def as_json(
@@ -225,6 +244,10 @@ def largest_sizes(reports: Sequence[Report]) -> Sizes | None:
     return max(sizes, key=lambda found: found.state_bytes, default=None)
 
 
+def _leaves_time_to_save(fault: AnyFault) -> bool:
+    return kind_of(fault) == "all_replicas_raise" or (isinstance(fault, Notice) and fault.seconds >= SAVE_S)
+
+
 def problems(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool) -> Iterator[str]:
     """Yield a line for each problem: findings, failures, and faults that never struck.
 
@@ -242,7 +265,7 @@ def problems(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool) -> I
     texts = list(dict.fromkeys(finding.text for finding in findings if finding.rank == findings[0].rank))
     yield from (f"rank {findings[0].rank}: {text}" for text in texts[:MAX_FINDINGS])
     if more := len(findings) - len(texts[:MAX_FINDINGS]):
-        yield f"and {more} more findings, printed above"
+        yield f"and {more} more findings, {f'in {OUTPUT}' if rehearsal.replicas else 'printed above'}"
     yield from _overfull_gpus(reports)
     yield from _no_room_for_context(rehearsal, reports)
     if failed:
@@ -251,11 +274,14 @@ def problems(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool) -> I
             yield f"not tested, because of fthsdp's mock GPU and not the program: {error}"
         elif first is not None and not rehearsal.faults:  # with faults, the launcher names the lasting error
             yield f"rank {first.rank} failed: {first.text}"
+        elif (rehearsal.folder / OUTPUT).exists():
+            yield from LAUNCHER_ERROR.findall((rehearsal.folder / OUTPUT).read_text(errors="replace"))[-1:]
         return
-    if set(map(kind_of, rehearsal.faults)) == {"all_replicas_raise"}:
+    if rehearsal.faults and all(map(_leaves_time_to_save, rehearsal.faults)):
         head = at_rest.remains(rehearsal.folder / "store").view.head
         if head is not None and head.rollback is not None:
-            yield f"step {head.rollback.from_step} was lost, although the replicas that raised held it"
+            yield f"step {head.rollback.from_step} was lost, although the replicas had time to save it"
+    excused = missed_occasions(rehearsal.folder, rehearsal.faults)
     for index, fault in enumerate(rehearsal.faults):
-        if not has_struck(rehearsal.folder, index):
+        if not has_struck(rehearsal.folder, index) and index not in excused:
             yield f"faults[{index}] ({kind_of(fault)}) never struck: train more steps, or change its onset"

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import numpy as np
 import torch
+from msgspec.structs import replace
 from torch import Tensor
 
 from ftruntime.driver import Work
@@ -51,10 +52,6 @@ class WitnessedTrainee:
         self.in_place = trainee.in_place
         self.place = trainee.place
         self.groups = trainee.groups
-
-    def bucket_bytes(self, sizes: tuple[int, ...]) -> tuple[int, ...]:
-        """Return the sizes of the driver's buckets, given those of the script's."""
-        return sizes
 
     def for_script(self, work: Work) -> Work:
         """Return the work that the script computes when the driver asks for ``work``."""
@@ -129,8 +126,7 @@ class WitnessedGradients(WitnessedTrainee):
         super().__init__(machine, trainee, changed)
         self.place = place
         self._ftar = ftar
-        more = len(trainee.losses.bucket_bytes) if trainee.losses else 0
-        self._full_groups = trainee.groups * (1 + more // len(trainee.groups))
+        self._full_groups = _gradient_groups(trainee)
         self.groups = list(map(_witnesses_of, self._full_groups))
         self._count = len(self.groups)
         self._norm = SquareNorm(self.groups, OnHost(), layout)
@@ -138,11 +134,8 @@ class WitnessedGradients(WitnessedTrainee):
         self._sums: list[Tensor] = []
         self._slots: Any = None
 
-    def bucket_bytes(self, sizes: tuple[int, ...]) -> tuple[int, ...]:
-        return (*(4 * group.elements for group in self.groups), *sizes[self._count :])
-
     def for_script(self, work: Work) -> Work:
-        """Return a copy of ``work`` with full-size buckets.
+        """Return a copy of ``work`` with full-size buckets. A warm-up has no driver, and needs no copy.
 
         As in a real job, the GPU holds the gradients, and with several replicas their sums and the slots.
         """
@@ -154,8 +147,12 @@ class WitnessedGradients(WitnessedTrainee):
         memory = copy.copy(place)
         if not place.on_cpu:
             vars(memory)["take"] = self._take
+        grads = GradientBlocks(memory, self._ftar.buckets).gradients()
+        if not work.is_ordered:
+            work.grads = grads
+            return work
         full = self._full = copy.copy(work)
-        full.grads = GradientBlocks(memory, self._ftar.buckets).gradients()
+        full.grads = grads
         full.scales = None if place.on_cpu else {}
         full._report = partial(self._ready, work)
         return full
@@ -203,6 +200,17 @@ class WitnessedGradients(WitnessedTrainee):
             for (_, start, numel), value in zip(group.pieces, small.view(np.float32).tolist(), strict=False):
                 witnesses.keep(self._machine, flat[start : start + numel], value)
         return [*full, *sums[self._count :]]
+
+
+def for_witnesses(trainee: TorchTrainee, ftar: Ftar) -> Ftar:
+    """Return the settings of an all-reduce that sums the witnesses of the gradients."""
+    sizes = [4 * _witnesses_of(group).elements for group in _gradient_groups(trainee)]
+    return replace(ftar, buckets=(*sizes, *ftar.buckets[len(sizes) :]), chunk_bytes=CHUNK_BYTES)
+
+
+def _gradient_groups(trainee: TorchTrainee) -> list[Group]:
+    more = len(trainee.losses.bucket_bytes) if trainee.losses else 0
+    return trainee.groups * (1 + more // len(trainee.groups))
 
 
 def _witnesses_of(group: Group) -> Group:

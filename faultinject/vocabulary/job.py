@@ -1,7 +1,7 @@
 """Events in the life of a whole job: submissions, notices, storage outages, nodes and an operator's actions.
 
 They involve a scheduler, real files or the training script, which the emulator does not have. Only
-``fthsdp crashtest`` injects all of them, and ``fthsdp run`` the losses of a node and of the job.
+``fthsdp crashtest`` injects all of them, and ``fthsdp run`` some.
 """
 
 from __future__ import annotations

@@ -158,12 +158,12 @@ class Verdict(NamedTuple):
             "invariants": result.as_json(),
         }
 
-    def show(self) -> None:
+    def show(self, guarantees: dict[str, Any] | None = None) -> None:
         """Print the guarantees, the invariants, and what went wrong or could not be judged."""
         from rich.console import Console
 
         result = self.result
-        guarantees = result.guarantees(self.is_whole)
+        guarantees = guarantees or result.guarantees(self.is_whole)
         Console().print(guarantees_table(guarantees))
         Console().print(invariants_table(result.as_json(), result.expected, self.is_whole, guarantees))
         violations = [f"  {violation}" for found in result.invariants.values() for violation in found.first]

@@ -15,7 +15,7 @@ from ftruntime.launch.job import Options
 from ftruntime.native import BuildError
 from ftruntime.protocol.errors import ConfigError
 
-from ..cli import OK, WRONG, UserError, one_line
+from ..cli import OK, WRONG, UserError
 
 MOCK_GPU = click.Option(
     ["--mock-gpu"],
@@ -85,21 +85,13 @@ def _launch_rehearsal(gpus: str, slowdown: float | None, **given: Any) -> int:
         raise UserError(str(error)) from None
     click.echo(f"dry run: the job has its own store and checkpoints, in {options.folder}", err=True)
     status = keep_job(rehearsal, partial(real.run_job, options))
-    check, broken = check_job(rehearsal, status)
+    checked = check_job(rehearsal, status)
     reports = take_reports(options.folder)
     problems = list(summary.problems(rehearsal, reports, failed=status != OK))
     fit = summary.fit(rehearsal, reports, failed=status != OK, trained=True)
-    for line in (
-        fit.line,
-        *problems,
-        *summary.figures(rehearsal, reports),
-        *summary.parts(rehearsal, reports),
-    ):
-        click.echo(f"dry run: {one_line(line)}", err=True)
-    problems += broken
-    if check:
-        conclude(rehearsal, problems, status)
-    return status or (WRONG if problems else OK)
+    details = [*summary.figures(rehearsal, reports), *summary.parts(rehearsal, reports)]
+    conclude(rehearsal, reports, checked, status, problems=problems, answer=[fit.line], details=details)
+    return status or (WRONG if problems or checked.problems else OK)
 
 
 def _node_rehearsal(

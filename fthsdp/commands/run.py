@@ -34,7 +34,7 @@ from ftruntime.native import BuildError
 from ftruntime.protocol.errors import ConfigError
 
 from ..cli import OK, WRONG, UserError, one_line
-from .run_verdict import check_job, conclude
+from .run_verdict import Checked, check_job, conclude
 
 PATH, COUNT = click.Path(path_type=Path), click.IntRange(1)
 AMOUNT = click.FloatRange(0, 1e6, min_open=True)
@@ -67,7 +67,7 @@ def _count_or_placeholder(context: click.Context, option: click.Parameter, text:
     "--unfold", type=click.IntRange(0), multiple=True, metavar="RANK", help="Run the program here too."
 )
 @click.option("--faults", type=PATH, metavar="FILE", help="A schedule of faults.")
-@click.option("--random-faults", type=click.IntRange(1, 10_000), help="Draw N faults, three steps apart.")
+@click.option("--random-faults", type=click.IntRange(1, 10_000), help="Draw N faults.")
 @click.option("--seed", default=0, help="Chooses the random faults, and the ranks that run the program.")
 @click.option(
     "--on-gpu-loss", type=click.Choice(["restart", "shrink"]), default="restart",
@@ -187,7 +187,7 @@ def _rehearsal(o: dict[str, Any], keep: bool) -> Iterator[Rehearsal]:
             int(o["compute_mib"] * MIB), o["order_seed"], o["replicas"] or 0, shape.ranks_per_replica,
             real_ranks, faults, folder, o["slowdown"], eager=o["eager"], ignored_races=o["ignore_race"],
             steps=o["steps"], expert_skew=o["expert_skew"], nodes=nodes, has_nodes=bool(nodes),
-            seed=o["seed"],
+            seed=o["seed"], unfold=o["unfold"], drawn=o["random_faults"] or 0,
         )  # fmt: skip
 
 
@@ -252,12 +252,12 @@ def _carry_out(rehearsal: Rehearsal, timing: step_time.Timing, json_file: Path |
     from emulator.rehearsal.launch import Launch  # imports torch
 
     status = WRONG
-    check, broken = None, list[str]()
+    checked = Checked()
     launch = Launch(rehearsal)
     try:
         status = launch.run()
         if rehearsal.replicas:
-            check, broken = check_job(launch.rehearsal, status)
+            checked = check_job(launch.rehearsal, status)
     except KeyboardInterrupt:
         report(rehearsal.folder, Stopped())
         raise
@@ -267,23 +267,29 @@ def _carry_out(rehearsal: Rehearsal, timing: step_time.Timing, json_file: Path |
         problems = list(summary.problems(rehearsal, reports, failed=status != OK))
         step = step_time.predict_step(rehearsal.folder, timing, keep)
         fit = summary.fit(rehearsal, reports, failed=status != OK, trained=step is not None)
-        is_cut_short = step is None and status != OK and Stopped() in reports
-        answer = [fit.line, *([] if is_cut_short else [step_time.headline(step)]), *problems]
+        is_cut_short = step is None and status != OK and (rehearsal.replicas or Stopped() in reports)
+        answer = [fit.line, *([] if is_cut_short else [step_time.headline(step)])]
         figures = [*summary.figures(rehearsal, reports), *(step_time.details(step, timing) if step else ())]
-        for line in (*answer, *figures, *summary.parts(rehearsal, reports)) if reports else problems:
-            click.echo(f"dry run: {one_line(line)}", err=True)
+        details = [*figures, *summary.parts(rehearsal, reports)]
         if rehearsal.replicas and any(rehearsal.folder.iterdir()):
             write_planning(rehearsal, reports, passed=status == OK and not problems, step=step)
+            if rehearsal.folded and checked.result and (sizes := summary.largest_sizes(reports)):
+                settings = write_emulation(rehearsal, sizes)
+                details.append(f"for stalls in virtual time: fthsdp emulate --config {settings}")
+            answer += summary.memory_figures(reports) if fit.fits is False else ()
+            if checked.result or status != OK:  # or else the check was refused or interrupted
+                conclude(
+                    rehearsal, reports, checked, status, problems=problems, answer=answer, details=details
+                )
+        else:
+            for line in (*answer, *problems, *details) if reports else problems:
+                click.echo(f"dry run: {one_line(line)}", err=True)
     if status and mock_error(reports):
         status = NOT_TESTED
-    if rehearsal.folded and check and (sizes := summary.largest_sizes(reports)):
-        click.echo(f"for stalls in virtual time: fthsdp emulate --config {write_emulation(rehearsal, sizes)}")
-    problems += broken
-    if check:
-        conclude(rehearsal, problems, status)
+    problems += checked.problems
     status = status or (WRONG if problems else OK)
     for file in filter(None, (json_file, rehearsal.folder / summary.FILE if keep else None)):
-        file.write_bytes(summary.as_json(rehearsal, reports, problems, status, step, fit, check))
+        file.write_bytes(summary.as_json(rehearsal, reports, problems, status, step, fit, checked.result))
     return status
 
 

@@ -14,6 +14,7 @@ import msgspec
 from conformance.checker import BadEntry
 from conformance.journals.run_log import read_config
 from emulator.rehearsal.planning import FILE, Planning, read_planning
+from emulator.rehearsal.progress import PROGRESS
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.rank_memory import GRADIENT_COPIES, GRADIENT_VALUE_BYTES
@@ -55,7 +56,7 @@ def open_folder(path: Path) -> Folder:
         raise ConfigError(f"{path} holds no dry run and no real run; {remedy}") from None
     except (OSError, msgspec.MsgspecError, RecursionError) as error:
         raise ConfigError(f"{path} cannot be read: {error}") from None
-    if planning is None and config.initial_digest.startswith("miniature"):
+    if planning is None and (config.initial_digest.startswith("miniature") or (path / PROGRESS).exists()):
         raise ConfigError(f"the dry run in {path} has no {FILE}; repeat it, with {REHEARSE}")
     return Folder(path, config, planning)
 

@@ -29,7 +29,7 @@ EXAMPLE = HERE.parents[1] / "examples/rehearse.py"
 
 
 def rehearse(options, status, *patterns, faults=()):
-    """In a new working directory. The output must match all ``patterns``."""
+    """In a new working directory. The output, with the job's log and report, must match all ``patterns``."""
     os.chdir(tempfile.mkdtemp(dir=root))
     Path("faults.json").write_text(json.dumps({"schema": 1, "faults": list(faults)}))
 
@@ -43,7 +43,8 @@ def rehearse(options, status, *patterns, faults=()):
     process = multiprocessing.get_context("fork").Process(target=command)
     process.start()
     process.join()
-    output = Path("output").read_text()
+    files = [Path("output"), *Path().rglob("output.log"), *Path().rglob("report.txt")]
+    output = "".join(file.read_text() for file in files)
     assert process.exitcode == status and all(re.search(pattern, output) for pattern in patterns), output
 
 
@@ -64,7 +65,7 @@ def case_a_small_job_runs_the_runtimes_device_code_through_a_kill_without_a_race
 def case_a_folded_job_unfolds_the_rank_that_a_fault_hits():
     rehearse(
         f"--replicas 2 --ranks 256 --fold --faults faults.json --folder job -- {EXAMPLE} --steps 5",
-        0, r"512 ranks: 4 ran the script \(position 0, 200\)", "in miniature", "replica 1, restart 1: done",
+        0, r"512 ranks: 4 ran the script \(position 0, 200\)", "with witnesses", "replica 1, restart 1: done",
         r"\d\d only the driver, and 4\d\d nothing", r"convergence +1 +0 +held",
         r"exactly_once +[1-9]\d* +0 +held", r"gradient +[1-9]\d* +0 +held",
         faults=[
@@ -85,7 +86,7 @@ def case_a_folded_job_unfolds_the_rank_that_a_fault_hits():
 def case_folded_ranks_vote_and_meet_faults_of_processes_network_and_store():
     rehearse(
         f"--replicas 2 --ranks 64 --fold --faults faults.json --folder job -- {EXAMPLE} --steps 8",
-        0, "128 ranks: 2 ran the script", "the store ended", "crash strikes rank 1/50",
+        0, "128 ranks: 2 ran the script", "the store ended", "crash at rank 1/50",
         "replica 1, restart 1: done",
         faults=[
             {"kind": "partition", "link": [[0, 40], [1, 40]], "step": 1, "phase": "plan", "duration": 1},
@@ -106,7 +107,7 @@ def case_folded_ranks_vote_and_meet_faults_of_processes_network_and_store():
 def case_a_zombie_is_fenced_and_a_spoilt_gradient_and_a_stuck_loader_do_no_harm():
     rehearse(
         f"--replicas 2 --ranks 1 --faults faults.json -- {EXAMPLE} --width 8 --length 4 --steps 8",
-        0, "zombie strikes rank 1/0", "replica 1, restart 1: done", r"fencing +[1-9]\d* +0 +held",
+        0, "zombie at rank 1/0", "replica 1, restart 1: done", r"fencing +[1-9]\d* +0 +held",
         faults=[
             {"kind": "nan_gradient", "rank": [0, 0], "step": 1, "phase": "forward"},
             {"kind": "zombie", "replica": 1, "step": 3, "phase": "backward", "delay": 1},
@@ -120,7 +121,7 @@ def case_a_flipped_bit_in_the_state_shows_in_the_journals():
     might add a step."""
     rehearse(
         f"--replicas 2 --ranks 1 --faults faults.json --folder job -- {EXAMPLE} --width 8 --steps 8",
-        0, "corrupt_parameter strikes rank 1/0",
+        0, "corrupt_parameter at rank 1/0",
         faults=[{"kind": "corrupt_parameter", "rank": [1, 0], "step": 5, "phase": "forward"}],
     )  # fmt: skip
     assert check(whole_log(Path("job"))).corruptions_seen
@@ -149,7 +150,7 @@ def case_a_shell_script_starts_ranks_with_torchrun_and_they_join_uneven_inputs()
 def case_a_child_runs_the_rehearsed_trainer_and_its_race_can_be_ignored():
     variables = "RANK=0 LOCAL_RANK=0 WORLD_SIZE=1 MASTER_ADDR=127.0.0.1 MASTER_PORT=0"
     child = f"env {variables} {sys.executable} {EXAMPLE} --steps 1 --mistake event"
-    rehearse(f"--ignore-race rehearse.py -- {child}", 0, "in miniature", "mention rehearse.py were ignored")
+    rehearse(f"--ignore-race rehearse.py -- {child}", 0, "with witnesses", "mention rehearse.py were ignored")
 
 
 def case_an_endless_program_is_stopped_and_its_step_is_predicted():
@@ -367,7 +368,7 @@ def case_planted_mistakes_are_found():
     for mistake, pattern in {
         "memory": r"failed: OutOfMemoryError: CUDA out of memory.*Rank 0, GPU 0, at \S+rehearse.py:\d+",
         "mesh": r"failed: ConfigError: .*(mesh|ranks)",
-        "event": r"FAILED, .*rank 0/0: race: .*rehearse.py:\d+ .* copy_ at \S+rehearse.py:\d+ on stream",
+        "event": r"dry run: rank 0/0: race: .*rehearse.py:\d+ .* copy_ at \S+rehearse.py:\d+ on stream",
         "timeout": r"failed: ConfigError: timeouts.round is 0.5 s, and a step needs 0.857 s",
     }.items():
         rehearse(f"--replicas 1 --fold -- {EXAMPLE} --steps 1 --mistake {mistake}", 1, pattern)

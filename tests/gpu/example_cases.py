@@ -18,6 +18,7 @@ RUNS = {
     "fsdp2_ft": ("--ranks 1", ""),
     "gpt": ("--ranks 1", GPT),
     "gpt_ft": ("--ranks 1", GPT),
+    "llama": ("", "--steps 1 --layers 1 --tp 2"),
     "lora": ("--ranks 1", "--steps 2 --batch 1 --length 8"),
     "resnet": ("--ranks 1", "--epochs 1 --images 8 --batch 4"),
     "shrink": ("", "--steps 1 --mesh tp=-1"),

@@ -1,4 +1,4 @@
-"""A job with large and small tensors in its state. Its arguments are words that choose features and mistakes."""
+"""A job with large and small tensors in its state. Its arguments choose features and mistakes."""
 
 import sys
 

@@ -87,7 +87,7 @@ def test_nvidia_smi_answers_queries_and_names_the_options_that_it_lacks(monkeypa
 def test_random_faults_follow_their_seed_and_every_phase_has_a_point():
     shape = JobShape(replicas=3, ranks_per_replica=8)
     assert draw_faults(20, 1, shape) == draw_faults(20, 1, shape) != draw_faults(20, 2, shape)
-    check_faults(draw_faults(20, 1, shape))
+    check_faults(draw_faults(20, 1, shape), has_nodes=True)
     assert {POINTS[name].where for name in (*STEP_POINTS, *(PHASE_POINTS[p] for p in Phase))} == {"rank"}
 
 
@@ -97,7 +97,7 @@ def rehearsal_of(faults, ranks, folder):
 
 @pytest.mark.parametrize(("ranks", "fan_out"), [(2, 32), (100, 2), (8192, 32)])
 def test_folded_protocol_ranks_form_a_tree_and_represent_all_ranks(ranks, fan_out, tmp_path):
-    faults = draw_faults(5, ranks, JobShape(replicas=2, ranks_per_replica=ranks))
+    faults = draw_faults(5, ranks, JobShape(replicas=2, ranks_per_replica=ranks), kinds=["crash"])
     seating = rehearsal_of(faults, ranks, tmp_path).seating(fan_out)
     assert sum(seating.sizes) == ranks and all(seating.alone(fault.rank[1]) for fault in faults)
     heard = {child: position for position in seating.positions for child in seating.family(position)}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
+import sys
 from pathlib import Path
 
 import pytest
@@ -13,17 +14,33 @@ from msgspec.structs import replace
 
 from conformance.scale import ScaleConformance
 from conformance.scale.dry_run import DryRun, Outcome
-from emulator.rehearsal.faults import check_faults, read_faults, victims
-from emulator.rehearsal.settings import Rehearsal, script_ranks
+from emulator.rehearsal.faults import (
+    GPU_KINDS,
+    check_faults,
+    missed_occasions,
+    read_faults,
+    struck_file,
+    victims,
+)
+from emulator.rehearsal.progress import Progress, ProgressWatch, write_progress
+from emulator.rehearsal.settings import MAX_PROCESSES, Rehearsal, faults_and_ranks, script_ranks, unfolded
 from faultinject import POINTS, JobShape, Schedule, dump, kind_of
 from faultinject import vocabulary as v
-from faultinject.run_faults import DRAWN_KINDS
+from faultinject.run_faults import (
+    DONOR_POINTS,
+    DRAWN_KINDS,
+    FETCH_POINTS,
+    RESTORE_POINTS,
+    SAVE_POINTS,
+    START_POINTS,
+)
 from faultinject.strategies import run_schedules
 from faultinject.vocabulary.job import JobKilled, NodeLost
 from fthsdp.cli import main
 from ftruntime.protocol.config import Ftar, JobConfig
 
 EXAMPLE = Path(__file__).parents[2] / "examples/at_scale.py"
+STATE = Path(__file__).with_name("state_program.py")
 SHAPE = JobShape(replicas=2, ranks_per_replica=48)
 SMALL = JobShape(replicas=2, ranks_per_replica=1)
 CRASH = v.Crash(rank=(1, 0), step=1, point="compute.bucket")
@@ -46,9 +63,9 @@ def test_the_seed_chooses_the_ranks_with_the_script():
 
 
 def test_the_strategy_draws_every_kind_and_nothing_that_a_run_refuses(tmp_path):
-    seen = set()
+    seen, points = set(), set()
 
-    @settings(max_examples=200, derandomize=True, deadline=None)
+    @settings(max_examples=400, derandomize=True, deadline=None)
     @given(run_schedules(SHAPE))
     def draw(schedule):
         dump(schedule, tmp_path / "faults.json")
@@ -56,9 +73,75 @@ def test_the_strategy_draws_every_kind_and_nothing_that_a_run_refuses(tmp_path):
         for fault in schedule.faults:
             assert POINTS[fault.point].where == "rank" or set(victims(fault, SHAPE).values()) == {0}
             seen.add(kind_of(fault))
+            points.add(fault.point)
 
     draw()
     assert seen == set(DRAWN_KINDS)
+    assert all(
+        map(points.intersection, (START_POINTS, SAVE_POINTS, FETCH_POINTS, DONOR_POINTS, RESTORE_POINTS))
+    )
+
+
+@pytest.mark.parametrize("asking", [(0,), (1,), (0, 1)])
+def test_a_pipeline_runs_the_script_once_in_each_stage(asking, tmp_path):
+    shape = JobShape(replicas=12, ranks_per_replica=1024)
+    faults, real = faults_and_ranks(shape, 24, None, 20, 0, (), True)
+    old = Rehearsal((), "h100", None, 1, None, 12, 1024, real, faults, tmp_path, nodes=24, drawn=20)
+    new = unfolded(old, [range(real[at] % 64, 1024, 64) for at in asking])
+    assert new.real_ranks == tuple(range(0, 1024, 64)) and new.processes <= MAX_PROCESSES
+    assert list(map(kind_of, new.faults)) == list(map(kind_of, faults))
+    assert {fault.rank[1] % 64 for fault in new.faults if kind_of(fault) in GPU_KINDS} == {0}
+    assert 7 in unfolded(new, [[7]]).real_ranks
+
+
+def test_only_another_fault_excuses_one_that_never_met_its_recovery(tmp_path):
+    faults = CRASH, replace(CRASH, point="fetch.ask"), replace(CRASH, step=99)
+    assert missed_occasions(tmp_path, faults) == []
+    (tmp_path / "lives").mkdir()
+    struck_file(tmp_path, 0, "anywhere").touch()
+    assert missed_occasions(tmp_path, faults) == [1]
+
+
+def test_a_terminal_keeps_one_line_for_each_fault_and_recovery(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    (tmp_path / "lives").mkdir()
+    watch = ProgressWatch(Rehearsal((), "h100", None, 1, None, 2, 1, (0,), (CRASH,), tmp_path), False, True)
+    struck_file(tmp_path, 0, "anywhere").write_text("crash")
+    for step, replicas in enumerate([{0: 1, 1: 1}, {0: 1}, {0: 1, 1: 2}, {0: 1, 1: 2}]):
+        write_progress(tmp_path, Progress(step, 4, replicas))
+        watch.look()
+    shown = [line.rpartition(" s  ")[2] for line in capsys.readouterr().err.split("\n")]
+    assert shown == [
+        "fault: crash",
+        "recovery: replica 1 trains again from step 2",
+        "[###############-----] step 4 of 4 with 2 of 2 replicas, 1 of 1 faults",
+    ]
+
+
+def test_a_stream_is_checked_by_the_content_of_its_batches():
+    from emulator.rehearsal.fed_samples import StreamCheck
+    from ftruntime.driver.worker import Fed
+    from ftruntime.train.feeds import Batch
+    from ftruntime.train.feeds.iterated import IteratedFeed
+    from ftruntime.train.feeds.shards import Sharded
+
+    feed = IteratedFeed(Sharded(lambda shard, shards: ([n] for n in range(shard, 99, shards)), 1))
+    feed.configure(JobConfig(replicas=2, ranks_per_replica=1, samples_per_step=2), 1)
+    found = []
+    check = StreamCheck(feed, 1, found.append)
+    asked = Fed(0, [(1, 4, 1), (1, 5, 1)], is_stream=True)
+    assert check(asked, [Batch([9], 1), Batch([11], 1)]) == Fed(0, asked.runs) and not found
+    assert check(asked, [Batch([9], 1), Batch([9], 1)]) == Fed(0, asked.runs[:1])
+    assert "batch 5 of shard 1" in found[0]
+
+
+def test_the_fixture_passes_the_commands_options_on(tmp_path):
+    class Parses(DryRun):
+        def _run(self, schedule, words):
+            return Outcome(main.get_command(None, "run").make_context("run", list(words)).params, "")
+
+    options = {"replicas": 3, "ranks": 64, "fold": True, "unfold": (8, 9), "compute_mib": 4, "order_seed": 0}
+    assert (options | {"nodes": None}).items() <= Parses(tmp_path)("train.py", **options).items()
 
 
 def test_a_failure_is_reduced_to_the_faults_that_it_needs(tmp_path):
@@ -126,6 +209,30 @@ def test_replicas_with_light_ranks_save_before_an_exception_ends_them_all(dry_ru
     fault = v.AllReplicasRaise(step=3, point="compute.launch")
     summary = dry_run([EXAMPLE], Schedule(job=SHAPE, faults=(fault,)))
     assert (summary["exit_status"], summary["problems"]) == (0, [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("words", "verdict"),
+    [("muon plain", "held"), ("offload bfloat16", "held"), ("nesterov losses queue", "not exercised")],
+)
+def test_large_tensors_are_fetched_and_restored_or_named_as_unexamined(words, verdict, dry_run):
+    faults = CRASH, v.AllReplicasCrash(step=5, point="compute.launch")
+    check = dry_run([STATE, *words.split()], Schedule(job=SMALL, faults=faults), fold=True)["check"]
+    assert check["guarantees"]["catch-up convergence"]["verdict"] == verdict
+    assert check["guarantees"]["exactly-once data"]["checked_on"].endswith("as each rank was fed them")
+
+
+@pytest.mark.slow
+def test_a_large_tensor_that_is_loaded_wrongly_fails_the_run(dry_run):
+    with pytest.raises(AssertionError, match=r"differ in on_gpu\.value"):
+        dry_run([STATE, "rounds"], Schedule(job=SMALL, faults=(CRASH,)), fold=True)
+
+
+@pytest.mark.slow
+def test_a_preempted_job_saves_and_is_submitted_again(dry_run):
+    summary = dry_run([EXAMPLE], Schedule(job=SMALL, faults=(v.Notice(step=4, point="compute.launch"),)))
+    assert summary["check"]["guarantees"]["catch-up convergence"]["checked_on"].startswith("2 recoveries")
 
 
 @pytest.mark.slow
