@@ -31,7 +31,7 @@ def command_for(folder: Path, ranks: int, options: argparse.Namespace) -> list[s
     """Write the faults beside ``folder``, and return the command for replicas of ``ranks``."""
     faults = (
         NodeLost(rank=(1, ranks - 1), step=1, point="compute.bucket"),
-        Crash(rank=(2, 0), step=1, point="round.measured"),
+        Crash(rank=(2, 0), step=1, point="compute.bucket"),
         Crash(rank=(1, ranks // 2 + 1), point="fetch.stage"),
     )
     dump(Schedule(faults=faults), folder.with_suffix(".json"))

@@ -60,10 +60,9 @@ class Pacing:
             vote()
             return
         plan = head.plan
-        if self._session.me == plan.contributors[0]:
-            replicas = {member.replica: member.incarnation for member in plan.contributors}
-            progress = Progress(plan.base.step, head.until, replicas)
-            write_progress(self._rehearsal.folder, progress)
+        # Every leader writes it, since a fast one may commit before the others get here.
+        replicas = {member.replica: member.incarnation for member in plan.contributors}
+        write_progress(self._rehearsal.folder, Progress(plan.base.step, head.until, replicas, round))
         if self._rehearsal.faults and (self._absent(head) or self._cannot_save_last(head)):
             report(self._rehearsal.folder, PACED)
             latest = self._driver.loop.now() + self._driver.config.timeouts.round / 2

@@ -38,6 +38,7 @@ class Progress(NamedTuple):
     step: int
     until: int
     replicas: dict[int, int]
+    round: int = 0
 
 
 def write_progress(folder: Path, progress: Progress) -> None:
@@ -88,7 +89,9 @@ class ProgressWatch:
         self._show_faults()
         with contextlib.suppress(OSError, msgspec.MsgspecError):  # it is being written
             progress = msgspec.json.decode((folder / PROGRESS).read_bytes(), type=Progress)
-            if progress != self._progress:
+            before = self._progress or Progress(0, 0, {})
+            # A slow leader may write late, and a new round for the same step is no progress.
+            if progress.round >= before.round and progress._replace(round=before.round) != before:
                 self._show_recoveries(progress)
                 self._progress, self._moved = progress, now
         self._show_progress(now)
@@ -118,7 +121,7 @@ class ProgressWatch:
 
     def _show_progress(self, now: float) -> None:
         if self._has_bar:
-            step, until, _ = self._progress or (0, 0, None)
+            step, until, *_ = self._progress or Progress(0, 0, {})
             done = "#" * (BAR_COLUMNS * step // until if until else 0)
             self._draw(f"{now - self._began:4.0f} s  [{done:-<{BAR_COLUMNS}}] {self._state()}")
         elif now >= self._shown + LINE_S:
@@ -153,7 +156,7 @@ class ProgressWatch:
         rehearsal = self._rehearsal
         if self._progress is None:
             return f"{rehearsal.shape.ranks:,} ranks are starting"
-        step, until, replicas = self._progress
+        step, until, replicas, _ = self._progress
         faults = f", {len(self._injected)} of {len(rehearsal.faults)} faults" if rehearsal.faults else ""
         end = f" of {until}" if until else ""
         return f"step {step + 1}{end} with {len(replicas)} of {rehearsal.replicas} replicas{faults}"

@@ -101,6 +101,7 @@ def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
 
 
 def memory_figures(reports: Sequence[Report]) -> Iterator[str]:
+    """Yield the lines on the peak of memory, and on what it holds."""
     if usages := usages_in(reports):
         most = max(usages, key=lambda usage: usage.peak_bytes)
         peak = format_bytes(most.peak_bytes)
