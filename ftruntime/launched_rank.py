@@ -25,6 +25,7 @@ GLOO_LOOK_S: Final = 0.004
 
 
 def prepare_rank() -> None:
+    """Redirect the rank's output if that was asked for, and install the hooks that watch its script."""
     if path := os.environ.pop(STDOUT, ""):
         with open(path, "ab") as file:
             os.dup2(file.fileno(), 1)

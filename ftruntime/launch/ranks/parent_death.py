@@ -26,6 +26,7 @@ def bound(command: Sequence[str]) -> list[str]:
 
 
 def main(parent: str, *command: str) -> None:
+    """Tie this process to ``parent``, set its signals, and replace it by ``command``."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     for number in WARNINGS:
         signal.signal(
