@@ -221,7 +221,7 @@ class Driver:
             return lambda me: SingleReplica()
         if self.config.ftar.sums not in backends.BACKENDS:  # a plug-in may be lossy, and so fail a trial
             return backends.chosen(self.config, options.dtype, options.host, options.device)
-        offer = backends.offer(options, self.settings.fallbacks, "{}/{}".format(*self.address))
+        offer = backends.offer(options, self.settings.fallbacks, self.address)
         return lambda me: Verified(me, offer, self.links.lives.card, publish)
 
     def _create_handlers(self) -> None:

@@ -17,7 +17,7 @@ from ftruntime.observe import inform, say
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.congestion import Tier
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.ids import MemberId
+from ftruntime.protocol.ids import Address, MemberId
 from ftruntime.seams import AllReduce, AllReduceFactory, AllReduceOptions
 
 from .device.cuda_driver import Flush, gpu_uuid, remote_write_flush, require_supported
@@ -61,8 +61,8 @@ def chosen(config: JobConfig, dtype: str, host: str, device: str) -> Callable[[M
     return lambda me: factory(me, options)
 
 
-def offer(options: AllReduceOptions, fallbacks: Sequence[str], rank: str) -> Offer:
-    """Return the paths of the rank named ``rank``: the one of ``BACKENDS`` that is configured, and then
+def offer(options: AllReduceOptions, fallbacks: Sequence[str], address: Address) -> Offer:
+    """Return the paths of the rank at ``address``: the one of ``BACKENDS`` that is configured, and then
     ``fallbacks``. Raises ConfigError if the first cannot run here and there is no other."""
     from .verified import Offer
 
@@ -85,10 +85,11 @@ def offer(options: AllReduceOptions, fallbacks: Sequence[str], rank: str) -> Off
     return Offer(
         factories,
         options,
-        rank=f"rank {rank} ({device} of {socket.gethostname()})",
+        rank=f"rank {address[0]}/{address[1]} ({device} of {socket.gethostname()})",
         gpu="" if device == "cpu" else gpu_uuid(_gpu_index(device)),
         objections={first: objection} if objection else {},
         last_error=_ucx_errors() if first == "ftar" and not objection else str,
+        position=address[1],
     )
 
 

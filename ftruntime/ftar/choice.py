@@ -45,6 +45,7 @@ class Findings(msgspec.Struct, frozen=True):
     objections:  why paths would be slow or cannot run on its host
     chosen:      the path that has passed a trial at this member, if any
     doubts:      its last all-reduce with these members has failed, and the back end could not say at whom
+    trains:      it has the job's state, and does not only send zeros
     """
 
     paths: tuple[str, ...]
@@ -53,6 +54,7 @@ class Findings(msgspec.Struct, frozen=True):
     chosen: str = ""
     results: dict[Trial, Result] = {}
     doubts: bool = False
+    trains: bool = True
 
 
 class Try(NamedTuple):
@@ -100,7 +102,7 @@ def decide(ring: Ring) -> Try | Use | NoPath:
         verdict = _judge(ring, path)
         if isinstance(verdict, Try):
             return verdict
-        if isinstance(verdict, Use):
+        if isinstance(verdict, Use) and (path == paths[-1] or _can_spare(ring, verdict.left_out)):
             return verdict._replace(passed_over=tuple(dict.fromkeys(reasons)), fell_back=fell_back)
         reasons.append(verdict.error)
         fell_back = True
@@ -115,6 +117,11 @@ def _find_culprits(ring: Ring, path: str) -> Try | Use:
     return (
         Use(path, left_out=tuple(ring)[1:], error=verdict.error) if isinstance(verdict, NoPath) else verdict
     )
+
+
+def _can_spare(ring: Ring, left_out: Group) -> bool:
+    """Return False if only ``left_out`` train, since the others can catch up only in a ring with them."""
+    return any(one.trains for replica, one in ring.items() if replica not in left_out)
 
 
 def _untried(ring: Ring, path: str) -> Group:

@@ -8,6 +8,7 @@ it begins with *turns*: each member publishes its findings, waits for those of t
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 
 from ftruntime.observe import inform, say
 from ftruntime.protocol.errors import ErrorClass
-from ftruntime.protocol.ids import MemberId, Round
+from ftruntime.protocol.ids import MemberId, Position, Round
 from ftruntime.seams import AllReduce, AllReduceOptions, Failure, OffersSumBuffers, Summing
 
 from .choice import MOST_TURNS, Findings, NoPath, Result, Ring, Trial, Try, Use, decide
@@ -28,6 +29,7 @@ from .waiting import as_they_come, check_given_up, failure, is_there, one_line, 
 # A back end needs a new number for each all-reduce. A round has one for each turn, and the last for its sums.
 NUMBERS: Final = MOST_TURNS + 2
 TRIAL_ELEMENTS: Final = 4096  # for each member: several packets, so that a wrong MTU shows
+TRIAL_TIMEOUTS: Final = 3  # a trial may take so many times ``timeouts.chunk``, as NCCL does to connect
 FAREWELL_S: Final = 1.0  # for the others to reach the same verdict, before this rank's exit ends the round
 
 
@@ -44,6 +46,7 @@ class Offer(NamedTuple):
     gpu: str
     objections: dict[str, str]
     last_error: Callable[[], str]
+    position: Position = 0
 
 
 class _Card(msgspec.Struct, frozen=True):
@@ -186,9 +189,9 @@ class Verified:
         cards = map(self._read, wanted.members)
         return all(card.chosen == self.path and not card.doubts(wanted) for card in cards)
 
-    def _await(self, wanted: Summing, has_come: Callable[[_Card], bool]) -> None:
+    def _await(self, wanted: Summing, has_come: Callable[[_Card], bool], due_s: float = 0.0) -> None:
         """Wait until all members' cards satisfy ``has_come``, or raise a Failure that accuses the others.
-        As in a back end, the time counts from the end of this rank's backward pass."""
+        As in a back end, the time counts from the end of this rank's backward pass, or from ``due_s``."""
         limit_s = 2 * self._timeouts.chunk + wanted.patience_s
         if wanted.grads is None:
             limit_s += self._timeouts.close
@@ -198,7 +201,7 @@ class Verified:
             check_given_up(wanted.given_up)
             if not is_there(wanted, len(wanted.sums) - 1):
                 since_s = time.monotonic()
-            elif time.monotonic() - since_s > limit_s:
+            elif time.monotonic() - max(since_s, due_s) > limit_s:
                 reason = f"{', '.join(map(str, absent))} never joined round {wanted.round}"
                 raise failure(ErrorClass.PEER_LOST, reason, tuple(member.replica for member in absent))
             idle = rest(idle)
@@ -210,30 +213,39 @@ class Verified:
             self._tried_with, self._results = wanted.members, {}
         # NCCL must not run beside FSDP's collectives, and a first backward pass may block CUDA for long.
         overlaps = self._own.chosen == "ftar"
+        due_s = 0.0
         for turn in range(MOST_TURNS + 1):
             if turn > 1 or not overlaps:
                 list(as_they_come(wanted))
-            if (ring := self._exchange_findings(wanted, turn)) is None:
+            if (ring := self._exchange_findings(wanted, turn, due_s)) is None:
                 return
             decision = decide(ring)
             if not isinstance(decision, Try):
                 self._tried_with = ()
                 self._conclude(wanted, ring, decision)
                 return
+            due_s = time.monotonic() + TRIAL_TIMEOUTS * self._timeouts.chunk  # others may wait in theirs (!)
             for trial in decision.trials:
                 if self._me.replica in trial.group:
                     self._results = {**self._results, trial: self._try(trial, wanted, turn)}
         raise AssertionError("the trials of all paths end within MOST_TURNS")
 
-    def _exchange_findings(self, wanted: Summing, turn: int) -> Ring | None:
+    def _exchange_findings(self, wanted: Summing, turn: int, due_s: float) -> Ring | None:
         """Return all members' findings, or None if they agree already and only a card was late."""
         offer = self._offer
         number = wanted.round * NUMBERS + turn
         objections = offer.objections | self._broken
-        doubts = self._own.doubts(wanted)
-        own = Findings(tuple(offer.factories), offer.gpu, objections, self._own.chosen, self._results, doubts)
+        own = Findings(
+            tuple(offer.factories),
+            offer.gpu,
+            objections,
+            self._own.chosen,
+            self._results,
+            doubts=self._own.doubts(wanted),
+            trains=wanted.grads is not None,
+        )
         self._update(turns=dict([*self._own.turns.items(), (number, own)][-2:]))
-        self._await(wanted, lambda card: number in card.turns or self._is_agreed(wanted))
+        self._await(wanted, lambda card: number in card.turns or self._is_agreed(wanted), due_s)
         turns = {member.replica: self._read(member).turns for member in wanted.members}
         if all(number in one for one in turns.values()):
             return {replica: one[number] for replica, one in turns.items()}
@@ -255,13 +267,19 @@ class Verified:
         sums = torch.zeros_like(own)
         synchronize_stream(own.device)
         request = Summing(wanted.round, members, (len(own),), [own], [sums], patience_s=wanted.patience_s)
-        request = request._replace(given_up=lambda: wanted.given_up() or has_failed_elsewhere())
+        until_s = math.inf
+        request = request._replace(
+            given_up=lambda: wanted.given_up() or has_failed_elsewhere() or time.monotonic() > until_s
+        )
         self._offer.last_error()
         try:
             self._await(request, lambda card: trial.path in card.cards)
+            if trial.path == "ftar":  # by itself it would wait twice as long, to find out whom to accuse
+                until_s = time.monotonic() + self._timeouts.chunk
             self._sum(trial.path, request, turn)
         except Failure as error:
-            reason = self._explained(error)
+            overdue = TimeoutError(f"no sums after {self._timeouts.chunk:g} s")
+            reason = self._explained(overdue if time.monotonic() > until_s else error)
             if error.report.error_class >= ErrorClass.LOCAL_FATAL:
                 if self._own.chosen == trial.path:
                     raise
@@ -309,7 +327,12 @@ class Verified:
             say(f"{self._offer.rank}: {text}")
 
     def _announce(self, ring: Ring, decision: Use) -> None:
+        """Say which path is used and why. Of a replica's many rings, the first speaks for all that have taken
+        the best path, and one on each host for those that have not."""
         rank = self._offer.rank
+        speaks_for_host = decision.passed_over and self._offer.options.device == "cuda:0"
+        if self._offer.position and not (speaks_for_host or decision.fell_back):
+            return
         how = "through host memory" if decision.path == "host" else f"by {decision.path}"
         if any(one.chosen == decision.path for one in ring.values()):
             inform(f"{rank} sums {how}, as the job does")

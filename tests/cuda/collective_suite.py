@@ -43,7 +43,7 @@ class TestNcclOfShardedReplicas(TestNccl):
         def join(me, dtype, timeout_s):
             config = JobConfig(3, 8, ftar=Ftar(sums="nccl"), timeouts=Timeouts(chunk=timeout_s))
             offer = backends.offer(
-                AllReduceOptions(dtype, "127.0.0.1", self.device, config), self.paths[1:], ""
+                AllReduceOptions(dtype, "127.0.0.1", self.device, config), self.paths[1:], (me.replica, 0)
             )
             made.append(Verified(me, offer, cards.get, lambda card: cards.update({me: card})))
             return made[-1]

@@ -62,8 +62,8 @@ def test_a_replica_trains_on_through_a_kill_and_a_hang_of_the_other(stand_in, tm
     (survivor,) = (process for replica, rank, process in processes if replica == rank == "0")
     facts = re.findall(rf"stand-in {survivor}: (.*)", output)
     assert ("reduce-scatter among 2 ranks" in facts) == (ranks == 2)
-    assert output.count(f"the job sums by {sums or 'nccl'}") == ranks
-    assert output.count(f"sums by {sums or 'nccl'}, as the job does") == ranks
+    assert output.count(f"the job sums by {sums or 'nccl'}") == 1
+    assert output.count(f"sums by {sums or 'nccl'}, as the job does") == 1
     if sums != "ftar":
         assert "communicator aborted" in facts and "Watchdog" not in output
     else:

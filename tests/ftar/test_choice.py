@@ -3,6 +3,7 @@
 import itertools
 import os
 import threading
+import time
 from contextlib import closing
 from functools import partial
 from unittest.mock import Mock
@@ -105,6 +106,12 @@ def test_a_network_of_two_islands_is_not_taken_for_two_bad_hosts(chosen):
     assert (found.path, found.left_out, found.fell_back) == ("nccl", (), True)
 
 
+def test_a_bad_host_that_has_begun_alone_does_not_keep_the_good_ones_out():
+    members = [NEW, *[replace(NEW, trains=False)] * 2]
+    found = outcome(members, lambda trial: trial.path == "ftar" and 0 in trial.group)
+    assert (found.path, found.left_out) == ("nccl", ())
+
+
 class Network:
     """Every path is gloo. ``cut``, ``spoilt`` and ``missing`` hold pairs of a path and a replica."""
 
@@ -112,6 +119,7 @@ class Network:
         self.paths, self.replicas = paths, replicas
         self.cut, self.spoilt, self.missing = set(cut), set(spoilt), set(missing)
         self.cards, self.calls = {}, []
+        self.silence_s = 0
 
     def join(self, me, dtype, timeout_s=60.0):
         config = JobConfig(replicas=self.replicas, timeouts=Timeouts(chunk=timeout_s))
@@ -127,6 +135,7 @@ class Network:
         def all_reduce(wanted, plain=made.all_reduce):
             self.calls.append(path)
             if wanted.members[1:] and any((path, one.replica) in self.cut for one in wanted.members):
+                time.sleep(self.silence_s)
                 raise failure(ErrorClass.PEER_LOST, f"no route in round {wanted.round}")
             plain(wanted)
             if (path, me.replica) in self.spoilt:
@@ -210,6 +219,14 @@ def test_a_member_that_misses_the_first_round_is_accused_and_no_path_is_judged()
     assert (report.error_class, report.accused, network.calls) == (ErrorClass.PEER_LOST, (1,), [])
 
 
+@pytest.mark.real_time
+def test_a_member_without_a_trial_outwaits_those_of_a_network_that_drops_packets():
+    network = Network(("nccl", "host"), cut={("nccl", replica) for replica in range(3)})
+    network.silence_s = 1.25
+    with closing(Ring(partial(network.join, timeout_s=0.5), 3, "float32")) as ring:
+        ring.check([0, 1, 2], (8,))
+
+
 @pytest.mark.slow
 class TestAfterAFallback(AllReduceConformance):
     capabilities = frozenset({"bfloat16", "float16", "names"})
@@ -227,9 +244,9 @@ def test_a_host_that_cannot_run_ftar_objects_or_else_refuses_to_start(monkeypatc
     monkeypatch.setattr(backends.platform, "gpu", lambda device: None)
     monkeypatch.setattr("triton.runtime.driver", Mock(**{"active.get_current_target.side_effect": OSError}))
     options = AllReduceOptions("float32", "127.0.0.1", "cuda:0", JobConfig(ftar=Ftar(sums="ftar")))
-    assert lacks in backends.offer(options, PATHS[1:], "0/0").objections["ftar"]
+    assert lacks in backends.offer(options, PATHS[1:], (0, 0)).objections["ftar"]
     with pytest.raises(ConfigError, match=lacks):
-        backends.offer(options, (), "0/0")
+        backends.offer(options, (), (0, 0))
 
 
 @pytest.mark.parametrize(
