@@ -17,7 +17,7 @@ from pathlib import Path
 
 from conformance.journals.run_log import FAULTS
 from faultinject import Schedule, dump, kind_of
-from ftruntime.launch.command import run_job, run_node
+from ftruntime.launch.command import STEPS_LOST, run_job, run_node
 from ftruntime.launch.job import Options
 from ftruntime.launch.ranks.meeting import MeetingPoint
 from ftruntime.launch.ranks.processes import Process, ThisMachine, kill_all
@@ -70,6 +70,7 @@ class Launch:
                 children.describe(self.rehearsal)
                 if self.rehearsal.replicas:
                     status = _run_replicas(self.rehearsal)
+                    status = 1 if status == STEPS_LOST else status  # here that number means "not tested"
                 else:
                     status = _forking_ranks(self.rehearsal, partial(_run_once, self.rehearsal))
                 requests = [r for r in read_reports(self.rehearsal.folder) if isinstance(r, Unfold)]

@@ -360,6 +360,18 @@ def case_a_dry_run_that_gets_sigterm_says_that_it_was_stopped():
         assert "no torch.optim.Optimizer has stepped" not in Path("output").read_text()
 
 
+def case_a_model_that_is_larger_than_the_disk_is_saved():
+    script = Path(root, "small_disk.py")
+    script.write_text(
+        "import runpy, shutil\n"
+        "usage = shutil.disk_usage('.')._replace(free=1 << 27)\n"
+        "shutil.disk_usage = lambda path: usage\n"
+        f"runpy.run_path({str(EXAMPLE)!r}, run_name='__main__')\n"
+    )
+    for options in ("--ranks 1", "--ranks 64 --fold"):  # with witnesses, and with shards that are small
+        rehearse(f"--replicas 1 {options} -- {script} --width 4096 --steps 1", 0, "step 1 is saved")
+
+
 def case_a_trainer_runs_folded_without_a_launcher():
     rehearse(f"--fold -- {EXAMPLE} --width 8 --length 4 --steps 1", 0, "no launcher", "1 of 2 had a process")
 

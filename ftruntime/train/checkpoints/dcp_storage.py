@@ -103,8 +103,7 @@ class TorchShelf:
         self._indexes = indexes_for(ranks)
         self._expected: Written | None = None
         self._names = Names(trainee)
-        # A tensor that several ranks hold is stored once, and a DTensor has the size of all its shards.
-        self._least_bytes = sum(p.tensor.numel() * p.tensor.element_size() for p in trainee.content.parts)
+        self._least_bytes = least_bytes(trainee)
         self._group = dist.new_group(backend="gloo") if ranks > 1 else None
         if position == 0 and inspects:
             with contextlib.suppress(OSError):  # reported when a checkpoint is read or written
@@ -256,6 +255,11 @@ class TorchShelf:
 
     def settle(self, recorded: Sequence[Checkpoint], kept: int) -> None:
         settle(self.folder, recorded, kept)
+
+
+def least_bytes(trainee: TorchTrainee) -> int:
+    """Return the least size of a checkpoint. A copy is stored once, and a DTensor counts all its shards."""
+    return sum(part.tensor.numel() * part.tensor.element_size() for part in trainee.content.stored)
 
 
 def indexes_for(ranks: int) -> int:
