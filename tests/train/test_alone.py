@@ -13,11 +13,15 @@ import pytest
 import torch
 from torch.testing import assert_close
 
+from fthsdp import Trainer
+from ftruntime.checkpoints.runs import write_skips
+from ftruntime.protocol.ledger import SampleRange
 from tests.driver.launched import FTHSDP
 from tests.driver.namespace import namespace
 from tests.driver.schedulers import made_hosts
 
 from .alone import SCRIPT, Site, await_storage, through_faults, torchrun, torchrun_on
+from .scripts import loader, loss_of, network
 
 pytestmark = pytest.mark.slow
 SLURM = {"SLURM_JOB_ID": "7"}
@@ -112,6 +116,14 @@ def test_a_script_that_stops_to_be_requeued_trains_on(start):
     assert [start(variables, 5, stop=(0, 2))[0] for variables in (SLURM, REQUEUED)] == [[3], [2]]
 
 
+def test_a_restart_takes_nothing_from_a_job_with_other_initial_weights(start, monkeypatch):
+    start(SLURM, 3)
+    monkeypatch.setitem(
+        globals(), "PHASES", PHASES.replace("for phase", "model[0].bias.data += 1\nfor phase")
+    )
+    assert start(REQUEUED, 3)[0] == [3]
+
+
 def test_a_restart_prefers_its_own_checkpoint_to_the_one_that_the_job_began_with(start):
     start({}, 2)
     given = {"FTHSDP_BEGIN_WITH": str(*Path().glob("checkpoints-*/*/step-2-*"))}
@@ -122,6 +134,20 @@ def test_a_requeue_finds_what_torchrun_has_saved_after_an_early_restart(start):
     start(SLURM | agent("a"), 1)
     next(Path().glob("checkpoints-*/*/step-1-*/recorded.json")).unlink()
     assert [start(SLURM | agent("a", 1), 2)[0], start(REQUEUED | agent("b"), 3)[0]] == [[2], [1]]
+
+
+def test_the_warm_up_of_one_replica_reads_no_skipped_sample(start, monkeypatch):
+    monkeypatch.setenv("FTHSDP_CHECKPOINTS", "shared")
+    start({}, 2)
+    (saved,) = Path().glob("shared/*/step-2-*")
+    write_skips(saved.parent, [SampleRange(2, 0, 4)])
+    monkeypatch.setenv("FTHSDP_BEGIN_WITH", str(saved))
+    model = network(torch.nn.Dropout())
+    for step in Trainer(model, torch.optim.AdamW(model.parameters()), loader()).steps(3):
+        for x, y in step:
+            assert not x.equal(list(loader())[2][0])
+            step.backward(loss_of(model, x, y))
+    await_storage()
 
 
 def test_restarts_do_not_fill_the_disk(start):

@@ -142,6 +142,8 @@ class Restarts:
     def begin(self, script: Mapping[str, str], program: Program | None, saves: bool) -> Begun:
         """Choose the job, now that the Trainer's settings are known, and note this start."""
         early = self._note.description
+        if program is not None and self._request is not None:  # a framework seeds after the model is made
+            program = replace(program, weights="")
         late = _of_trainer(script, program, int(os.environ.get("WORLD_SIZE", "1")))
         description = Description(early.command, late.settings | early.settings, late.hints | early.hints)
         self._note = replace(self._note, description=description, started_unix_s=time.time())
@@ -255,8 +257,8 @@ def _of_script(command: dict[str, str], output_dir: str) -> Description:
     named = {f"the variable {name}": text for name, text in script_variables(sys.argv[:1])}
     return Description(
         command | inputs.loops(),
-        inputs.of_loss() | used,
-        inputs.calls() | inputs.of_model() | named | {"output_dir": output_dir},
+        inputs.calls() | inputs.of_loss() | used,
+        inputs.of_model() | named | {"output_dir": output_dir},
     )
 
 
@@ -271,7 +273,10 @@ def _of_trainer(script: Mapping[str, str], program: Program | None, ranks: int) 
     hints = {f"the tensors on {ranks} ranks": checksum_of(repr(shapes).encode())}
     if program.seed < CHOSEN_SEED:
         settings["the seed"] = str(program.seed)
-        hints[f"the initial weights on {ranks} ranks"] = program.weights
+    if program.seed < CHOSEN_SEED and program.weights:
+        # One job makes the same weights again only from the same random numbers, layout and libraries.
+        made = checksum_of(repr((program.draws, ranks, sorted(program.versions.items()))).encode())[-6:]
+        settings[f"the initial weights ({made})"] = program.weights
     return Description(settings=settings, hints=hints | program.data)
 
 

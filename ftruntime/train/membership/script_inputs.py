@@ -18,6 +18,7 @@ import sys
 import zlib
 from argparse import Namespace
 from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
 from types import FrameType, SimpleNamespace
 from typing import Any, Final
 
@@ -53,12 +54,16 @@ class ScriptInputs:
         ):
             if is_own_module(module, frame.f_globals.get("__file__")):
                 frames.setdefault(frame.f_code.co_filename, []).append(frame)
-            frame = frame.f_back
+            is_top = (module, frame.f_code.co_name) == ("__main__", "<module>")
+            frame = None if is_top else frame.f_back
         self._files: list[_File] = []
         for name, own in frames.items():
-            linecache.checkcache(name)
-            with contextlib.suppress(SyntaxError, ValueError):  # it is being edited
-                self._files.append(_File(ast.parse("".join(linecache.getlines(name))), own))
+            with contextlib.suppress(OSError, SyntaxError, ValueError):  # it is being edited
+                # Only the cache has the cell of a notebook.
+                source = (
+                    Path(name).read_bytes() if os.path.exists(name) else "".join(linecache.getlines(name))
+                )
+                self._files.append(_File(ast.parse(source), own))
 
     def loops(self) -> dict[str, str]:
         """Return digests of the variables of the loops that the script is in."""
