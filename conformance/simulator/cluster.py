@@ -63,7 +63,9 @@ class Cluster:
 
     def __init__(self, history: History, on_rank: Callable[[Rank], object]) -> None:
         self._on_rank = on_rank
-        self._names_checkpoints = any(launch.way == "alone" for launch in history.launches)
+        self._names_checkpoints = any(
+            launch.way == "alone" or launch.experiment for launch in history.launches
+        )
         self.login = self._new_host()
         self.head = self._new_host()
         self.main: list[Process] = []
@@ -72,8 +74,13 @@ class Cluster:
         self._pool: list[Host] = []
         self._added = 0  # hosts, in place of broken ones
         self._back_s: dict[Host, float] = {}
-        self._submissions: list[int] = []  # the experiment of each
+        self._submissions: list[int] = []  # the Slurm job of each
         processes.interpreter.on_start = self._child_started
+
+    @property
+    def folder(self) -> str:
+        """The launcher's folder for the present experiment."""
+        return f"{RUN}-{self.launch.experiment}" if self.launch.experiment else RUN
 
     def living(self, name: str = "") -> list[Process]:
         """Return the job's processes whose names begin with ``name``."""
@@ -110,6 +117,7 @@ class Cluster:
         replicas = f"1:{launch.replicas}" if launch.elastic else launch.replicas
         words: list[object] = ["launch", "--replicas", replicas, "--ranks", launch.ranks, "--history"]
         words += ["--checkpoints", CHECKPOINTS] if self._names_checkpoints else []
+        words += ["--folder", self.folder] if launch.experiment else []
         if launch.way == "nodes":
             return [*words, "--ranks-per-node", launch.ranks // launch.hosts, "--interface", INTERFACE]
         return [*words, "--", SCRIPT, launch.experiment]
@@ -159,16 +167,17 @@ class Cluster:
     def _start_alone(self) -> None:
         """Start the ranks as a Slurm job that is requeued, in which one failure ends all."""
         launch = self.launch
+        job = -1 if launch.is_trial else launch.experiment
         variables = {
             "FTHSDP_CHECKPOINTS": CHECKPOINTS,
-            "SLURM_JOB_ID": 100 + launch.experiment,
-            "SLURM_RESTART_COUNT": self._submissions.count(launch.experiment),
+            "SLURM_JOB_ID": 100 + job,
+            "SLURM_RESTART_COUNT": self._submissions.count(job),
             "WORLD_SIZE": launch.ranks,
             "LOCAL_WORLD_SIZE": launch.ranks,
             "MASTER_PORT": 20_000 + len(self._submissions),
         }
-        self._submissions.append(launch.experiment)
-        words = SCRIPT, launch.experiment
+        self._submissions.append(job)
+        words = SCRIPT, job
         ranks = self.main = [
             self._python(self.head, "", words, RANK=n, **variables) for n in range(launch.ranks)
         ]

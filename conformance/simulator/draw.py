@@ -87,7 +87,9 @@ def _launches(r: Random, script: Script, is_long: bool) -> tuple[Launch, ...]:
     has_trainer = script == "trainer"
     count = r.choice((1, 1, 1, 2, 2, 3))
     way: Way = r.choice(("launcher", "nodes", "alone") if has_trainer else ("launcher", "nodes"))
-    experiments = 2 if way == "alone" and r.random() < 0.4 else 1
+    experiments = 2 if has_trainer and r.random() < (0.5 if way == "alone" else 0.2) else 1
+    is_sweep = experiments > 1 and way == "alone" and r.random() < 0.6
+    count += experiments - 1
     launches: list[Launch] = []
     until = 0
     for number in range(count):
@@ -112,7 +114,7 @@ def _launches(r: Random, script: Script, is_long: bool) -> tuple[Launch, ...]:
             launch = replace(
                 launch, hosts=hosts, spares=0 if is_elastic else r.randrange(2), elastic=is_elastic
             )
-        launches.append(replace(launch, experiment=r.randrange(experiments)))
+        launches.append(replace(launch, experiment=r.randrange(experiments), is_trial=is_sweep))
     return tuple(launches)
 
 

@@ -296,7 +296,7 @@ class Effects:
     def store_empty(self, fault: store.StoreEmpty) -> None:
         if self._judge.witness.newest.step and self._cluster.living("store"):
             self.store_restart(fault)
-            disk.put(f"{RUN}/store/store.wal", None)
+            disk.put(f"{self._cluster.folder}/store/store.wal", None)
             self._excuses.unexamined = "the store has lost its log"
 
     def partition(self, fault: network.Partition) -> None:
@@ -422,7 +422,7 @@ class Effects:
         Operator(self._judge).submit_again()
 
     def live_page(self, fault: job.LivePage) -> None:
-        self._cluster.command("status", RUN)
+        self._cluster.command("status", self._cluster.folder)
 
     def foreign_files(self, fault: job.ForeignFiles) -> None:
         for save in self._judge.witness.saves[-1:]:

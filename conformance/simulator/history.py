@@ -40,6 +40,7 @@ class Launch(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True
     changes:     what the user does first
     requeues:    the command is repeated whenever a fault has ended it. Otherwise the next launch follows
     experiment:  launches with different numbers are different jobs, which share a folder of checkpoints
+    is_trial:    without the launcher, it has the command and the Slurm job of the other trials of a sweep
     """
 
     until: Annotated[int, Meta(ge=1, le=2000)]
@@ -52,6 +53,7 @@ class Launch(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True
     changes: tuple[Change, ...] = ()
     requeues: bool = True
     experiment: Count = 0
+    is_trial: bool = False
     faults: tuple[Injection, ...] = ()
 
 

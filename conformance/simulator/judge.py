@@ -8,7 +8,7 @@ import re
 from functools import partial
 from typing import Final
 
-from .cluster import CHECKPOINTS, LATE_NODES_S, RUN, Cluster, Rank
+from .cluster import CHECKPOINTS, LATE_NODES_S, Cluster, Rank
 from .excuses import Excuses
 from .history import Finding, History, Launch
 from .system import processes
@@ -223,7 +223,7 @@ class Judge:
             self.excuses.unexamined = "a job without the launcher has no journals"
         if self.excuses.unexamined:
             return
-        check = self._run("check", "--json", RUN)
+        check = self._run("check", "--json", self.cluster.folder)
         if not output_of(check, 1).lines:
             self.report("check", f"fthsdp check gives no verdict: {output_of(check).lines[-1:]}")
             return

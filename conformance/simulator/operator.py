@@ -7,7 +7,7 @@ from typing import Final
 
 from faultinject.vocabulary.job import Order
 
-from .cluster import CHECKPOINTS, RUN
+from .cluster import CHECKPOINTS
 from .history import Change
 from .judge import Judge
 from .system import processes
@@ -26,7 +26,7 @@ class Operator:
 
     def _tell(self, *words: object, accepted: Callable[[], object] = lambda: None) -> Process:
         console.add("operator", f"[tell {' '.join(map(str, words))}]")
-        process = self._cluster.command("tell", RUN, *words)
+        process = self._cluster.command("tell", self._cluster.folder, *words)
         process.on_exit.append(lambda: process.status or accepted())
         return process
 
@@ -83,9 +83,9 @@ class Operator:
         """Make a change while the job does not run, and wait for it."""
         witness = self._witness
         if change == "checkpoints_only" and witness.saved_step:
-            for name in sorted(disk.folder(RUN).entries):
-                if f"{RUN}/{name}" != CHECKPOINTS:
-                    disk.put(f"{RUN}/{name}", None)
+            for name in sorted(disk.folder(self._cluster.folder).entries):
+                if f"{self._cluster.folder}/{name}" != CHECKPOINTS:
+                    disk.put(f"{self._cluster.folder}/{name}", None)
         elif change in ("go_back", "skip") and witness.saved_step:
             state, step = witness.newest, witness.saved_step
             skip = self._tell("skip", step) if change == "skip" else None
