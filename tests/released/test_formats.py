@@ -18,6 +18,7 @@ from fthsdp.commands.faults import _reached
 from fthsdp.selftest.fuzz.replay import read_case
 from ftruntime.checkpoints import PlainShelf, manifest, newest
 from ftruntime.checkpoints.inventory import checkpoints_of
+from ftruntime.checkpoints.jobs import job_notes
 from ftruntime.checkpoints.runs import write_skips
 from ftruntime.driver.journal import Journal
 from ftruntime.formats import header, refusal, refusal_of_json
@@ -39,6 +40,8 @@ FILES = {
     "journals/job.json": ({"format": NEWER}, lambda file: read_config(file.parents[1])),
     "step-4/format.json": ({"format": NEWER}, lambda file: manifest(file.parent)),
     "checkpoints-at": ({"format": NEWER}, lambda file: checkpoints_of(file.parent)),
+    "launched.json": ({"format": NEWER}, lambda file: checkpoints_of(file.parent)),
+    "job-1.json": ({"format": NEWER}, lambda file: job_notes(file.parent)),
     "skips.json": ({"format": NEWER}, lambda file: write_skips(file.parent, ())),
     "a.log": (header(NEWER), lambda file: list(LogReader(file))),
     "b.log": (header(NEWER), Journal),

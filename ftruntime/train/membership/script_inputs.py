@@ -14,7 +14,6 @@ import inspect
 import linecache
 import os
 import re
-import sys
 import zlib
 from argparse import Namespace
 from collections.abc import Iterable, Iterator, Mapping
@@ -46,7 +45,7 @@ class ScriptInputs:
 
     def __init__(self) -> None:
         frames: dict[str, list[FrameType]] = {}
-        frame: FrameType | None = sys._getframe()
+        frame = inspect.currentframe()
         # A forked process has the stack of its parent, whose loops are not the script's.
         while frame and (module := frame.f_globals.get("__name__", "")) not in (
             "runpy",
