@@ -61,6 +61,7 @@ ELSEWHERE = [
     ("", "loss *= int(os.environ['SLURM_PROCID'])"),
 ]
 HARMLESS = [
+    ("async def report(): return task", ""),
     ("out = f'result-{task}'", "if task == 0: print(loss, time.time() - began, out)"),
     ("device = f'cpu:{task}'\nmodel = torch.nn.Tanh().to(device)", "loss = loss.to(device)"),
 ]

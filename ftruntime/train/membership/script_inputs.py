@@ -35,7 +35,7 @@ TRAINING: Final = re.compile(r"backward|submit|steps|Job|\w*Trainer|\w*seed\w*|c
 DRAW: Final = re.compile(
     r"(torch|(?:np|numpy)\.random|random)\.(rand|randn|randint|random|normal|uniform|gauss)(_like)?"
 )
-_FUNCTIONS: Final = (ast.FunctionDef, ast.Lambda)
+_FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _UNKNOWN: Final = object()
 Name = tuple[str, ...]
 
