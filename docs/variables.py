@@ -74,7 +74,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
             "The most that a spare copies of [compile caches](launch.md#keep-compile-caches-warm). 0 is off.",
         ),
         "FTHSDP_SUMS": (
-            "`ring` on CPUs, `ftar` on GPUs",
+            "`ring` on CPUs, [chosen](ftar.md#which-all-reduce-a-job-uses) on GPUs",
             "The all-reduce between replicas: `ring`, `ftar`, `nccl` or a [plug-in](backends.md).",
         ),
         "FTHSDP_FTAR_DIRECT": (
