@@ -107,6 +107,7 @@ nav:
           - benchmarks/suites/README.md
           - benchmarks/suites/mutants.md
           - benchmarks/training/checkpoints.md
+          - benchmarks/training/slow_saves.md
           - benchmarks/training/differences.md
           - benchmarks/training/habits.md
           - benchmarks/training/plain_loop.md

@@ -1,0 +1,118 @@
+"""Counts the steps that real jobs lose at SIGKILL and SIGTERM if saves are slow, compared with a plain loop.
+
+python -m benchmarks.training.slow_saves [--at-once 26] [--write]
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+
+from benchmarks.pages import write_measured
+from ftruntime.limits import NOTICE_S
+
+SCRIPT = Path(__file__).with_name("slow_saves_job.py").resolve()
+PATIENCE_S = 900.0
+HEADER = """\
+| a save takes | steps between saves | signal | when | fthsdp: lost | plain loop: lost |
+|--:|--:|---|---|--:|--:|
+"""
+
+
+class Row(NamedTuple):
+    """One trial: ``signal`` comes ``delay_s`` after the job has begun ``step``."""
+
+    save_s: float
+    every: int
+    signal: str
+    step: int
+    delay_s: float = 0.0
+
+
+ROWS = [
+    *(
+        Row(save_s, 140, signal, step)
+        for save_s in (0.1, 15.0, 60.0)
+        for signal in ("SIGKILL", "SIGTERM")
+        for step in (275, 298)
+    ),
+    Row(60.0, 40, "SIGKILL", 40, 90.0),
+]
+
+
+def steps_in(folder: Path) -> list[int]:
+    return list(map(int, re.findall(r"@ (\d+)\n", (folder / "output").read_text())))
+
+
+@contextlib.contextmanager
+def at_step(command: list[str], folder: Path, step: int) -> Iterator[subprocess.Popen[bytes]]:
+    """Run ``command`` until it begins ``step`` or a later one. After the block, kill all its processes."""
+    with (folder / "output").open("w") as output:
+        job = subprocess.Popen(command, cwd=folder, stdout=output, stderr=output)
+    try:
+        until = time.monotonic() + PATIENCE_S
+        while max(steps_in(folder), default=-1) < step:
+            if job.poll() is not None or time.monotonic() > until:
+                raise RuntimeError(f"step {step} was not reached:\n{(folder / 'output').read_text()[-2000:]}")
+            time.sleep(0.1)
+        yield job
+    finally:
+        if job.poll() is None:
+            for process in [psutil.Process(job.pid), *psutil.Process(job.pid).children(recursive=True)]:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    process.kill()
+        job.wait()
+
+
+def trial(row: Row, system: str) -> str:
+    """Return how many steps the job has to repeat, of those that it had finished at the signal."""
+    launcher = "-m fthsdp launch --replicas 1 --".split() if system == "fthsdp" else []
+    command = [sys.executable, *launcher, str(SCRIPT), system, str(row.save_s), str(row.every)]
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        with at_step(command, folder, row.step) as job:
+            time.sleep(row.delay_s)
+            trained = steps_in(folder)[-1]
+            if row.signal == "SIGTERM":
+                job.terminate()
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    job.wait(NOTICE_S + 5)
+        if launcher:
+            with at_step(command, folder, 0):
+                kept = steps_in(folder)[0]
+        else:
+            kept = max((int(file.parent.name[5:]) for file in folder.glob("step-*/.metadata")), default=0)
+    print(f"{system}, {row}: trained {trained}, kept {kept}", file=sys.stderr, flush=True)
+    return f"{max(0, trained - kept)} of {trained}"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--at-once", type=int, default=8, help="how many jobs run at a time")
+    parser.add_argument("--write", action="store_true", help="put the table into slow_saves.md")
+    options = parser.parse_args()
+    with ThreadPoolExecutor(options.at_once) as pool:
+        results = [[pool.submit(trial, row, system) for system in ("fthsdp", "plain")] for row in ROWS]
+    table = HEADER
+    for row, pair in zip(ROWS, results, strict=True):
+        when = f"{row.delay_s:g} s after step {row.step}" if row.delay_s else f"step {row.step}"
+        cells = (f"{row.save_s:g} s", str(row.every), row.signal, when, *(one.result() for one in pair))
+        table += f"| {' | '.join(cells)} |\n"
+    print(table)
+    if options.write:
+        write_measured(Path(__file__).with_suffix(".md"), table)
+
+
+if __name__ == "__main__":
+    main()
