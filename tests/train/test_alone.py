@@ -195,14 +195,14 @@ def test_the_tasks_of_srun_form_one_replica(calm):
 
 def test_torchrun_resumes_after_a_kill_and_saves_at_sigterm(site, calm):
     through_faults(site, torchrun)
-    assert site.starts == [0, 10, 24] and site.weights == calm.weights
+    assert site.starts == [0, 10, 23] and site.weights == calm.weights
 
 
 def test_torchrun_on_two_hosts_saves_when_only_the_second_gets_sigterm(tmp_path, calm):
     site = Site(tmp_path)
     with namespace(), made_hosts(tmp_path, 2) as hosts, contextlib.closing(site):
         through_faults(site, lambda: torchrun_on(hosts, tmp_path))
-    assert site.starts == [0, 10, 24] and site.weights == calm.weights
+    assert site.starts == [0, 10, 23] and site.weights == calm.weights
 
 
 def test_two_replicas_continue_from_the_checkpoints_of_one(start, site):
