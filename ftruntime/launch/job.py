@@ -46,7 +46,7 @@ from .first_checkpoint import first_checkpoint, forget_lost_store, loses_nothing
 from .job_state import Absences, has_lost_store, read_head
 from .launcher import FINAL, STATE_WORDS, Launcher, ProcessState
 from .nodes.node_pool import NodePool
-from .orders.candidate_failure import candidate_of, replica_failed
+from .orders.candidates import candidate_of, replica_failed
 from .preflight import refuse_second
 from .ranks.error_output import ErrorOutput
 from .ranks.local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables, starter_of

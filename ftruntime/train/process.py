@@ -16,7 +16,6 @@ from torch import nn
 from torch.profiler import record_function
 
 from ftruntime.checkpoints import folder_of
-from ftruntime.checkpoints.candidates import failed_at
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.object_path import is_url
@@ -25,7 +24,7 @@ from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.device.gradient_blocks import GradientBlocks, takes_scales
 from ftruntime.driver.process import FOR_GOOD, exit_at_once
 from ftruntime.failure_record import FailureRecord, write_failure
-from ftruntime.launch.orders.candidate_failure import candidate_of, replica_failed
+from ftruntime.launch.orders.candidates import candidate_of, failed_at, replica_failed
 from ftruntime.log.noted_config import CONFIG
 from ftruntime.log.rank_files import rank_name
 from ftruntime.observe import inform, say, say_error

@@ -6,11 +6,11 @@ import sys
 import pytest
 import torch
 
-from ftruntime.checkpoints.candidates import failed_at
 from ftruntime.checkpoints.catalogue import recorded
 from ftruntime.checkpoints.rotation import seal
 from ftruntime.driver.device.rank_state import RankState, Uncommitted
 from ftruntime.driver.worker import Worker
+from ftruntime.launch.orders.candidates import failed_at
 from ftruntime.protocol.head import Checkpoint, Written
 from ftruntime.protocol.plan import Base
 from ftruntime.train.state.trainee import TorchTrainee

@@ -8,17 +8,28 @@ The state may have caused the error, as after one corrupt gradient, and every re
     it has just saved, at a step whose candidate was withdrawn      nothing: the state was not the cause
     it has started from, and that is suspect                        the candidate is withdrawn
     it has started from, and that is not, as after a ``break``      nothing
+
+A rank applies this after an exception, and the launcher after an exit status, which the rank cannot see.
 """
 
 from __future__ import annotations
 
+import contextlib
+from functools import partial
 from pathlib import Path
 
+from ftruntime.checkpoints.catalogue import RECORDED, SUSPECT, WITHDRAWN, folder_of, read_seal, step_in
+from ftruntime.checkpoints.notes import write_note
 from ftruntime.observe import say
-from ftruntime.protocol.head import CANDIDATE
+from ftruntime.protocol import steering
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.head import CANDIDATE, Head
+from ftruntime.protocol.ids import Replica
+from ftruntime.protocol.planner import Members
+from ftruntime.protocol.save_turns import holders_of
+from ftruntime.stores.query import Connect, read_store
 
-from .catalogue import RECORDED, SUSPECT, WITHDRAWN, read_seal, step_in
-from .notes import write_note
+from .head_change import change_head
 
 
 def failed_at(candidate: Path, has_started_from: bool) -> bool:
@@ -43,3 +54,24 @@ def _was_tried_before(candidate: Path) -> bool:
     # Without a launcher each restart is a run with its own folder.
     markers = candidate.parent.parent.glob(f"*/step-{step_in(candidate)}-*{CANDIDATE}/{WITHDRAWN}")
     return any(read_seal(marker.parent).job == read_seal(candidate).job for marker in markers)
+
+
+def candidate_of(head: Head | None) -> str:
+    """Return the name of the candidate that has the job's newest state, or "" if there is none."""
+    name = "" if head is None else head.stored(head.end.lineage)
+    return name if name.endswith(CANDIDATE) else ""
+
+
+def replica_failed(at: Connect, checkpoints: Path, replica: Replica, started_from: str) -> None:
+    """Take in that the script has failed at ``replica``, whose process had found the candidate
+    ``started_from``, if any. Raises OSError, BadCheckpoint and Unreachable."""
+    view = read_store(at)[0]
+    head, members = view.head, Members(view.records, frozenset(view.leased))
+    if head is None or not (name := candidate_of(head)):
+        return
+    others = [one for one in holders_of(head, members) if one.replica != replica]
+    if name == started_from and any(members.live(head, one) and members.stays(one) for one in others):
+        return  # the job has not failed yet, and that replica comes here if it does
+    if failed_at(folder_of(checkpoints, head.chain[0].lineage) / name, name == started_from):
+        with contextlib.suppress(ConfigError):  # another rank was first
+            change_head(at, None, partial(steering.forget, step=head.end.step))
