@@ -39,6 +39,7 @@ def command_for(folder: Path, ranks: int, options: argparse.Namespace) -> list[s
         f"--mock-gpu h100:8 --replicas {options.replicas} --ranks {ranks} --nodes {options.replicas}".split()
     )
     job += [f"--faults={folder}.json", f"--folder={folder}", f"--compute-mib={options.compute_mib}"]
+    job += [f"--slowdown={options.slowdown}"] if options.slowdown else []
     # The run would find the stages by itself, but only by starting twice.
     job += [f"--unfold={rank}" for rank in range(0, ranks, ranks // options.pp)]
     model = [f"--{name}={getattr(options, name)}" for name in ("pp", "tp", "layers", "steps")]
@@ -51,6 +52,7 @@ def main() -> int:
     for name, default in {"replicas": 12, "pp": 2, "tp": 8, "layers": 32, "steps": 5}.items():
         parser.add_argument(f"--{name}", type=int, default=default)
     parser.add_argument("--compute-mib", type=float, default=1 / 64, help="larger shards have a witness")
+    parser.add_argument("--slowdown", type=float, help="the factor on all timeouts, as in fthsdp run")
     parser.add_argument("--write", action="store_true", help="put the table into one_run.md")
     options = parser.parse_args()
     if options.replicas < 3 or any(ranks % (options.pp * options.tp) for ranks in options.ranks):
