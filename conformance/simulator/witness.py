@@ -20,8 +20,9 @@ from .system.kernel import kernel
 
 STREAM_SAMPLES: Final = 100_000  # the driver script numbers a sample by its stream and its place there
 TOLERANCE: Final = 1e-4
+SEAL_S: Final = 0.5
 LAST_SAVE_S: Final = 22.0  # FTHSDP_NOTICE_SECONDS, less the time for messages
-CHECKPOINT: Final = re.compile(r"(.*/step-(\d+)-[\w-]+)(/rank-\d+\.shard)?")
+CHECKPOINT: Final = re.compile(r"(.*/step-(\d+)-[\w-]+)(/rank-\d+\.shard|/recorded\.json)?")
 
 Report = Callable[[str, str], object]  # takes the label and the detail of a finding
 
@@ -140,19 +141,34 @@ class Witness:
         return sorted(set(range(self._history.samples)) - passed) if is_end_of_data else []
 
     def renamed(self, path: str, ranks: int) -> None:
-        """Note a checkpoint if the new name ``path`` makes it whole."""
+        """Note a checkpoint if the new name ``path`` makes it whole.
+
+        A Trainer renames its folder. Raw shards have a seal as their last file, but they count without it if
+        nothing has kept their writer from adding one.
+        """
         if (found := CHECKPOINT.fullmatch(path)) is None:
             return
-        save = Save(found[1], int(found[2]), ranks if found[3] else 1, kernel.now)
+        save = Save(found[1], int(found[2]), ranks if self._history.script == "driver" else 1, kernel.now)
         folder = disk.find(save.path)
-        if isinstance(folder, Folder) and save.exists:
-            console.add(kernel.process.name, f"[has written {save.path}]")
-            writer = next(rank for rank in self._ranks if rank.process is kernel.process)
-            begun_s = (
-                min(folder.created_s, writer.step_at_s) - self._history.save_s
-            )  # it may have been queued
-            save.counts = not any(at_s > begun_s and step < save.step for at_s, step in self.rollbacks)
-            self.saves.append(save)
+        writer = next((rank for rank in self._ranks if rank.process is kernel.process), None)
+        if writer is None or not isinstance(folder, Folder) or not save.exists:
+            return
+        begun_s = min(folder.created_s, writer.step_at_s) - self._history.save_s  # it may have been queued
+
+        def add() -> None:
+            if not any(known.path == save.path and known.whole_s >= folder.created_s for known in self.saves):
+                console.add(writer.process.name, f"[has written {save.path}]")
+                save.counts = not any(at_s > begun_s and step < save.step for at_s, step in self.rollbacks)
+                self.saves.append(save)
+
+        def add_if_undisturbed() -> None:
+            if not (writer.process.status or self._excuses.may_fail(writer) or self._excuses.storage_away_s):
+                add()
+
+        if path.endswith(".shard"):
+            kernel.after(SEAL_S, add_if_undisturbed)
+        else:
+            add()
 
     def _rolled_back(self, rank: Rank, state: State) -> None:
         went = f"{rank.process.name} continues from step {state.step}"

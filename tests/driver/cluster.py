@@ -56,7 +56,7 @@ def summed_by(sums, **more):
 class Cluster:
     """Runs ``config`` in ``folder`` until the test has seen enough. ``pause``: seconds a gradient takes;
     ``until``: the last step that ranks are asked for, 0: none. ``more``: what a replica's settings have
-    besides. ``host`` serves the store. ``traps``: a folder of ``trapped.Trap``.
+    besides. ``host`` serves the store.
 
     The job does not wait for the test, and many heads may arrive in one turn: look for a transient state in
     ``heads``, or stop the ranks with ``rank.hold``."""
@@ -72,16 +72,15 @@ class Cluster:
         until=0,
         more=lambda replica: {},
         host=EmbeddedHost,
-        traps=None,
     ):
-        self.more, self.traps, self.heads = more, traps, []
+        self.more, self.heads = more, []
         self.folder, self.config, self.pause, self.last_step = Path(folder), config, pause, until
         self.journals = self.folder / "journals"
         self.journals.mkdir()
         self.loop, self.head, self.leased, self.began = Loop(), None, set(), time.monotonic()
         self.store = host(self.folder / "store")
         self.where, self.endpoint = self.store.where, self.store.where.endpoints[0]
-        imports = ["tests.driver.trapped"] * bool(traps) + LIBRARIES.get(self.where.kind, [])
+        imports = LIBRARIES.get(self.where.kind, [])
         self._forks = ForkedRanks(ROOT, "tests.driver.rank", "numpy.random", *imports)
         self.journal = Journal(self.journals / "test.log")
         callbacks = StoreCallbacks(lambda call, answer: None, self._watched, lambda seats: None)
@@ -109,7 +108,7 @@ class Cluster:
         )  # fmt: skip
         file = self.folder / f"{name}.json"
         file.write_bytes(msgspec.json.encode(settings, enc_hook=str))
-        return self._forks.start(self.folder / f"{name}.err", file, self.pause, self.last_step, self.traps)
+        return self._forks.start(self.folder / f"{name}.err", file, self.pause, self.last_step)
 
     # -- what tests do -------------------------------------------------------------------------
 
@@ -158,9 +157,6 @@ class Cluster:
     def kill(self, replica, position, number):
         self.fault("crash", replica, position)
         os.kill(self.launcher.pid(replica, position), number)
-
-    def lost_lease(self, replica):
-        return replica not in self.leased
 
     def restart_store(self, away_s):
         """SIGKILL, and again at the same port ``away_s`` later."""

@@ -11,11 +11,9 @@ from tests.stores.served import TOKEN, start_store, start_tcpstore
 class EmbeddedHost:
     """The embedded store in ``folder``, with all of its history."""
 
-    module = "ftruntime.stores.serve"
-
     def __init__(self, folder):
         self._folder = folder
-        self._process, endpoint = start_store(folder, module=self.module)
+        self._process, endpoint = start_store(folder)
         self.where = Where((endpoint,))
 
     def kill(self):
@@ -26,7 +24,7 @@ class EmbeddedHost:
     close = kill
 
     def start(self):
-        self._process, _ = start_store(self._folder, self.where.endpoints[0].port, self.module)
+        self._process, _ = start_store(self._folder, self.where.endpoints[0].port)
 
     @property
     def dead(self):

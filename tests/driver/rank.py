@@ -15,25 +15,18 @@ from ftruntime.driver import Driver, Settings
 from .toy import Tokens, Toy
 
 
-def trapped(settings, toy, folder):
-    """Only tests that lay traps pay for the import."""
-    from .trapped import Trapped
-
-    return Trapped(settings, toy, folder)
-
-
 def hold(folder, where):
     """Wait until the test deletes its file ``hold-WHERE``, if there is one."""
     while (folder / f"hold-{where}").exists():
         time.sleep(0.01)
 
 
-def main(file, pause, until, traps=None):
+def main(file, pause, until):
     settings = msgspec.json.decode(Path(file).read_bytes(), type=Settings, dec_hook=lambda kind, x: kind(x))
     toy = Toy(settings.position, len(settings.config.ftar.buckets))
     toy.before_update = lambda number: hold(Path(file).parent, f"update-{number}")
     hold(Path(file).parent, f"life-{settings.life}")
-    driver = Driver(settings, toy) if traps is None else trapped(settings, toy, Path(traps))
+    driver = Driver(settings, toy)
     train(driver, toy, until, pause)
 
 

@@ -32,7 +32,7 @@ CONFIG = msgspec.structs.replace(
 )
 
 
-def main(file, pause, until, traps):
+def main(file, pause, until):
     """Run a rank that notes each range that it stages, and that spoils a transfer when it is asked to."""
     settings = msgspec.json.decode(Path(file).read_bytes(), type=Settings, dec_hook=lambda kind, x: kind(x))
     if (Path(file).parent / f"off-{settings.replica}").exists():

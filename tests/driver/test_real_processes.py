@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 
 import pytest
@@ -42,23 +41,6 @@ def test_two_replicas_die_and_fetch_from_the_one_that_is_left(cluster):
     cluster.until(lambda: cluster.launcher.life(0) == cluster.launcher.life(1) == 1)
     cluster.everyone(3)
     assert [cluster.launcher.life(r) for r in range(3)] == [1, 1, 0]
-    cluster.well()
-
-
-@pytest.mark.slow
-@pytest.mark.real_time
-def test_a_replica_stopped_past_its_lease_returns_as_the_same_incarnation(cluster):
-    cluster.everyone(3)
-    cluster.fault("pause", 1)
-    for position in range(2):
-        os.kill(cluster.launcher.pid(1, position), signal.SIGSTOP)
-    cluster.steps(3)
-    cluster.until(lambda: cluster.lost_lease(1))
-    for position in range(2):
-        os.kill(cluster.launcher.pid(1, position), signal.SIGCONT)
-    cluster.heal("pause", 1)
-    cluster.everyone(3)
-    assert [cluster.launcher.life(r) for r in range(3)] == [0, 0, 0], cluster.story()
     cluster.well()
 
 

@@ -232,7 +232,7 @@ class Socket(Descriptor):
 
     def recv(self, most: int, flags: int = 0) -> bytes:
         if not (self._received or self._has_ended):
-            raise failure(self._error) if self._error else BlockingIOError()
+            raise failure(self._error) if self._error else BlockingIOError(errno.EAGAIN, "")
         data = bytes(self._received[:most])
         if not flags:  # the only one in use is MSG_PEEK
             del self._received[:most]

@@ -1,0 +1,54 @@
+"""The seeded search, its replay, and what it draws."""
+
+from contextlib import closing
+
+import pytest
+from msgspec.structs import replace
+
+from conformance.simulator import SimulatorConformance
+from conformance.simulator.client import Simulator
+from conformance.simulator.draw import kinds_for, numbered
+from conformance.simulator.history import Finding, Outcome, dumps
+from conformance.simulator.reduce import reduced
+from conformance.simulator.validation import loads
+from faultinject import kind_of
+
+from .jobs import fault, job
+
+
+@pytest.mark.slow
+class TestTheRuntime(SimulatorConformance):
+    """Its hundred histories take about a minute."""
+
+
+@pytest.mark.parametrize("script", ["driver", pytest.param("trainer", marks=pytest.mark.slow)])
+def test_a_history_replays_exactly_in_another_process_and_order(simulator, script):
+    histories = [numbered(1, number, script) for number in range(3)]
+    with closing(Simulator()) as other:
+        again = [other.run(loads(dumps(history).encode())) for history in reversed(histories)]
+    assert [simulator.run(history) for history in histories] == again[::-1]
+    assert simulator.run(replace(histories[-1], seed=1)).trace != again[0].trace
+
+
+def test_drawn_histories_are_valid_and_span_all_kinds_and_durations():
+    histories = [numbered(0, number) for number in range(1500)]
+    assert all(loads(dumps(history).encode()) == history for history in histories)
+    faults = [one.fault for history in histories for launch in history.launches for one in launch.faults]
+    assert set(map(kind_of, faults)) == set(kinds_for("trainer", "nodes"))
+    assert {"launcher.start", "fetch.ask", "restore.begin", "checkpoint.save"} <= {
+        one.point for one in faults
+    }
+    assert max(getattr(one, "duration", 0) for one in faults) > 600
+    steps_of_a_save = [history.save_s / history.step_s for history in histories]
+    assert min(steps_of_a_save) < 0.02 and max(steps_of_a_save) > 800
+
+
+def test_reducing_keeps_only_what_the_first_finding_needs():
+    def run(history):
+        kinds = [kind_of(one.fault) for one in history.launches[0].faults]
+        is_lost = "job_killed" in kinds and "checkpoint_every" in history.settings
+        return Outcome((Finding("lost save" if is_lost else "stall", ""),))
+
+    faults = fault("crash", rank=[1, 1]), fault("job_killed", calls=3), fault("notice")
+    large = job(*faults, replicas=2, ranks=2, save_s=5, settings={"checkpoint_every": 2, "fan_out": 2})
+    assert reduced(large, run) == job(fault("job_killed"), settings={"checkpoint_every": 2})

@@ -1,0 +1,41 @@
+"""Outages that outlast the default timeouts, which a real job would need minutes for."""
+
+from itertools import pairwise
+
+import pytest
+
+from .jobs import check, fault, job, restarted, times_of
+
+
+def longest_stall_s(outcome):
+    return max(later - earlier for earlier, later in pairwise(times_of(outcome, "reaches step")))
+
+
+@pytest.mark.parametrize("others", [[1, 2], ["store"], [1, 2, "store"]], ids=str)
+def test_the_others_train_on_while_a_replica_is_cut_off_and_it_returns_without_a_restart(simulator, others):
+    cut = fault("partition", groups=[[0], others], duration=100)
+    outcome = check(simulator, job(cut, way="nodes", replicas=3, step_s=8, until=12))
+    assert not restarted(outcome) and longest_stall_s(outcome) < 100
+
+
+def test_a_replica_that_is_stopped_past_its_lease_returns_without_a_restart(simulator):
+    outcome = check(simulator, job(fault("pause", replica=1, duration=100), replicas=2, ranks=2, step_s=10))
+    assert not restarted(outcome) and longest_stall_s(outcome) < 100
+
+
+def test_a_launcher_that_is_stopped_for_long_restarts_nothing(simulator):
+    stop = fault("launcher_down", replica=0, duration=40)
+    assert not restarted(check(simulator, job(stop, way="nodes", replicas=2, spares=1, step_s=8)))
+
+
+@pytest.mark.parametrize(("silent_s", "is_replaced"), [(40, False), (200, True)])
+def test_a_spare_replaces_the_only_holder_only_after_the_rollback_grace(simulator, silent_s, is_replaced):
+    outcome = check(simulator, job(fault("pause", host=[0, 0], duration=silent_s), way="nodes", spares=1))
+    assert bool(restarted(outcome)) == is_replaced
+
+
+def test_a_hang_right_after_a_crash_stalls_the_job_no_longer_than_a_hang_alone(simulator):
+    hang = fault("hang", rank=[1, 0])
+    crash = fault("crash", follows=True, at=0.5, rank=[2, 0])
+    alone, both = (check(simulator, job(*faults, replicas=3)) for faults in ([hang], [hang, crash]))
+    assert longest_stall_s(both) < longest_stall_s(alone) + 5
