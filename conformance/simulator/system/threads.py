@@ -103,6 +103,11 @@ def _is_alive(thread: threading.Thread) -> bool:
     return "_ended" in vars(thread) and not vars(thread)["_ended"].is_set()
 
 
+def _hash(thread: threading.Thread) -> int:
+    """A pool joins a set of threads, whose order would otherwise depend on their addresses."""
+    return hash(thread.name)
+
+
 def _ident() -> int:
     return kernel.task.ident if kernel.is_inside else 1
 
@@ -136,7 +141,7 @@ CALLS: Final[dict[Any, dict[str, Any]]] = {
         "current_thread": lambda: kernel.task.thread if kernel.is_inside else _REAL_THREAD,
         "main_thread": lambda: kernel.process.main.thread if kernel.is_inside else _REAL_THREAD,
     },
-    threading.Thread: {"start": _start, "join": _join, "is_alive": _is_alive},
+    threading.Thread: {"start": _start, "join": _join, "is_alive": _is_alive, "__hash__": _hash},
     queue: {"SimpleQueue": SimpleQueue, "time": _now},
     sys: {"_current_frames": _frames},
 }
