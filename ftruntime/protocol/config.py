@@ -38,7 +38,7 @@ class Timeouts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     seal:            how long a leader waits for its own ranks when it gives a round up; then its replica
                      restarts
     close:           how long a round may stay open before any leader closes it; it doubles with each close in
-                     a row
+                     a row, unless a replica was lost
     lease:           how long a replica may go without renewing its lease before plans leave it out
     store:           how long a leader waits for the store's answer before it reads the store again
     poll:            how often a leader reads the head, in case its watch has missed a change

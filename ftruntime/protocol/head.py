@@ -151,7 +151,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
                 state lineage(0) with round 0, which is always a rollback target
     incarnations: (latest incarnation, nonce of its registration) of each replica, 0 if none yet
     job:        digest of the configuration that every member must share
-    closes:     how often in a row the step's rounds were closed; each time doubles the next plan's timeout
+    closes:     how often in a row the step's rounds were closed; each may double the next plan's timeout
     fruitless:  consecutive catch-up-only rounds that timed out without progress
     until:      the job's last step: the highest that any incarnation was asked for; 0: no limit
     trail:      digests of the last heads before this one; None if the job keeps none. They reveal a store

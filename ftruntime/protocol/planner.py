@@ -136,6 +136,17 @@ def durations(config: JobConfig, closes: int, factor: float = 1.0) -> Durations:
     return Durations(close_after=factor * config.timeouts.close * (1 << min(closes, MAX_DOUBLINGS)))
 
 
+def _retry_durations(config: JobConfig, head: Head, members: Members, factor: float) -> Durations:
+    """Return the timeout of the round after ``head.plan``. A round that has lost a contributor does not show
+    that the step needs more time, and doubling for it would only delay the end of a hang that follows."""
+    doubled = durations(config, head.closes, factor)
+    if config.revision < 4 or not head.closes or head.plan.kind is not Kind.TRAIN:
+        return doubled
+    growth = 2 if all(members.live(head, member) for member in head.plan.contributors) else 1
+    needed_s = max(factor * config.timeouts.close, growth * head.plan.durations.close_after)
+    return Durations(close_after=min(needed_s, doubled.close_after))
+
+
 def make_plan(
     config: JobConfig,
     head: Head,
@@ -188,7 +199,7 @@ def make_plan(
         catchers=catchers,
         divisor=divisor,
         lr_factor=lr_factor,
-        durations=durations(config, head.closes, longer),
+        durations=_retry_durations(config, head, members, longer),
         lineage_after=after,
         reason=_reason(config, head, contributors, catchers),
     )

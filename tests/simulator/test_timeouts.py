@@ -34,8 +34,8 @@ def test_a_spare_replaces_the_only_holder_only_after_the_rollback_grace(simulato
     assert bool(restarted(outcome)) == is_replaced
 
 
-def test_a_hang_right_after_a_crash_stalls_the_job_no_longer_than_a_hang_alone(simulator):
-    hang = fault("hang", rank=[1, 0])
-    crash = fault("crash", follows=True, at=0.5, rank=[2, 0])
-    alone, both = (check(simulator, job(*faults, replicas=3)) for faults in ([hang], [hang, crash]))
-    assert longest_stall_s(both) < longest_stall_s(alone) + 5
+@pytest.mark.parametrize("crashed", [[1], [1, 2]], ids=str)
+def test_crashes_do_not_double_the_timeout_of_a_hang_that_follows(simulator, crashed):
+    later = [fault("crash", follows=True, at=0.1, rank=[replica, 0]) for replica in crashed]
+    outcome = check(simulator, job(fault("hang", rank=[0, 0]), *later, replicas=1 + len(crashed)))
+    assert 60 < longest_stall_s(outcome) < 65
