@@ -128,5 +128,6 @@ nav:
           - docs/protocol/ending.md
       - Test fthsdp itself:
           - CONTRIBUTING.md
+          - docs/simulator.md
           - fthsdp/selftest/museum/README.md
           - emulator/museum/README.md

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Final
 
@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from faultinject.onsets import LONGEST_OUTAGE_S, PHASES, draw_duration, spread
 from faultinject.points import POINTS
 from faultinject.vocabulary import JOB_KINDS, KINDS
+from faultinject.vocabulary.store import StoreEmpty
 
 from .history import Change, History, Injection, Launch, Script, Way
 
@@ -153,7 +154,7 @@ def _faults(r: Random, history: History, launch: Launch, first_step: int) -> tup
     weights = kinds_for(history.script, launch.way)
     kinds = r.choices(list(weights), list(weights.values()), k=r.randint(1, 4))
     if "store_empty" in kinds:  # nothing is promised if a replica is lost along with the store
-        return (Injection(KINDS["store_empty"](point="compute.launch", step=first_step + 1)),)
+        return (Injection(StoreEmpty(point="compute.launch", step=first_step + 1)),)
     faults: list[Injection] = []
     for index in range(r.choice((1, 2, 2, 3, 3, 4) if len(history.launches) == 1 else (0, 1, 2, 3))):
         follows = bool(faults) and r.random() < 0.7
@@ -163,7 +164,8 @@ def _faults(r: Random, history: History, launch: Launch, first_step: int) -> tup
             r, kind, launch, at_leader="point" in onset and POINTS[onset["point"]].where == "leader"
         )
         calls = r.choice((0, 0, r.randint(1, 8), r.randint(1, 40)))
-        faults.append(Injection((KINDS | JOB_KINDS)[kind](**onset, **fields), follows, calls))
+        make: Callable[..., Any] = (KINDS | JOB_KINDS)[kind]
+        faults.append(Injection(make(**onset, **fields), follows, calls))
     if faults and r.random() < 0.08:
         faults += [replace(faults[-1], follows=True)] * r.randint(1, 6)
     return tuple(faults)

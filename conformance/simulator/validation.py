@@ -48,7 +48,7 @@ def _check_launch(history: History, launch: Launch, name: str) -> None:
     shape = JobShape(replicas=launch.replicas, ranks_per_replica=launch.ranks)
     for index, injection in enumerate(launch.faults):
         fault, where = injection.fault, f"{name}.faults[{index}]"
-        check_fault(fault, where, shape)  # type: ignore[arg-type]
+        check_fault(fault, where, shape)
         if kind_of(fault) not in kinds:
             raise ConfigError(
                 f"{where}: {kind_of(fault)} is not simulated here; write one of {', '.join(kinds)}"

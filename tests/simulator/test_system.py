@@ -1,4 +1,4 @@
-"""Runs small programs on Linux and on the virtual operating system, so that Linux supplies what is expected."""
+"""Runs small programs on Linux and on the virtual operating system, and expects what Linux does."""
 
 import subprocess
 import sys
