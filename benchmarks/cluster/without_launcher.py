@@ -20,9 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.cluster.schedulers import start_slurm
-from benchmarks.pages import write_measured
-from benchmarks.scale.peer_figures import markdown
-from benchmarks.scale.peers import machine
+from benchmarks.pages import machine, markdown, write_measured
 from tests.driver.launched import Launched
 from tests.driver.namespace import namespace
 from tests.driver.schedulers import Host, made_hosts

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import os
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -73,21 +72,9 @@ def torchft(python: str, count: int, rounds: int) -> list[float]:
     return list(json.loads(told.stdout))[1:]
 
 
-Serve = Callable[[Path], tuple["subprocess.Popen[str]", Where]]
-
-
-def embedded(folder: Path, *options: str) -> tuple[subprocess.Popen[str], Where]:
+def embedded(folder: Path) -> tuple[subprocess.Popen[str], Where]:
     """Start the embedded store in its own process, with its address."""
-    command = [
-        sys.executable,
-        "-m",
-        "ftruntime.stores.serve",
-        "--folder",
-        str(folder),
-        "--port",
-        "0",
-        *options,
-    ]
+    command = [sys.executable, "-m", "ftruntime.stores.serve", "--folder", str(folder), "--port", "0"]
     environment = {**os.environ, **ENVIRONMENT, "FTHSDP_TOKEN": TOKEN, "PYTHONPATH": str(HERE.parents[1])}
     store = subprocess.Popen(command, stdout=subprocess.PIPE, env=environment, text=True)
     assert store.stdout is not None
@@ -96,12 +83,12 @@ def embedded(folder: Path, *options: str) -> tuple[subprocess.Popen[str], Where]
 
 
 class Clients:
-    """A store that ``serve`` starts, and ``count`` leaders that watch it, on one loop."""
+    """The embedded store, and ``count`` leaders that watch it, on one loop."""
 
-    def __init__(self, count: int, serve: Serve = embedded) -> None:
+    def __init__(self, count: int) -> None:
         self.members = [MemberId(replica, 1) for replica in range(count)]
         self._folder = tempfile.TemporaryDirectory()
-        self._store, at = serve(Path(self._folder.name))
+        self._store, at = embedded(Path(self._folder.name))
         self.loop, self.heads, self.records, self.version = Loop(), 0, 0, 0
         ears = StoreCallbacks(_ignore, self._changed, _ignore)
         self.clients = [
@@ -163,12 +150,10 @@ class Clients:
         self._folder.cleanup()
 
 
-def ours(
-    count: int, rounds: int, most_votes: int, serve: Serve = embedded
-) -> tuple[list[float], list[float]]:
+def ours(count: int, rounds: int, most_votes: int) -> tuple[list[float], list[float]]:
     """Return the seconds of fthsdp's commits and, unless there are too many clients, of whole rounds with
     their votes."""
-    clients = Clients(count, serve)
+    clients = Clients(count)
     try:
         commits = [clients.commit() for _ in range(rounds + 1)][1:]
         whole = []
@@ -181,7 +166,3 @@ def ours(
 
 def _ignore(*_: object) -> None:
     """Discard a callback that the benchmark does not wait for."""
-
-
-def milliseconds(found: list[float]) -> float:
-    return statistics.median(found) * 1000

@@ -28,9 +28,7 @@ from benchmarks.comparison import cases
 from benchmarks.comparison.healthy_job import HealthyJob
 from benchmarks.comparison.jobs import ENVIRONMENT, HERE, Lost, Ours, Shape, TorchFT
 from benchmarks.comparison.time_to_return import Launched, one_return
-from benchmarks.pages import write_measured
-from benchmarks.scale.peer_figures import markdown, seconds_text
-from benchmarks.scale.peers import machine, versions
+from benchmarks.pages import machine, markdown, seconds_text, versions, write_measured
 
 RANK = HERE / "real_sizes_rank.py"
 FTHSDP = ("-m", "fthsdp")

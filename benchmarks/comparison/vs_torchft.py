@@ -39,9 +39,7 @@ from benchmarks.comparison import cases as c  # noqa: E402
 from benchmarks.comparison import quorum as q  # noqa: E402
 from benchmarks.comparison.cases import Figure  # noqa: E402
 from benchmarks.comparison.jobs import DEFAULT, ENVIRONMENT, Job, Lost, Ours, Shape, TorchFT  # noqa: E402
-from benchmarks.pages import write_measured  # noqa: E402
-from benchmarks.scale.peer_figures import markdown, seconds_text  # noqa: E402
-from benchmarks.scale.peers import machine, versions  # noqa: E402
+from benchmarks.pages import machine, markdown, seconds_text, versions, write_measured  # noqa: E402
 
 TUNED = 2.0  # seconds of patience on both sides
 SYSTEMS: dict[str, type[Ours] | type[TorchFT]] = {"ours": Ours, "torchft": TorchFT}
