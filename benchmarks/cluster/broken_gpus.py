@@ -13,8 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from benchmarks.pages import write_measured
+from tests.driver.hangs import Hang, run
 
-from .hangs import HANGS, Hang, run
+from .hangs import HANGS
 
 # The kind in hanging_job.py, its description, and the tries in each layout.
 FAULTS = [

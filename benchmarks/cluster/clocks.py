@@ -14,7 +14,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.driver.launched import FTHSDP, Launched
+from tests.driver.launched import Launched
+from tests.processes import FTHSDP
 from tests.stores.etcd import Etcd, free_port
 
 OFFSETS_S = (0, 1, -60, 3_000_000)

@@ -19,7 +19,6 @@ import os
 import sys
 from pathlib import Path
 
-from benchmarks.scale.rehearsed_hosts import host_of, recovery
 from emulator.rehearsal.hosts import SUFFIX
 from ftruntime.stores.query import CONNECT, kept_token
 from tests.driver.launched import SCRIPT, Launched
@@ -34,6 +33,7 @@ from tests.driver.schedulers import (
     shrunk,
     start_pods,
 )
+from tests.gpu.rehearsed_hosts import host_of, recovery
 
 SLURM_CONF = """ClusterName=test
 SlurmctldHost=host0

@@ -24,7 +24,8 @@ from pathlib import Path
 
 from ftruntime.stores.query import Unreachable
 from ftruntime.wire import Endpoint
-from tests.driver.launched import FTHSDP, SCRIPT, Launched
+from tests.driver.launched import SCRIPT, Launched
+from tests.processes import FTHSDP
 from tests.stores.etcd import Etcd
 
 REPLICAS, RANKS, SPARES = 3, 2, 1

@@ -12,9 +12,7 @@ Counts that FOLDER has already are not taken again. The default sizes need 20 Gi
 from __future__ import annotations
 
 import argparse
-import json
 import shutil
-import subprocess
 import sys
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
@@ -22,58 +20,13 @@ from pathlib import Path
 
 from benchmarks.pages import write_measured
 from benchmarks.scale import store_start
-from benchmarks.scale.rehearsed_hosts import rehearse
 from ftruntime.protocol.errors import ConfigError
+from tests.gpu.rehearsed_hosts import rehearse
+from tests.train.rank_costs import HELD, PHASES, USED, Costs, costs, run
 
 PARTS = ("counts", "store", "rehearsal")
 SIZES = [16, 64, 256]
 STORE_SIZES = (512, 2048, 8192)
-PHASES = ("start", "step", "save", "restart")
-USED: tuple[str, ...] = (
-    "store requests",
-    "addresses received",
-    "files opened",
-    "index bytes",
-    "object bytes",
-)
-USED += ("tree agreements", "ring collectives")
-HELD = ("sockets", "gloo's sockets", "threads", "private MiB")
-Costs = dict[tuple[str, str], tuple[int, int]]  # by phase and count: rank 0, and the largest of the others
-
-
-def run(folder: Path, ranks: int, *options: str) -> None:
-    """Run the job of ``counted_rank.py`` in ``folder``, with one replica of ``ranks``."""
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(parents=True)
-    launch = [
-        "launch",
-        "--replicas",
-        "1",
-        "--ranks",
-        str(ranks),
-        "--tries",
-        "2",
-        "--folder",
-        str(folder / "run"),
-    ]
-    script = [str(Path(__file__).with_name("counted_rank.py")), str(folder), *options]
-    with (folder / "output").open("wb") as output:
-        subprocess.run([sys.executable, "-m", "fthsdp", *launch, "--", *script], stderr=output, check=False)
-
-
-def costs(folder: Path, ranks: int) -> Costs | None:
-    """Return the counts in ``folder``: of rank 0, and the largest of any other. None if it lacks some."""
-    file = folder / "counts"
-    lines = [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
-    found: Costs = {}
-    for phase in PHASES:
-        of_rank = {line["rank"]: line for line in lines if line["phase"] == phase}
-        if len(of_rank) < ranks:
-            return None
-        for name in (*USED, *HELD):
-            first, *others = (of_rank[rank].get(name, 0) for rank in range(ranks))
-            found[phase, name] = first, max(others)
-    return found
 
 
 def table(by_size: dict[int, Costs]) -> str:
@@ -120,7 +73,7 @@ def count(options: argparse.Namespace) -> str:
             print(f"counting at {ranks} ranks", file=sys.stderr)
             run(folder, ranks, "--no-shards-sent")
         if (found := costs(folder, ranks)) is None:
-            sys.exit(f"the job of {ranks} ranks has failed: see {folder / 'output'}")
+            sys.exit(f"the job of {ranks} ranks has failed: see {folder / 'output.txt'}")
         by_size[ranks] = found
     if options.write:
         plot(by_size, Path(__file__).with_suffix(".svg"))

@@ -36,8 +36,8 @@ from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader, Dataset
 
 from benchmarks.pages import write_measured
-from benchmarks.training.layout_jobs import run_job
 from fthsdp import Trainer, replica_mesh
+from tests.forked_jobs import run_job
 
 KILLED_AT = 12
 LATE = 6  # the step at which late habits begin

@@ -25,10 +25,10 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleInterleaved1F1B
 from torch.distributed.tensor import DTensor
 
-from benchmarks.training.layout_jobs import REPLICAS, TIMEOUTS, Kills, run_job
-from benchmarks.training.layout_model import LENGTH, VOCABULARY, Model, loss_of, parallelize
 from ftruntime.checkpoints import newest
 from ftruntime.train import Trainer, replica_mesh
+from tests.forked_jobs import REPLICAS, TIMEOUTS, Kills, run_job
+from tests.train.layout_model import LENGTH, VOCABULARY, Model, loss_of, parallelize
 
 PAIRS = [",".join(pair) for pair in itertools.combinations(("pp", "fsdp", "cp", "ep", "tp"), 2)]
 SAMPLES, MAX_NORM, TOLERANCE = 8, 0.6, 1e-5

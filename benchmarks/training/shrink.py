@@ -15,7 +15,8 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
-from benchmarks.training.shrink_jobs import (
+from examples.shrink import transformer
+from tests.train.shrink_jobs import (
     Case,
     checked,
     commits,
@@ -26,7 +27,6 @@ from benchmarks.training.shrink_jobs import (
     samples_by_step,
     saved,
 )
-from examples.shrink import transformer
 
 MESHES = {"fsdp": "dp=-1", "tp": "tp=-1", "fsdp+tp": "dp=-1,tp=2"}
 TOLERANCE = 1e-4

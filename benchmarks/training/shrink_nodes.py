@@ -9,11 +9,8 @@ constant batch, and the last checkpoint is compared with plain torch in one proc
 from __future__ import annotations
 
 import argparse
-import os
 import secrets
-import socket
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -22,34 +19,25 @@ from pathlib import Path
 
 import psutil
 
-from benchmarks.training import shrink_jobs as jobs
 from benchmarks.training.shrink import MESHES, TOLERANCE
 from ftruntime.checkpoints import manifest, newest
-from ftruntime.launch.ranks.processes import kill_all
+from tests.processes import Processes, free_port
+from tests.train import shrink_jobs as jobs
 
-FTHSDP = (sys.executable, "-c", "from fthsdp.cli import main; main()")
 WAIT_S = 400.0
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
-
-
-class Cluster:
+class Cluster(Processes):
     """The launcher and nodes of a job with two replicas of four ranks, two on each node."""
 
     def __init__(self, layout: str, folder: Path) -> None:
-        self._layout, self._folder, self._port, self._store_port = layout, folder, free_port(), free_port()
-        self._environment = {**os.environ, "FTHSDP_TOKEN": secrets.token_hex(16), "OMP_NUM_THREADS": "1"}
-        self._processes: list[subprocess.Popen[bytes]] = []
+        super().__init__(folder, FTHSDP_TOKEN=secrets.token_hex(16))
+        self.patience_s = WAIT_S
+        self._layout, self._port, self._store_port = layout, free_port(), free_port()
         (folder / "commits").touch()
 
     def _start(self, arguments: str) -> subprocess.Popen[bytes]:
-        command = [*FTHSDP, *arguments.split(), "--folder", str(self._folder)]
-        with (self._folder / "output").open("a") as output:
-            self._processes.append(subprocess.Popen(command, env=self._environment, stderr=output))
-        return self._processes[-1]
+        return self.fthsdp(*arguments.split(), "--folder", self.folder)
 
     def launch(self, nodes: int) -> None:
         self.launcher = self._start(
@@ -63,28 +51,19 @@ class Cluster:
         script = f"-m benchmarks.training.shrink_nodes --as-rank --layout {self._layout}"
         self._start(f"node 127.0.0.1:{self._port} -- {script}")
 
-    def rank(self, number: int) -> psutil.Process:
-        """Return the process of one rank of replica 1."""
-        wanted = {"FTHSDP_REPLICA": "1", "RANK": str(number)}.items()
-        running = (psutil.Process(process.pid) for process in self._processes if process.poll() is None)
-        return next(rank for node in running for rank in node.children() if wanted <= rank.environ().items())
-
     @contextmanager
     def event(self, name: str, ranks: int) -> Iterator[None]:
         """Wrap an event, and then wait for a step that one replica trains whole and the other on ``ranks``
         ranks."""
         began_s = time.monotonic()
         yield
-        seen = max((commit.step for commit in jobs.commits(self._folder)), default=0) + 1
-        while [ranks, 4] not in self._sizes_after(seen):
-            if time.monotonic() > began_s + WAIT_S or self.launcher.poll() is not None:
-                sys.exit(f"{(self._folder / 'output').read_text()[-4000:]}\n{name}: no step on {ranks} ranks")
-            time.sleep(0.5)
+        seen = max((commit.step for commit in jobs.commits(self.folder)), default=0) + 1
+        self.runs_until(lambda: [ranks, 4] in self._sizes_after(seen))
         print(f"{name}: trains on {ranks} ranks after {time.monotonic() - began_s:.0f} s", flush=True)
 
     def _sizes_after(self, step: int) -> list[list[int]]:
         sizes: dict[int, dict[int, int]] = {}
-        for commit in jobs.commits(self._folder):
+        for commit in jobs.commits(self.folder):
             if commit.step > step and commit.samples:
                 sizes.setdefault(commit.step, {})[commit.replica] = commit.ranks
         return [sorted(by_replica.values()) for by_replica in sizes.values()]
@@ -92,18 +71,14 @@ class Cluster:
     def stop(self) -> None:
         """Stop the job, which saves a checkpoint."""
         self.launcher.terminate()
-        for process in self._processes:
-            process.wait(WAIT_S)
-
-    def close(self) -> None:
-        kill_all(self._processes)
+        self.statuses()
 
 
 def disturb(cluster: Cluster, folder: Path, without_a_gpu: int) -> None:
     with cluster.event("start", 4):
         cluster.launch(nodes=4)
     with cluster.event("kill -9 of rank 0", without_a_gpu):
-        cluster.rank(0).kill()
+        cluster.rank(1, 0).kill()
     with cluster.event("kill -9 of the launcher, and a new one", without_a_gpu):
         cluster.launcher.kill()
         cluster.launcher.wait()
@@ -112,11 +87,11 @@ def disturb(cluster: Cluster, folder: Path, without_a_gpu: int) -> None:
         (lost,) = folder.glob("lost-gpus/*")
         lost.unlink()
     with cluster.event("kill -9 of the first node", 2):
-        psutil.Process(cluster.rank(0).ppid()).kill()
+        psutil.Process(cluster.rank(1, 0).ppid()).kill()
     with cluster.event("a node joins", 4):
         cluster.add_node()
     with cluster.event("SIGTERM to the second node", 2):
-        psutil.Process(cluster.rank(3).ppid()).terminate()
+        psutil.Process(cluster.rank(1, 3).ppid()).terminate()
     with cluster.event("the job is stopped, and resumed on three nodes", 2):
         cluster.stop()
         cluster.launch(nodes=3)
@@ -143,7 +118,7 @@ def main() -> None:
         jobs.train(jobs.Case(MESHES[given.layout], 1000, replicas=2, step_s=2.0), given.folder)
         return
     with tempfile.TemporaryDirectory() as temporary:
-        folder = given.folder or Path(temporary, "run")
+        folder = (given.folder or Path(temporary, "run")).resolve()
         folder.mkdir(parents=True)
         with closing(Cluster(given.layout, folder)) as cluster:
             disturb(cluster, folder, 2 if given.layout == "fsdp+tp" else 3)

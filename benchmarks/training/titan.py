@@ -22,9 +22,9 @@ from typing import Any
 import torch
 
 from benchmarks.frameworks.exports import exported_weights
-from benchmarks.training.layout_jobs import REPLICAS, TIMEOUTS, Kills, run_job
 from fthsdp.titan import FaultTolerantTrainer
 from ftruntime.train.model.fsdp import fsdp_groups
+from tests.forked_jobs import REPLICAS, TIMEOUTS, Kills, run_job
 
 if FaultTolerantTrainer.__module__.endswith("titan_0_4"):
     from benchmarks.training.titan_recipes import BaseLogger, case_config

@@ -20,6 +20,7 @@ from fthsdp.crashtest import services
 from fthsdp.crashtest.records import REPAIRED, probe_settings
 from fthsdp.crashtest.submission import run_as_shipped, run_observed, run_with_forked_ranks
 from ftruntime.launch.command import launch as launch_command
+from tests.processes import free_port
 
 from .recipe import CLUSTERS, INTERPRETED, Recipe
 
@@ -105,7 +106,7 @@ def launch(recipe: Recipe, arguments: list[str]) -> int:
     if recipe.cluster == "warm":
         return run_as_shipped(arguments)
     cluster = Cluster()
-    port = _free_port()
+    port = free_port()
     if recipe.cluster == TORCHRUN:
         cluster.start(services.STORE, partial(_serve, "--folder", str(folder / "store"), "--port", str(port)))
         for replica in range(recipe.replicas):
@@ -115,10 +116,10 @@ def launch(recipe: Recipe, arguments: list[str]) -> int:
         cluster.spare = partial(run_with_forked_ranks, NODE, [f"{LOOPBACK}:{port}", "--", *program])
         for _ in range(recipe.replicas * recipe.ranks + (recipe.cluster == "spare")):
             cluster.start(NODE, cluster.spare)
-        own = f"--ranks-per-node 1 --interface {LOOPBACK} --port {port} --store-port {_free_port()}".split()
+        own = f"--ranks-per-node 1 --interface {LOOPBACK} --port {port} --store-port {free_port()}".split()
     else:
         tcp = partial(_serve, "--tcpstore", "--port", str(port))
-        cluster.start(services.STORE, tcp if recipe.cluster == "tcp" else partial(_etcd, port, _free_port()))
+        cluster.start(services.STORE, tcp if recipe.cluster == "tcp" else partial(_etcd, port, free_port()))
         _wait_for(port)
         del os.environ["FTHSDP_TOKEN"]  # an external store knows a job by its token, which the folder keeps
         own = ["--store", f"{recipe.cluster}://{LOOPBACK}:{port}", "--", *program]
@@ -185,11 +186,6 @@ def _etcd(port: int, peer_port: int) -> int:
     command = ["etcd", *(f"--{name}={value}" for name, value in options.items())]
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stderr.fileno())
     os.execvp(command[0], command)
-
-
-def _free_port() -> int:
-    with socket.create_server((LOOPBACK, 0)) as listener:
-        return int(listener.getsockname()[1])
 
 
 def _wait_for(port: int) -> None:

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.driver.launched import FTHSDP
+from tests.processes import FTHSDP
 
 SCRIPT = """
 import time

@@ -10,7 +10,6 @@ import sys
 import tomllib
 from pathlib import Path
 
-import psutil
 import pytest
 from click.testing import CliRunner
 
@@ -21,6 +20,7 @@ from ftruntime import plugins
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import StoreContent, StoreUnavailable, Where, where
 from ftruntime.wire import Endpoint
+from tests.processes import Processes
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -95,22 +95,30 @@ def test_damaged_or_newer_store_content_is_refused():
 
 @pytest.mark.slow
 def test_a_job_survives_a_kill_with_a_plugin_store_and_all_reduce(site, tmp_path, monkeypatch):
-    from tests.train.running import SMALL, await_line, end_equal, held, rank_of
+    from tests.train.running import SMALL, end_equal, held
 
     monkeypatch.setenv("FTHSDP_SUMS", "acme.all_reduce:FileAllReduce")
     monkeypatch.setenv("FTHSDP_TOKEN", "a token of the tests, long enough")
-    store, out = f"sqlite://{tmp_path}/job.db", tmp_path / "out"
-    command = [sys.executable, "-m", "ftruntime.launch", "--replicas", "2", "--rest", "0.2", "--store", store]
-    command += ["--folder", "run", "--", *held(1, 2), str(ROOT / "examples/train_lm.py"), *SMALL]
-    command += ["--samples", "2", "--steps", "30", "--save", "p"]
-    with out.open("wb") as file, subprocess.Popen(command, cwd=tmp_path, stdout=file, stderr=file) as job:
-        try:
-            await_line(out, "replica 1 is held", 150)
-            rank_of(psutil.Process(job.pid), 1, 0).kill()
-            assert job.wait(300) == 0, out.read_text()
-        finally:
-            job.terminate()
-    assert "replica 1, restart 1: done" in out.read_text()
+    store = f"sqlite://{tmp_path}/job.db"
+    script = [
+        *held(1, 2),
+        ROOT / "examples/train_lm.py",
+        *SMALL,
+        "--samples",
+        2,
+        "--steps",
+        30,
+        "--save",
+        "p",
+    ]
+    with Processes(tmp_path) as job:
+        job.fthsdp(
+            "launch", "--replicas", 2, "--rest", 0.2, "--store", store, "--folder", "run", "--", *script
+        )
+        job.until_printed("replica 1 is held")
+        job.rank(1, 0).kill()
+        assert job.statuses() == [0], job.output
+    assert "replica 1, restart 1: done" in job.output
     assert end_equal(tmp_path / "p.0", tmp_path / "p.1")
     assert list(tmp_path.glob("acme-*/*-0.ready")), "the killed rank's inbox has gradients of replica 0"
     assert json.loads(CliRunner().invoke(status, [store, "--json"]).output)["step"] == 30

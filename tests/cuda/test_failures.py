@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.cluster import hangs
 from fthsdp.doctor import waiting_kernel
 from ftruntime import gpu_health
 from ftruntime.failure_record import BROKEN_GPU
+from tests.driver import hangs
 
 pytestmark = pytest.mark.slow
 

@@ -3,13 +3,13 @@
 import itertools
 import os
 import re
-import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
+
+from tests.processes import Processes
 
 HERE = Path(__file__).parent
 PATIENCE_S = 400
@@ -25,25 +25,11 @@ def phases(output):
 def output_of_a_job(folder, ranks, variables):
     """Run job.py until replica 0 trains alone for the second time, and return all that the job printed."""
     (folder / "nics/mlx5_0").mkdir(parents=True)
-    sizes = ["--replicas", "2", "--ranks", str(ranks)]
-    command = [sys.executable, "-m", "fthsdp", "launch", *sizes, "--", HERE / "job.py"]
-    environment = {
-        **os.environ,
-        **variables,
-        "FTHSDP_NOTICE_SECONDS": "0",
-    }
-    log = folder / "output"
-    with log.open("w") as output:
-        launcher = subprocess.Popen(command, cwd=folder, env=environment, stdout=output, stderr=output)
-    try:
-        until = time.monotonic() + PATIENCE_S
-        while phases(log.read_text()) != "2121":
-            assert launcher.poll() is None and time.monotonic() < until, log.read_text()
-            time.sleep(0.5)
-        return log.read_text()
-    finally:
-        launcher.send_signal(signal.SIGTERM)
-        launcher.wait()
+    with Processes(folder, **variables, FTHSDP_NOTICE_SECONDS="0") as job:
+        job.patience_s = PATIENCE_S
+        job.fthsdp("launch", "--replicas", 2, "--ranks", ranks, "--", HERE / "job.py")
+        job.runs_until(lambda: phases(job.output) == "2121")
+        return job.output
 
 
 @pytest.mark.real_time

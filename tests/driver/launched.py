@@ -3,32 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import json
-import os
-import socket
-import subprocess
-import sys
 import time
 
 import psutil
 
-from emulator.workers.ports import free_port
 from ftruntime.protocol import store as s
 from ftruntime.stores import StoreCallbacks, connect, where
 from ftruntime.stores.query import Connect, look
 from ftruntime.stores.tcp.guarded import PRIVATE_NETWORK
 from ftruntime.wire import Loop, PeerIdentity
-from tests.stores.served import ROOT, TOKEN
+from tests.processes import Processes
+from tests.stores.served import TOKEN
 
-FTHSDP = [sys.executable, "-c", "from fthsdp.cli import main; main()"]
 SCRIPT = ["--", "-m", "tests.driver.launched_rank"]
-
-
-def free_ports():
-    """A free port whose successor is free too."""
-    while True:
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", (port := free_port()) + 1)):
-            return port
 
 
 def listening(process):
@@ -45,7 +32,7 @@ def without_private(addresses):
     return [address for address in addresses if not address.startswith(PRIVATE_NETWORK)]
 
 
-class Launched:
+class Launched(Processes):
     """A job in ``folder``, whose store will be at ``store``. ``variables`` are set for all its processes.
 
     commit_times:  when each step was seen
@@ -55,12 +42,11 @@ class Launched:
     patience_s = 150.0
 
     def __init__(self, folder, store, token=TOKEN, job="job", **variables):
-        folder.mkdir(parents=True, exist_ok=True)
-        self.folder, self.loop, self.processes = folder, Loop(), []
+        super().__init__(folder, **{"FTHSDP_TOKEN": token, **variables})
+        self.working_directory = None  # ``folder`` is the run folder, and commands run where the caller is
+        self.loop = Loop()
         self.head, self.commit_times, self.rollbacks = None, [], set()
         self._at = Connect(store, job, token)
-        path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
-        self._environment = {**os.environ, "PYTHONPATH": path, "FTHSDP_TOKEN": token, **variables}
         self._client = self._connect()
 
     def _connect(self):
@@ -90,20 +76,12 @@ class Launched:
     def incarnations(self):
         return [number for number, _ in self.head.incarnations]
 
-    @property
-    def output(self):
-        return (self.folder / "output.txt").read_text()
-
     def start(self, *command, **variables):
-        with (self.folder / "output.txt").open("a") as output:
-            process = subprocess.Popen(
-                [*map(str, command)], env={**self._environment, **variables}, stdout=output, stderr=output
-            )
-        self.processes = [*(other for other in self.processes if other.poll() is None), process]
-        return process
+        self.processes = self.running()  # a soak test starts thousands
+        return super().start(*command, **variables)
 
-    def fthsdp(self, *arguments, **variables):
-        return self.start(*FTHSDP, *arguments, **variables)
+    def diagnosis(self):
+        return f"{self.head and self.head.plan}\n{super().diagnosis()}"
 
     def status(self):
         return look(self._at)
@@ -114,20 +92,10 @@ class Launched:
         while not over:
             self.loop.turn()
 
-    def until(self, done, every_s=0.1):
-        deadline = time.monotonic() + self.patience_s
-        while not done():
-            assert time.monotonic() < deadline, f"{self.head and self.head.plan}\n{self.output[-4000:]}"
-            self.sleep(every_s)
-
     def all_train(self, steps=2):
         """Until all replicas have trained a step that is at least ``steps`` from now."""
         goal = self.step + steps
         self.until(lambda: self.step >= goal and len(self.head.end.contributors) == len(self.incarnations))
-
-    def exit_status(self, process):
-        self.until(lambda: process.poll() is not None)
-        return process.returncode
 
     @contextlib.contextmanager
     def restarting(self, replica):
@@ -140,28 +108,6 @@ class Launched:
         before[replica] = self.incarnations[replica]
         assert self.incarnations == before, self.output[-4000:]
 
-    def note(self, entry, **fault):
-        """Tell ``fthsdp check`` what is done to the job."""
-        with (self.folder / "faults.jsonl").open("a") as faults:
-            print(json.dumps([entry, time.monotonic(), fault]), file=faults)
-
-    def descendants(self):
-        alive = [psutil.Process(process.pid) for process in self.processes if process.poll() is None]
-        return [*alive, *(child for process in alive for child in process.children(recursive=True))]
-
-    def rank(self, replica, position):
-        """Its process; the parent of that is its node."""
-        for process in self.descendants():
-            with contextlib.suppress(psutil.Error):
-                found = process.environ()
-                if (found.get("FTHSDP_REPLICA"), found.get("RANK")) == (str(replica), str(position)):
-                    return process
-        raise AssertionError(f"rank {replica}/{position} does not run")
-
     def close(self):
-        for process in self.descendants():
-            with contextlib.suppress(psutil.Error):
-                process.kill()
-        for process in self.processes:
-            process.wait()
+        super().close()
         self._client.close()

@@ -9,9 +9,10 @@ import subprocess
 import psutil
 import yaml
 
+from tests.processes import FTHSDP
 from tests.stores.served import ROOT
 
-from .launched import FTHSDP, SCRIPT, without_private
+from .launched import SCRIPT, without_private
 
 EXAMPLES = ROOT / "examples/cluster"
 NODES = 5  # one is a spare

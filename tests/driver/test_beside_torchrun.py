@@ -15,10 +15,9 @@ from pathlib import Path
 import pytest
 
 from ftruntime.wire import Loop
+from tests.processes import FTHSDP, free_port_pair
 from tests.stores.served import ROOT, TOKEN
 from tests.wire.pair import turn_until
-
-from .launched import FTHSDP, free_ports
 
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 DIFFERENT = (
@@ -106,7 +105,7 @@ def outcome(launcher, folder, port, does, *lines):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LINES)
 def test_ranks_see_the_same_under_both_launchers(tmp_path, name):
-    job = tmp_path / "job", free_ports(), *LINES[name]
+    job = tmp_path / "job", free_port_pair(), *LINES[name]
     expected = outcome(TORCHRUN, *job)
     assert expected["seen-0-0", "store listens"]
     assert outcome([*FTHSDP, "launch"], *job) == expected

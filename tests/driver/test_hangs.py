@@ -1,12 +1,10 @@
 """A launched job whose ranks hang: one line names the culprit, and only its host is charged."""
 
-import subprocess
-import sys
-
 import pytest
 
-from benchmarks.cluster import hangs
 from ftruntime.observe.messages import PREFIX
+from tests.driver import hangs
+from tests.processes import Processes
 
 pytestmark = pytest.mark.slow
 
@@ -46,12 +44,10 @@ for step in job.steps(until=150):
 
 
 @pytest.mark.real_time
-def test_a_rank_that_is_slow_in_every_step_of_a_lone_replica_is_named_with_its_line(tmp_path, monkeypatch):
-    monkeypatch.setenv("FTHSDP_NOTICE_SECONDS", "0")
+def test_a_rank_that_is_slow_in_every_step_of_a_lone_replica_is_named_with_its_line(tmp_path):
     (tmp_path / "slow.py").write_text(SLOW_RANK)
-    command = [sys.executable, "-m", "fthsdp", "launch", "--replicas=1", "--ranks=2", "--", "slow.py"]
-    with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as launcher:
-        line = next((line for line in launcher.stderr if "straggler" in line), "")
-        launcher.terminate()
-        launcher.communicate()
+    with Processes(tmp_path) as job:
+        job.fthsdp("launch", "--replicas=1", "--ranks=2", "--", "slow.py")
+        job.until_printed("straggler")
+    line = next(line for line in job.output.splitlines() if "straggler" in line)
     assert "straggler: rank 0/1 on host " in line and "most often in dawdle (slow.py:8)" in line

@@ -4,12 +4,8 @@ import contextlib
 import os
 import random
 import signal
-import socket
 import stat
-import subprocess
-import sys
 import threading
-import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -29,7 +25,7 @@ from ftruntime.launch.nodes.host_records import HostRecords
 from ftruntime.launch.nodes.node_messages import NodeReport
 from ftruntime.launch.ranks import locality
 from ftruntime.launch.ranks.local_ranks import JobSpec
-from ftruntime.launch.ranks.processes import REAL_RANKS, kill_all
+from ftruntime.launch.ranks.processes import REAL_RANKS
 from ftruntime.launch.rules.blame import RankEnd, charge
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe.holdup import Activity
@@ -38,6 +34,7 @@ from ftruntime.placement import Host, is_scattered, place_replica
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores.query import Unreachable
 from ftruntime.wire import Endpoint, Loop
+from tests.processes import Processes, free_port
 from tests.stores.served import TOKEN
 from tests.wire.pair import turn_until
 
@@ -402,15 +399,7 @@ for step in job.steps(10**6):
 @pytest.mark.slow
 def test_an_elastic_job_takes_and_returns_hosts_without_a_wait_a_failure_or_another_batch(tmp_path):
     (tmp_path / "train.py").write_text(ELASTIC)
-    variables = {**os.environ, "FTHSDP_TOKEN": TOKEN, "FTHSDP_LOG": str(tmp_path / "log")}
-    port, store_port = free_ports(2)
-    started = []
-
-    def start(*words):
-        started.append(
-            subprocess.Popen([sys.executable, "-m", "fthsdp", *words], cwd=tmp_path, env=variables)
-        )
-        return started[-1]
+    port, nodes = free_port(), []
 
     def status():
         with contextlib.suppress(ConfigError, Unreachable):
@@ -418,33 +407,21 @@ def test_an_elastic_job_takes_and_returns_hosts_without_a_wait_a_failure_or_anot
         return {"replicas": []}
 
     def await_replicas(count):
-        deadline = time.monotonic() + 200
-        while sum(row["state"] == "up" for row in status()["replicas"]) != count:
-            assert time.monotonic() < deadline, status()
-            time.sleep(0.3)
+        job.until(lambda: sum(row["state"] == "up" for row in status()["replicas"]) == count, every_s=0.3)
 
-    try:
+    with Processes(tmp_path, FTHSDP_TOKEN=TOKEN, FTHSDP_LOG=str(tmp_path / "log")) as job:
         options = f"--replicas=1:3 --ranks=2 --ranks-per-node=2 --interface=lo --port={port}".split()
-        job = start("launch", *options, f"--store-port={store_port}")
+        launcher = job.fthsdp("launch", *options, f"--store-port={free_port()}")
         for count, host in enumerate("ab", 1):
-            start("node", f"127.0.0.1:{port}", "--host", host, "--", "train.py")
+            nodes.append(job.fthsdp("node", f"127.0.0.1:{port}", "--host", host, "--", "train.py"))
             await_replicas(count)
-        started[1].send_signal(signal.SIGUSR1)
-        started[1].wait(100)
+        nodes[0].send_signal(signal.SIGUSR1)
+        nodes[0].wait(100)
         await_replicas(1)
         found = status()
         assert (found["failures"], found["waits"], found["hosts"]) == ([], [], [])
         assert CliRunner().invoke(main, ["tell", str(tmp_path / "run"), "stop"]).exit_code == 0
-        assert job.wait(100) == 0
-    finally:
-        kill_all(started)
+        assert launcher.wait(100) == 0
     assert not (tmp_path / "run/lives/replica-2.lives").exists()
     assert set((tmp_path / "updates").read_text().splitlines()) == {"6 0.01"}
     assert [line for line in (tmp_path / "log").read_text().splitlines() if '"culprit"' in line] == []
-
-
-def free_ports(count):
-    with contextlib.ExitStack() as stack:
-        return [
-            stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)
-        ]

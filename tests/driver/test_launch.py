@@ -17,6 +17,7 @@ from ftruntime.launch.__main__ import main
 from ftruntime.launch.rules import supervisor
 from ftruntime.stores import Where, claim
 from ftruntime.wire import Endpoint, Loop
+from tests.processes import Processes
 from tests.stores.served import ROOT, TOKEN
 from tests.wire.pair import turn_until
 
@@ -165,33 +166,26 @@ def test_a_replica_that_has_trained_is_not_given_up_for_transient_failures(tmp_p
         made.close()
 
 
-def _launched(folder, script, *more):
-    """The launcher of one replica, in a process of its own."""
-    command = [sys.executable, "-m", "ftruntime.launch", "--folder", str(folder), "--replicas", "1", *more]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    return subprocess.Popen([*command, "--", str(script)], stderr=subprocess.PIPE, text=True, env=environment)
-
-
 @pytest.mark.slow
 def test_killing_the_launcher_ends_all_processes_and_the_job_can_be_restarted(tmp_path):
     """Else there would be two stores with one log, and two jobs with one folder."""
-    script, folder, here = tmp_path / "train.py", tmp_path / "run", tmp_path / "here"
+    script, here = tmp_path / "train.py", tmp_path / "here"
     script.write_text(
         "import os, pathlib, time\n"
         f"pathlib.Path({str(here)!r}).touch()\n"
         "time.sleep(600 if os.environ['FTHSDP_LIFE'] == '0' else 0)\n"
     )
-    job = _launched(folder, script)
-    turn_until(Loop(), here.exists, 60)
-    below = psutil.Process(job.pid).children(recursive=True)
-    assert len(below) == 3, "a store, a rank and the janitor"
-    job.kill()
-    job.wait()
-    job.stderr.close()
-    assert psutil.wait_procs(below, 30)[1] == []
-    again = _launched(folder, script)
-    assert "replica 0, restart 1: done" in again.communicate(timeout=120)[1]
-    assert again.returncode == 0
+    command = [sys.executable, "-m", "ftruntime.launch", "--replicas", 1, "--", script]
+    with Processes(tmp_path) as job:
+        launcher = job.start(*command)
+        job.runs_until(here.exists)
+        below = psutil.Process(launcher.pid).children(recursive=True)
+        assert len(below) == 3, "a store, a rank and the janitor"
+        launcher.kill()
+        launcher.wait()
+        assert psutil.wait_procs(below, 30)[1] == []
+        assert job.exit_status(job.start(*command)) == 0
+    assert "replica 0, restart 1: done" in job.output
 
 
 def test_two_launchers_do_not_share_a_folder(tmp_path, monkeypatch, capsys):
@@ -211,10 +205,10 @@ def test_a_store_that_cannot_be_served_ends_the_job_with_the_reason(tmp_path):
     script.write_text("import time\ntime.sleep(600)\n")
     store.mkdir(parents=True)
     (store / "store.wal").write_bytes(b"something else")
-    job = _launched(tmp_path / "run", script, "--tries", "2")
-    said = job.communicate(timeout=120)[1]
-    assert job.returncode == 1
-    assert said.splitlines()[-1].endswith(
+    with Processes(tmp_path) as job:
+        job.fthsdp("launch", "--folder", store.parent, "--replicas", 1, "--tries", 2, "--", script)
+        assert job.statuses() == [1]
+    assert job.output.splitlines()[-1].endswith(
         "the job has failed: its store is out of retries after 2 starts in a row that failed at once; the "
         "last: "
         f"the store stops: {store}/store.wal is not a log of a store: move it away, or name another folder"

@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import re
-import signal
-import subprocess
-import sys
 
 import pytest
 
 from ftruntime.checkpoints import newest
 from ftruntime.limits import notice_seconds
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.wire import Loop
-from tests.stores.served import ROOT
-from tests.wire.pair import turn_until
+from tests.processes import Processes
 
 from .launched import listening
 
@@ -41,33 +35,21 @@ for step in trainer.steps(until=100_000):
 """
 
 
-def _start(folder):
-    command = [sys.executable, "-m", "ftruntime.launch", "--replicas", "2", "--folder", str(folder / "run")]
-    with (folder / "out").open("w") as out:
-        return subprocess.Popen(
-            [*command, "--", str(folder / "train.py")], stdout=out, stderr=out,
-            env={**os.environ, "PYTHONPATH": str(ROOT), "FTHSDP_SUMS": "nccl"},
-        )  # fmt: skip
-
-
-def _steps(folder):
-    return [int(number) for number in re.findall(r"step (\d+)\n", (folder / "out").read_text())]
+def _last_step(job):
+    return max(map(int, re.findall(r"step (\d+)\n", job.output)), default=0)
 
 
 @pytest.mark.slow
 def test_a_job_under_notice_saves_its_last_step_and_listens_only_on_loopback(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
-    job = _start(tmp_path)
-    try:
-        turn_until(Loop(), lambda: max(_steps(tmp_path), default=0) >= 8, 240)
-        assert set(listening(job)) == {"127.0.0.1"}
-        job.send_signal(signal.SIGTERM)
-        assert job.wait(60) == 1
-        saved = newest(tmp_path / "run/checkpoints").name
-        assert int(saved.split("-")[1]) >= max(_steps(tmp_path)), (tmp_path / "out").read_text()
-    finally:
-        job.kill()
-        job.wait()
+    with Processes(tmp_path, FTHSDP_SUMS="nccl") as job:
+        launcher = job.fthsdp("launch", "--replicas", 2, "--", "train.py")
+        job.runs_until(lambda: _last_step(job) >= 8)
+        assert set(listening(launcher)) == {"127.0.0.1"}
+        launcher.terminate()
+        assert launcher.wait(60) == 1
+    saved = newest(tmp_path / "run/checkpoints").name
+    assert int(saved.split("-")[1]) >= _last_step(job), job.output
 
 
 @pytest.mark.parametrize("given", ["soon", "-1", "nan"])

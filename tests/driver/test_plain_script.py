@@ -26,8 +26,9 @@ from ftruntime.observe.status_text import alerts
 from ftruntime.step_count import StepCount
 from ftruntime.stores.claim import Claim
 from ftruntime.train.membership.environment import life_of, under_torchrun
+from tests.processes import FTHSDP, ROOT, free_port_pair
 
-from .launched import FTHSDP, ROOT, Launched, free_ports
+from .launched import Launched
 
 SCRIPT = str(Path(__file__).with_name("plain_rank.py"))
 
@@ -269,7 +270,7 @@ def test_a_script_that_updates_its_weights_by_hand_is_no_hang(tmp_path):
 @contextlib.contextmanager
 def on_hosts(folder, what, hosts, **variables):
     """Run torchrun's command for two hosts at each of ``hosts``, so that further ones are spares."""
-    port, store = free_ports(), free_port()
+    port, store = free_port_pair(), free_port()
     job = Launched(folder, f"127.0.0.1:{store}", **variables)
     with contextlib.closing(job), contextlib.chdir(folder):
         common = ["launch", "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={port}"]

@@ -12,9 +12,10 @@ import psutil
 import pytest
 
 from ftruntime.wire.interface import confine_libraries
+from tests.processes import FTHSDP
 from tests.stores.etcd import Etcd, needs_etcd
 
-from .launched import FTHSDP, SCRIPT, Launched, listening, without_private
+from .launched import SCRIPT, Launched, listening, without_private
 from .namespace import namespace
 from .schedulers import ip
 

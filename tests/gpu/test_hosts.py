@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.scale.rehearsed_hosts import rehearse
 from emulator.rehearsal.hosts import check_memory, described, set_up
 from fthsdp.cli import main
 from ftruntime.launch.job import Options
 from ftruntime.protocol.errors import ConfigError
+from tests.gpu.rehearsed_hosts import rehearse
 
 
 @pytest.mark.slow

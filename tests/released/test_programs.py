@@ -11,7 +11,7 @@ import sys
 import pytest
 import torch
 
-from tests.driver.launched import FTHSDP
+from tests.processes import FTHSDP
 from tests.train.alone import Site
 
 pytestmark = pytest.mark.slow

@@ -19,9 +19,9 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import parallel
 from torch.utils.data import DataLoader, TensorDataset
 
-from benchmarks.training.layout_jobs import TIMEOUTS
 from fthsdp import Trainer, replica_mesh
 from ftruntime.train import configure
+from tests.forked_jobs import TIMEOUTS
 
 from .jobs import launch, wait_for
 from .scripts import loader, loss_of, network

@@ -2,55 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import re
-import socket
-import subprocess
 import sys
 import threading
-import time
 from pathlib import Path
 
-import psutil
-
 from ftruntime.threads import RankThread
-
-from .running import ROOT
+from tests.processes import Processes, free_port
 
 SCRIPT = str(Path(__file__).with_name("alone_rank.py"))
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--max-restarts=1"]
-PATIENCE_S = 240
 
 
-class Site:
-    """The working directory of a job, and the processes that were started there."""
-
-    def __init__(self, folder, **variables):
-        folder.mkdir(parents=True, exist_ok=True)
-        self.folder = folder
-        self.variables = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", **variables}
-        self.processes = []
-
-    def start(self, *command, **variables):
-        with (self.folder / "output.txt").open("a") as output:
-            process = subprocess.Popen(
-                command, cwd=self.folder, env=self.variables | variables, stdout=output, stderr=output
-            )
-        self.processes.append(process)
-        return process
-
-    def until(self, done, every_s=0.05):
-        deadline = time.monotonic() + PATIENCE_S
-        while not done():
-            assert time.monotonic() < deadline, self.output[-4000:]
-            time.sleep(every_s)
-
-    def statuses(self):
-        """Wait for all processes, and return their exit statuses."""
-        self.until(lambda: all(process.poll() is not None for process in self.processes))
-        ended, self.processes = self.processes, []
-        return [process.returncode for process in ended]
+class Site(Processes):
+    """The working directory of ``alone_rank.py``, with the files that it leaves there."""
 
     def preempt(self, send_sigterm):
         waiting = self.folder / "waiting"
@@ -66,10 +31,6 @@ class Site:
         return {"FTHSDP_BEGIN_WITH": str(found.parent)} if found else {}
 
     @property
-    def output(self):
-        return (self.folder / "output.txt").read_text()
-
-    @property
     def starts(self):
         return list(map(int, (self.folder / "starts").read_text().split()))
 
@@ -78,24 +39,12 @@ class Site:
         assert (self.folder / "weights").exists(), self.output[-4000:]
         return (self.folder / "weights").read_text()
 
-    def close(self):
-        for process in self.processes:
-            with contextlib.suppress(psutil.Error):
-                for one in (*psutil.Process(process.pid).children(recursive=True), process):
-                    one.kill()
-            process.wait()
-
 
 def await_storage():
     """Wait for the last writes of the jobs of this process, as its exit would."""
     for thread in threading.enumerate():
         if not (thread.daemon or thread is threading.main_thread()) and isinstance(thread, RankThread):
             thread.join()
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        return free.getsockname()[1]
 
 
 def torchrun():

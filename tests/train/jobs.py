@@ -22,11 +22,11 @@ from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_
 from torch.distributed.fsdp import fully_shard
 from torch.optim.swa_utils import AveragedModel
 
-from benchmarks.training.layout_jobs import TIMEOUTS, Forked
 from fthsdp import Trainer, replica_mesh
 from ftruntime.launch.job import LaunchedJob, Options
 from ftruntime.stores.claim import is_claimed
 from ftruntime.train import configure
+from tests.forked_jobs import TIMEOUTS, Forked
 
 from . import two_phases
 from .running import ROOT

@@ -20,11 +20,11 @@ import torch
 import torch._dynamo  # optimizers import it
 from torch.utils.data import DataLoader
 
-from benchmarks.training.layout_jobs import Forked
 from fthsdp import Trainer
 from fthsdp.commands.tell import tell
 from ftruntime.launch.command import run_job
 from ftruntime.launch.job import Options
+from tests.forked_jobs import Forked
 
 
 def train(name, until, lr=0.01, decay=0.01, width=1, samples=512, blocked=False, uneven=False, **arguments):

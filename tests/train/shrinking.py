@@ -20,12 +20,12 @@ from torch.distributed.tensor.parallel import ColwiseParallel
 from torch.nn import functional as F
 from torch.testing import assert_close
 
-from benchmarks.training import shrink_jobs as jobs
-from benchmarks.training import shrink_padded
-from benchmarks.training.layout_jobs import TIMEOUTS
-from benchmarks.training.shrink_jobs import Case
 from examples.shrink import Block
 from fthsdp import Trainer, replica_mesh
+from tests.forked_jobs import TIMEOUTS
+from tests.train import padded_model
+from tests.train import shrink_jobs as jobs
+from tests.train.shrink_jobs import Case
 
 from .scripts import loader, loss_of, network, two_optimizers
 
@@ -78,14 +78,14 @@ def other_heads(folder):
 
 def padded(folder):
     """Four heads run on three ranks beside a whole replica, and on four again."""
-    with shrink_padded.as_model(shrink_padded.Model):
+    with padded_model.as_model(padded_model.Model):
         jobs.run(Case("tp=-1", 20, 4, 2, kills={(1, 0): (1, 2)}, repair=2, patient=True), folder)
         assert [ranks for ranks, _ in jobs.lives(folder)] == [4, 3, 4]
         assert jobs.difference(jobs.saved(folder), jobs.plain(jobs.samples_by_step(folder))) < 1e-5
     assert not {"equality", "shrinking"} & set(jobs.checked(folder)["not_exercised"])
 
 
-class OwnSoftmax(shrink_padded.Model):
+class OwnSoftmax(padded_model.Model):
     """Each rank gets its logits as a plain tensor, which has padding."""
 
     head_style = ColwiseParallel()
@@ -107,7 +107,7 @@ class Unmasked(OwnSoftmax):
         return logits
 
 
-class Rounded(shrink_padded.Model):
+class Rounded(padded_model.Model):
     """Computes in bfloat16, and gathers the logits of a head that is tied to the embedding."""
 
     head_style = ColwiseParallel(output_layouts=Replicate())
@@ -130,7 +130,7 @@ class Normed(Rounded):
         return hidden * torch.rsqrt(all_reduce(squares, "sum", dist.group.WORLD) / dist.get_world_size())
 
 
-class Scaled(shrink_padded.Model):
+class Scaled(padded_model.Model):
     """A factor follows the padded width, 33 instead of 32."""
 
     hidden = 32
@@ -139,7 +139,7 @@ class Scaled(shrink_padded.Model):
         return hidden * 32 / (hidden.shape[-1] * dist.get_world_size())
 
 
-class Silent(shrink_padded.Model):
+class Silent(padded_model.Model):
     """The first gradients of all hidden layers are zero."""
 
     def __init__(self, heads):
@@ -156,7 +156,7 @@ def _lose_one_of_four(folder):
 
 def padded_export(folder):
     """The job ends in a padded replica, whose state_dicts have the true shapes."""
-    with shrink_padded.as_model(OwnSoftmax):
+    with padded_model.as_model(OwnSoftmax):
         assert _lose_one_of_four(folder) == [3]
         model, optimizer, _ = torch.load(folder / "exported-0.pt")
         assert jobs.difference(model, jobs.plain(jobs.samples_by_step(folder))) < 1e-5
@@ -167,12 +167,12 @@ def padded_export(folder):
 
 
 def rounded(folder):
-    with shrink_padded.as_model(Rounded):
+    with padded_model.as_model(Rounded):
         assert _lose_one_of_four(folder) == [3]
 
 
 def _falls_back(model, reason, folder):
-    with shrink_padded.as_model(model):
+    with padded_model.as_model(model):
         assert _lose_one_of_four(folder) == [2]
     assert reason in (folder / "output").read_text()
 

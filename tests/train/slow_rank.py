@@ -13,8 +13,8 @@ import torch._dynamo  # before the ranks are forked: each of them would import i
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
-from benchmarks.training.layout_jobs import TIMEOUTS, run_job
 from fthsdp import Trainer, replica_mesh
+from tests.forked_jobs import TIMEOUTS, run_job
 
 from .scripts import loader, loss_of, network
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-from contextlib import closing
 
 import pytest
 import torch
 
-from benchmarks.training.differences import DIFFERENCES, Difference, Job
+from tests.train.differences import DIFFERENCES, Difference, Job
 
 from .running import ROOT
 
@@ -101,8 +100,8 @@ def test_a_stopped_job_continues_with_swapped_axes_as_if_it_had_not_stopped(fork
 
 
 def test_a_script_that_disagrees_with_itself_is_told_once_and_then_held_to_its_files(tmp_path):
-    with closing(Job(tmp_path, 2, 1, {"host-0": "flaky", "host-1": "flaky"})) as job:
-        job.wait(lambda: "@step 1 " in job.said())
+    with Job(tmp_path, 2, 1, {"host-0": "flaky", "host-1": "flaky"}) as job:
+        job.until_printed("@step 1 ")
         assert "@step 1 2" in job.said()
         assert job.restart(NOTHING) == ""
         assert "recipe.py has changed" in job.restart(LOG_LINE)
@@ -113,8 +112,8 @@ def test_a_script_that_disagrees_with_itself_is_told_once_and_then_held_to_its_f
 
 def test_a_replica_that_returns_with_another_compare_every_takes_the_jobs_value(tmp_path):
     """With its own value it would wait for checksums that no peer sends, and accuse the peers."""
-    with closing(Job(tmp_path, 2, 1)) as job:
-        job.wait(lambda: "@step 3 2" in job.said())
+    with Job(tmp_path, 2, 1) as job:
+        job.until_printed("@step 3 2")
         every_step = Difference("compares", "settings.json", "{", '{"config": {"compare_every": 1}, ')
         assert job.restart(every_step) == ""
         assert "replica 1 does not change compare_every from 100 to 1" in job.said()
@@ -124,8 +123,8 @@ def test_a_replica_that_returns_with_another_compare_every_takes_the_jobs_value(
 @pytest.fixture(scope="module")
 def job(tmp_path_factory):
     """It trains until this file ends and would slow any other test, so its own tests come last."""
-    with closing(Job(tmp_path_factory.mktemp("job"))) as started:
-        started.wait(lambda: "@step 3 2" in started.said())
+    with Job(tmp_path_factory.mktemp("job")) as started:
+        started.until_printed("@step 3 2")
         yield started
 
 

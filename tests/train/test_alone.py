@@ -16,9 +16,9 @@ from torch.testing import assert_close
 from fthsdp import Trainer
 from ftruntime.checkpoints.runs import write_skips
 from ftruntime.protocol.ledger import SampleRange
-from tests.driver.launched import FTHSDP
 from tests.driver.namespace import namespace
 from tests.driver.schedulers import made_hosts
+from tests.processes import FTHSDP
 
 from .alone import SCRIPT, Site, await_storage, through_faults, torchrun, torchrun_on
 from .scripts import loader, loss_of, network

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.training.vs_hsdp import compare
+from tests.train.hsdp import compare
 
 
 @pytest.mark.slow

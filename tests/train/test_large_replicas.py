@@ -7,13 +7,13 @@ import torch
 from click.testing import CliRunner
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from benchmarks.scale import rank_costs
 from fthsdp.commands.checkpoints import checkpoints
 from ftruntime.checkpoints import newest
 from ftruntime.checkpoints.catalogue import damage
 from ftruntime.train.checkpoints.restore import copy_of, load_state
 from ftruntime.train.feeds.feed import FeedState
 from ftruntime.train.state.trainee import TorchTrainee
+from tests.train import rank_costs
 
 pytestmark = pytest.mark.slow
 FEW, MORE = 2, 4
@@ -24,7 +24,7 @@ def jobs(tmp_path_factory):
     folder = tmp_path_factory.mktemp("large")
     for ranks in (FEW, MORE):
         rank_costs.run(folder / str(ranks), ranks, "--as-large")
-        assert rank_costs.costs(folder / str(ranks), ranks), (folder / str(ranks) / "output").read_text()
+        assert rank_costs.costs(folder / str(ranks), ranks), (folder / str(ranks) / "output.txt").read_text()
     return folder
 
 

@@ -16,7 +16,6 @@ from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from benchmarks.training.layout_model import Model, parallelize
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train import replica_mesh
 from ftruntime.train.model import replica_collectives
@@ -25,6 +24,7 @@ from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.layout_checks import check_model, check_schedules
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.update import UpdateHooks
+from tests.train.layout_model import Model, parallelize
 
 from .test_trainee import norm_of, plan, sums_of
 

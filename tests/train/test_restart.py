@@ -2,44 +2,34 @@
 
 from __future__ import annotations
 
-import json
-import os
-import signal
-import subprocess
-import sys
-import time
-
 import psutil
 import pytest
 
 from conformance.checker import check
-from conformance.journals.run_log import FAULTS, whole_log
+from conformance.journals.run_log import whole_log
 from ftruntime.checkpoints import manifest, newest
-from ftruntime.wire import Loop
-from tests.wire.pair import turn_until
+from tests.processes import Processes
 
-from .running import ROOT, SMALL, await_line, end_equal, held
+from .running import ROOT, SMALL, end_equal, held
 
 STEPS = 20
 
 
-def start(folder, replicas, ranks, *more, wrapper=()):
-    command = [sys.executable, "-m", "ftruntime.launch", "--replicas", str(replicas), "--ranks", str(ranks)]
-    command += ["--folder", str(folder), *more, "--", *wrapper]
-    command += [str(ROOT / "examples/train_lm.py"), *SMALL, "--audit"]
-    command += ["--samples", "2", "--checkpoint-every", "4", "--steps", str(STEPS), "--save", f"{folder}.end"]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT), "RES_OPTIONS": "timeout:1 attempts:1"}
-    out = folder.with_suffix(".out").open("wb")
-    return subprocess.Popen(command, stdout=out, stderr=subprocess.STDOUT, env=environment)
+def start(job, replicas, ranks, *more, wrapper=()):
+    options = ["--replicas", replicas, "--ranks", ranks, "--folder", job.folder, *more]
+    script = [*wrapper, ROOT / "examples/train_lm.py", *SMALL, "--audit", "--samples", 2, "--steps", STEPS]
+    return job.fthsdp(
+        "launch", *options, "--", *script, "--checkpoint-every", 4, "--save", f"{job.folder}.end"
+    )
 
 
-def kill_all(job, folder):
-    """The launcher, with which the store and all ranks end."""
-    below = psutil.Process(job.pid).children(recursive=True)
-    noted = [["fault", time.monotonic(), {"kind": "crash", "rank": [0, position]}] for position in range(2)]
-    (folder / FAULTS).write_text("\n".join(map(json.dumps, noted)))
-    job.send_signal(signal.SIGKILL)
-    job.wait()
+def kill_all(job, launcher):
+    """Kill the launcher, with which the store and all ranks end."""
+    below = psutil.Process(launcher.pid).children(recursive=True)
+    for position in range(2):
+        job.note("fault", kind="crash", rank=[0, position])
+    launcher.kill()
+    launcher.wait()
     assert psutil.wait_procs(below, 60)[1] == []
 
 
@@ -68,19 +58,15 @@ def samples(steps):
 
 @pytest.mark.slow
 def test_a_job_goes_on_with_more_replicas_of_fewer_ranks_and_trains_every_sample_once(tmp_path):
-    first = start(tmp_path / "first", 1, 2, wrapper=held(0, 11))
-    try:
-        await_line(tmp_path / "first.out", r"replica 0 step 10 ")
-        turn_until(Loop(), lambda: any(tmp_path.glob("first/checkpoints/*/*/recorded.json")), 120)
-    finally:
-        kill_all(first, tmp_path / "first")
+    with Processes(tmp_path / "first") as first:
+        launcher = start(first, 1, 2, wrapper=held(0, 11))
+        first.until_printed("replica 0 step 10 ")
+        first.until(lambda: any(first.folder.glob("checkpoints/*/*/recorded.json")))
+        kill_all(first, launcher)
     origin = manifest(newest(tmp_path / "first/checkpoints"))
-    second = start(tmp_path / "second", 2, 1, "--begin-with", str(tmp_path / "first/checkpoints"))
-    try:
-        assert second.wait(400) == 0, (tmp_path / "second.out").read_text()
-    finally:
-        second.terminate()
-        second.wait()
+    with Processes(tmp_path / "second") as second:
+        start(second, 2, 1, "--begin-with", first.folder / "checkpoints")
+        assert second.statuses() == [0], second.output
     assert end_equal(tmp_path / "second.end.0", tmp_path / "second.end.1")
     before, old = judged(tmp_path / "first")
     after, new = judged(tmp_path / "second")

@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import signal
-import subprocess
-import sys
-import time
-
-import msgspec
-import psutil
 import pytest
 
 from conformance.checker import check
-from conformance.journals.run_log import FAULTS, whole_log
+from conformance.journals.run_log import whole_log
+from tests.processes import Processes
 
-from .running import ROOT, SMALL, await_line, end_equal, held, rank_of
+from .running import ROOT, SMALL, end_equal, held
 
 pytestmark = pytest.mark.slow
 
@@ -24,22 +17,14 @@ EXAMPLE = [str(ROOT / "examples/train_lm.py"), *SMALL, "--audit", "--samples", "
 
 def trained(folder, sums, replicas, steps, script=(), killed=True):
     """The job's entries for the checker, which finds nothing wrong in them."""
-    command = [sys.executable, "-m", "ftruntime.launch", "--replicas", str(replicas), "--rest", "0.2"]
-    command += ["--folder", str(folder), "--", *script, *EXAMPLE, "--steps", str(steps)]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT), "RES_OPTIONS": "timeout:1 attempts:1"}
-    out = (folder / "out").open("wb")
-    job = subprocess.Popen(
-        [*command, "--save", str(folder / "p")],
-        stdout=out, stderr=subprocess.STDOUT, env={**environment, "FTHSDP_SUMS": sums},
-    )  # fmt: skip
-    try:
+    with Processes(folder, FTHSDP_SUMS=sums) as job:
+        options = ["--replicas", replicas, "--rest", 0.2, "--folder", folder]
+        job.fthsdp("launch", *options, "--", *script, *EXAMPLE, "--steps", steps, "--save", folder / "p")
         if killed:
-            kill(job, folder)
-        assert job.wait(400) == 0, (folder / "out").read_text()
-    finally:
-        job.terminate()
-        job.wait()
-    said = (folder / "out").read_text()
+            job.until_printed("replica 1 step 0 ")
+            job.crash(1, 0)
+        assert job.statuses() == [0], job.output
+    said = job.output
     assert "replica 0, restart 0: done" in said and ("replica 1, restart 1: done" in said) == killed, said
     assert all(end_equal(folder / "p.0", folder / f"p.{other}") for other in range(1, replicas))
     log = whole_log(folder)
@@ -47,15 +32,6 @@ def trained(folder, sums, replicas, steps, script=(), killed=True):
     assert result.ok, result.failures
     assert result.steps_committed == steps and result.invariants["gradient"].checked > 0
     return log
-
-
-def kill(job, folder):
-    """Replica 1, in its first steps. It is noted first, so that the checker knows whose fault the rest is."""
-    await_line(folder / "out", r"replica 1 step 0 ")
-    victim = rank_of(psutil.Process(job.pid), 1, 0)
-    fault = ["fault", time.monotonic(), {"kind": "crash", "rank": [1, 0]}]
-    (folder / FAULTS).write_bytes(msgspec.json.encode(fault))
-    victim.send_signal(signal.SIGKILL)
 
 
 def contributors(log):

@@ -6,13 +6,12 @@ import os
 import re
 import subprocess
 import sys
-import time
-from multiprocessing.connection import wait
 from pathlib import Path
 
 import pytest
 
 from conformance.checker.reader import LogReader
+from tests.processes import Processes, free_port
 
 from .running import ROOT, end_equal
 
@@ -56,20 +55,18 @@ def changed(command, words):
     return command
 
 
-class Job:
+class Job(Processes):
     """The store and a torchrun for each of two replicas, in ``folder``."""
 
     def __init__(self, folder):
-        self.folder, self.processes = folder, []
+        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        super().__init__(folder, PATH=path, FTHSDP_JOURNALS=str(folder), FTHSDP_NOTICE_SECONDS="1")
         token, store, replica = commands()
-        self.environment = {
-            **os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-            "PYTHONPATH": str(ROOT), "RES_OPTIONS": "timeout:1 attempts:1", "FTHSDP_JOURNALS": str(folder),
-            "FTHSDP_NOTICE_SECONDS": "1",
-        }  # fmt: skip
-        self.environment["FTHSDP_TOKEN"] = self._shell(f"{token}; echo $FTHSDP_TOKEN")
-        store = changed(store, {"eth0": "lo", "29600": "0", "python": "exec python"})
-        port = self._served(self._start(store, subprocess.PIPE))
+        echo = ["bash", "-c", f"{token}; echo $FTHSDP_TOKEN"]
+        self.variables["FTHSDP_TOKEN"] = subprocess.check_output(echo, env=self.variables, text=True).strip()
+        port = free_port()
+        self.start("bash", "-c", changed(store, {"eth0": "lo", "29600": str(port), "python": "exec python"}))
+        self.until_printed(str(port))
         mine = {"eth0": "lo", "host:29600": f"127.0.0.1:{port}", "REPLICAS=3": "REPLICAS=2"}
         mine |= {"examples/train_lm.py": "train.py", "torchrun": "exec torchrun"}
         (folder / "train.py").write_text(SCRIPT)
@@ -78,61 +75,28 @@ class Job:
         self.torchruns = [self.torchrun(replica) for replica in range(2)]
 
     def torchrun(self, replica):
-        return self._start(self._commands[replica], self.out(replica).open("ab"))
+        return self.start("bash", "-c", self._commands[replica])
 
-    def _shell(self, command):
-        return subprocess.check_output(["bash", "-c", command], env=self.environment, text=True).strip()
-
-    def _start(self, command, out):
-        process = subprocess.Popen(
-            ["bash", "-c", command],
-            stdout=out,
-            stderr=subprocess.STDOUT,
-            env=self.environment,
-            cwd=self.folder,
-        )
-        self.processes.append(process)
-        return process
-
-    def _served(self, store):
-        assert wait([store.stdout], 60), "the store did not come up"
-        return store.stdout.readline().split()[-1].decode()
-
-    def out(self, replica):
-        return self.folder / f"out.{replica}"
-
-    def close(self):
-        for process in self.processes:
-            process.terminate()  # torchrun ends its ranks
-        for process in self.processes:
-            process.wait(60)
-
-
-def await_registered(log, seconds=300):
-    end = time.monotonic() + seconds
-    while not (log.exists() and any(entry[0] == "start" for entry in LogReader(log))):
-        assert time.monotonic() < end, f"{log.name} was not admitted"
-        time.sleep(0.2)
+    def until_registered(self, journal):
+        log = self.folder / journal
+        self.until(lambda: log.exists() and any(entry[0] == "start" for entry in LogReader(log)))
 
 
 @pytest.fixture
 def job(tmp_path):
-    made = Job(tmp_path)
-    yield made
-    made.close()
+    with Job(tmp_path) as made:
+        yield made
 
 
 def test_torchrun_restarts_a_killed_replica_and_all_exit_cleanly(job):
     """The second time by a torchrun that knows of no life before."""
-    await_registered(job.folder / "1-0-1.log")  # its second life knows that it is one
+    job.until_registered("1-0-1.log")  # its second life knows that it is one
     job.torchruns[1].terminate()
     job.torchruns[1].wait(60)
     job.torchruns[1] = job.torchrun(1)
-    await_registered(job.folder / "1-0-2.log")
+    job.until_registered("1-0-2.log")
     (job.folder / "go-on").touch()
-    assert [process.wait(400) for process in job.torchruns] == [0, 0], [
-        job.out(r).read_text() for r in range(2)
-    ]
+    assert [job.exit_status(process) for process in job.torchruns] == [0, 0], job.output
     lives = {path.name for path in job.folder.glob("1-0-*.log")}
     assert lives == {"1-0-0.log", "1-0-1.log", "1-0-2.log"}, "the third one was admitted at once"
     assert not (job.folder / "0-0-1.log").exists(), "nobody else was started again"

@@ -22,12 +22,12 @@ from click.testing import CliRunner
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict
 from torch.utils.data import DataLoader, TensorDataset
 
-from benchmarks.training.layout_jobs import TIMEOUTS, Forked
 from examples.shrink import distributed, loss_of, mesh_of, sequences, transformer
 from fthsdp import Step, Trainer, Update
 from fthsdp.cli import main as command_line
 from ftruntime.checkpoints import newest
 from ftruntime.launch.job import LaunchedJob, Options
+from tests.forked_jobs import TIMEOUTS, Forked
 
 BATCH, MAX_NORM = 2, 0.3
 

@@ -1,6 +1,6 @@
 """The adapters' crash cases with dropout, bfloat16 and noisy kernels, in which no life may be refused.
 
-    python -m tests.campaign.adapters huggingface|torchtitan|megatron
+    python -m benchmarks.frameworks.noisy_crashes huggingface|torchtitan|megatron
 
 With ``--train`` after the name, it is the script of that job.
 """
@@ -25,9 +25,8 @@ from fthsdp.crashtest.judge import Verdict
 from fthsdp.crashtest.run import Run
 from fthsdp.crashtest.servers import Servers
 from fthsdp.crashtest.session import CrashTest
-
-from .noise import NoisyKernels
-from .trial import false_refusals
+from tests.campaign.noise import NoisyKernels
+from tests.campaign.trial import false_refusals
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -15,9 +15,10 @@ from pathlib import Path
 
 from emulator.rehearsal.hosts import SUFFIX, check_memory
 from ftruntime.protocol.errors import ConfigError
-from tests.driver.launched import FTHSDP, Launched
+from tests.driver.launched import Launched
 from tests.driver.namespace import namespace
 from tests.driver.schedulers import EXAMPLES, Host, made_hosts
+from tests.processes import FTHSDP
 
 SCRIPT = ["--", EXAMPLES.parent / "rehearse.py", "--steps", 10**6]
 PATIENCE_S = 3600.0
