@@ -23,7 +23,7 @@ from fthsdp.cli import main
 from fthsdp.selftest.fuzz import command
 from fthsdp.selftest.fuzz.campaign import verdicts
 from fthsdp.selftest.fuzz.failure import smaller
-from fthsdp.selftest.fuzz.run import SLOW, STUCK, judge
+from fthsdp.selftest.fuzz.run import SLOW, STUCK, _deadline, judge
 from ftruntime.protocol import recovery
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -155,6 +155,19 @@ def test_a_case_that_never_ends_is_reported():
     endless = msgspec.structs.replace(case, job={**case.job, "steps": 10**6, "max_virtual_hours": 1e5})
     found = judge(endless, seconds=0.2)
     assert found.labels == (SLOW,) and found.wall_seconds < 20
+
+
+def test_a_deadline_that_passes_in_a_finalizer_prints_no_traceback(monkeypatch):
+    class Endless:
+        def __del__(self):
+            while True:
+                pass
+
+    printed = []
+    monkeypatch.setattr(sys, "unraisablehook", printed.append)
+    with _deadline(0.01):
+        Endless()
+    assert printed == []
 
 
 @pytest.mark.slow

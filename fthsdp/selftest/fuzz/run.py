@@ -8,6 +8,7 @@ from __future__ import annotations
 import gc
 import hashlib
 import signal
+import sys
 import time
 import traceback
 from collections import Counter
@@ -194,17 +195,23 @@ def _deadline(seconds: float) -> Iterator[None]:
     def up(number: int, frame: object) -> None:
         raise TooSlow
 
+    def report_others(ignored: sys.UnraisableHookArgs) -> None:
+        if ignored.exc_type is not TooSlow:
+            report(ignored)
+
     try:
         before = signal.signal(signal.SIGPROF, up)
     except (ValueError, AttributeError):  # not in the main thread, or not on this system: no deadline
         yield
         return
+    report, sys.unraisablehook = sys.unraisablehook, report_others
     signal.setitimer(signal.ITIMER_PROF, seconds, AGAIN_S)
     try:
         yield
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0.0)
         signal.signal(signal.SIGPROF, before)
+        sys.unraisablehook = report
 
 
 @contextmanager
