@@ -93,8 +93,10 @@ def test_a_stored_validation_keeps_its_keys_and_replays_to_the_same_trace(stored
     answer = read_json(stored / "validation/summary.json")
     assert answer.keys() <= set(Answer.__struct_fields__)
     job = msgspec.to_builtins(read_job(stored / "job.yaml"))
-    # The one default that was corrected: jobs on GPUs catch up with zeros.
+    # Two defaults were corrected: jobs on GPUs catch up with zeros, and the storage grows with the job.
     assert (answer["job"]["runtime"].pop("catch_up"), job["runtime"]["catch_up"]) == ("tap", "zeros")
+    assert answer["job"]["checkpoints"].pop("storage_gbytes") == 2000
+    assert job["checkpoints"]["storage_gbytes"] is None
     for section, values in answer["job"].items():
         if isinstance(values, dict):
             assert values.items() <= job[section].items(), section
