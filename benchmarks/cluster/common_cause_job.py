@@ -100,7 +100,7 @@ def with_fthsdp() -> None:
 
 def with_torchft(replica: int, lighthouse: str) -> None:
     """Train one rank of a replica, which saves and resumes its own checkpoints."""
-    from benchmarks.comparison.rank_torchft import manager_of
+    from tests.conformance.rank_torchft import manager_of
 
     weights = torch.zeros(4)
     state: dict[str, Any] = {"load": lambda saved: weights.copy_(saved["w"]), "save": lambda: {"w": weights}}

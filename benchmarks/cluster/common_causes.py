@@ -26,9 +26,9 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from benchmarks.comparison.jobs import lighthouse
 from emulator.workers.ports import free_port
 from ftruntime.launch.nodes.host_records import HostRecords
+from tests.conformance.compared_jobs import lighthouse
 
 SCRIPT = Path(__file__).with_name("common_cause_job.py")
 FTHSDP = (sys.executable, "-m", "fthsdp")

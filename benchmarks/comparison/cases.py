@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from benchmarks.comparison.jobs import DEFAULT, Job, Shape
+from tests.conformance.compared_jobs import DEFAULT, Job, Shape
 
 Make = Callable[[Shape], Job]
 MB = 1_000_000

@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks.comparison.jobs import ENVIRONMENT, HERE, lighthouse
 from ftruntime.protocol import store as s
 from ftruntime.protocol.head import Commit, Head, Status
 from ftruntime.protocol.ids import MemberId
@@ -25,7 +24,9 @@ from ftruntime.protocol.plan import Base, Durations, Kind, Plan
 from ftruntime.protocol.record import Held, Record, Stance
 from ftruntime.stores import StoreCallbacks, Where, connect
 from ftruntime.wire import Endpoint, Loop, PeerIdentity
+from tests.conformance.compared_jobs import ENVIRONMENT, lighthouse
 
+HERE = Path(__file__).resolve().parent
 TOKEN = "a token of the benchmark"
 
 # Under torchft's interpreter. Threads wait in its compiled client, so they do not hold the interpreter.

@@ -26,10 +26,11 @@ import msgspec
 
 from benchmarks.comparison import cases
 from benchmarks.comparison.healthy_job import HealthyJob
-from benchmarks.comparison.jobs import ENVIRONMENT, HERE, Lost, Ours, Shape, TorchFT
 from benchmarks.comparison.time_to_return import Launched, one_return
 from benchmarks.pages import machine, markdown, seconds_text, versions, write_measured
+from tests.conformance.compared_jobs import ENVIRONMENT, Lost, Ours, Shape, TorchFT
 
+HERE = Path(__file__).resolve().parent
 RANK = HERE / "real_sizes_rank.py"
 FTHSDP = ("-m", "fthsdp")
 TENSORS_8B = 291

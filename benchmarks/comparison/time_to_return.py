@@ -19,12 +19,13 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.comparison.jobs import ENVIRONMENT, HERE, Entry, Job, Lost, Shape, TorchFT
 from benchmarks.pages import write_measured
 from emulator.workers.ports import free_port
 from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.observe.start_phases import PHASES
+from tests.conformance.compared_jobs import ENVIRONMENT, Entry, Job, Lost, Shape, TorchFT
 
+HERE = Path(__file__).resolve().parent
 IMPORTS = "import os, torch, torch._dynamo; from fthsdp import Trainer; os._exit(0)"
 VICTIM = 1
 PATIENCE_S = 200.0

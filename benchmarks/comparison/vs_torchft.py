@@ -38,8 +38,8 @@ from rich.markdown import Markdown  # noqa: E402
 from benchmarks.comparison import cases as c  # noqa: E402
 from benchmarks.comparison import quorum as q  # noqa: E402
 from benchmarks.comparison.cases import Figure  # noqa: E402
-from benchmarks.comparison.jobs import DEFAULT, ENVIRONMENT, Job, Lost, Ours, Shape, TorchFT  # noqa: E402
 from benchmarks.pages import machine, markdown, seconds_text, versions, write_measured  # noqa: E402
+from tests.conformance.compared_jobs import DEFAULT, ENVIRONMENT, Job, Lost, Ours, Shape, TorchFT  # noqa: E402
 
 TUNED = 2.0  # seconds of patience on both sides
 SYSTEMS: dict[str, type[Ours] | type[TorchFT]] = {"ours": Ours, "torchft": TorchFT}

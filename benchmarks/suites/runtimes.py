@@ -9,39 +9,13 @@ documentation says as much of exactly-once.
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Iterator
-from typing import Any, ClassVar
-
-import pytest
-
-from benchmarks.comparison.jobs import Ours, TorchFT
-from conformance.runtime import RuntimeConformance, Wish
-from tests.conformance.runtimes import Compared
+from tests.conformance.compared_jobs import Ours, TorchFT
+from tests.conformance.runtimes import EitherRuntime
 
 
-class _Either(RuntimeConformance):
-    capabilities = frozenset({"fails", "stops"})
-    system: ClassVar[Any]
-
-    @pytest.fixture
-    def train(self) -> Iterator[Callable[[Wish], Compared]]:
-        python, jobs = os.environ.get("TORCHFT_PYTHON", ""), []
-        if self.system is TorchFT and not python:
-            pytest.skip("TORCHFT_PYTHON names no interpreter that has torchft")
-
-        def start(wish: Wish) -> Compared:
-            jobs.append(Compared(lambda shape: self.system(shape, python), wish))
-            return jobs[-1]
-
-        yield start
-        for job in jobs:
-            job.close()
-
-
-class TestFthsdp(_Either):
+class TestFthsdp(EitherRuntime):
     system = Ours
 
 
-class TestTorchft(_Either):
+class TestTorchft(EitherRuntime):
     system = TorchFT

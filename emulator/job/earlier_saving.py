@@ -49,6 +49,7 @@ class EarlierLeader(Leader):
         super().timer(name, tag, out)
 
     def done(self, number: int, failure: str, out: list[Effect], stalled: bool = False) -> None:
+        """Take the result of a save. If the last save has failed, it is tried again after a pause."""
         if self._writing is not None and self._writing[0] == number:
             checkpoint, self._writing = self._writing[1], None
             if failure:

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import os
 import signal
+from collections.abc import Callable, Iterator
+from typing import Any, ClassVar
 
-from benchmarks.comparison.jobs import Shape
-from conformance.runtime import Commit
+import pytest
+
+from conformance.runtime import Commit, RuntimeConformance, Wish
+from tests.conformance.compared_jobs import Shape, TorchFT
 
 STREAM = 4000  # samples of a replica that have a place among the parameters: more than any test trains
 
 
 class Compared:
-    """A job of ``benchmarks/comparison/jobs.py``. ``make`` starts one of either system."""
+    """A job of ``tests/conformance/compared_jobs.py``. ``make`` starts one of either system."""
 
     replicas = streams = 3
     patience_s = 90.0
@@ -47,3 +51,22 @@ class Compared:
 
     def close(self):
         self._job.__exit__()
+
+
+class EitherRuntime(RuntimeConformance):
+    capabilities = frozenset({"fails", "stops"})
+    system: ClassVar[Any]
+
+    @pytest.fixture
+    def train(self) -> Iterator[Callable[[Wish], Compared]]:
+        python, jobs = os.environ.get("TORCHFT_PYTHON", ""), []
+        if self.system is TorchFT and not python:
+            pytest.skip("TORCHFT_PYTHON names no interpreter that has torchft")
+
+        def start(wish: Wish) -> Compared:
+            jobs.append(Compared(lambda shape: self.system(shape, python), wish))
+            return jobs[-1]
+
+        yield start
+        for job in jobs:
+            job.close()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
-from benchmarks.suites.runtimes import TestFthsdp
+from .compared_jobs import Ours
+from .runtimes import EitherRuntime
 
-__all__ = ["TestFthsdp"]
+
+class TestFthsdp(EitherRuntime):
+    system = Ours

@@ -1,6 +1,6 @@
 """Runs one torchft rank for ``vs_torchft.py``, under torchft's own interpreter.
 
-    python benchmarks/comparison/rank_torchft.py '{"replica": 0, "life": 0, "report": "file", ...}'
+    python tests/conformance/rank_torchft.py '{"replica": 0, "life": 0, "report": "file", ...}'
 
 The quorum is asynchronous, as torchft does by default; a batch that was not committed is trained again, and a
 replica that returns goes on where its data were, which is kinder than its examples are. Needs no package of

@@ -1,6 +1,6 @@
 """Runs one fthsdp rank for ``vs_torchft.py``: the real driver, with a model that needs no torch.
 
-    python benchmarks/comparison/rank_ours.py '{"replica": 0, "life": 0, "report": "file", ...}'
+    python tests/conformance/rank_ours.py '{"replica": 0, "life": 0, "report": "file", ...}'
 
 It does what `rank_torchft.py` does: sleeps, gives a gradient that has a one for each sample, applies sums.
 """
@@ -22,7 +22,6 @@ import numpy as np
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from benchmarks.comparison.rank_torchft import Job, Report, die_with_parent, tells
 from ftruntime.data import sample_ids
 from ftruntime.driver import Driver, Settings, Stopped
 from ftruntime.memory import Bytes
@@ -31,6 +30,7 @@ from ftruntime.protocol.events import UpdateKnown
 from ftruntime.protocol.plan import Plan
 from ftruntime.stores import Where
 from ftruntime.wire import Endpoint
+from tests.conformance.rank_torchft import Job, Report, die_with_parent, tells
 
 # What the Trainer has leaders compare before each step of AdamW.
 UPDATE_SETTINGS = (
