@@ -242,6 +242,8 @@ class Leader(Orders):
             members = self.session.client.members
             self.ending.timer(tag, self._config, out, counts=not any(map(members.paused, members.leased)))
             self._handle_lost_head(out)
+        elif name == "recheck":
+            self._recheck_stall(out)
         elif name == "roll" and tag == self._roll:
             out.append(Exit("a rank does not answer the roll call", restart=True))
         self._reconcile(out)
@@ -270,6 +272,8 @@ class Leader(Orders):
             return self.leaving.departure is Departure.STOPPED
         if name == "tap":
             return tag == self.tap_lag.timed
+        if name == "recheck":
+            return self._stalled > 0 and tag == self._next_order
         if name == "roll":
             return tag == self._roll
         if name == "linger":
@@ -311,7 +315,7 @@ class Leader(Orders):
         if not is_save and number == self._roll:
             self._roll_answered(stalled, out)
         elif not is_save and self._order is not None and self._order.number == number:
-            self._note_stall(number, stalled)
+            self._note_stall(number, stalled, out)
             order, self._order = self._order, None
             self._carried_out(order, out)
         self._reconcile(out)

@@ -72,6 +72,7 @@ class Orders:
         "_restoring",
         "_roll",
         "_spoilt",
+        "_is_recheck",
         "_stalled",
         "_stalled_rolls",
         "_unreadable",
@@ -100,6 +101,7 @@ class Orders:
         self._broken: Round = 0  # the newest round in which the catch-up path had a gap
         self._lagging: Round = 0  # the newest round for which the ``late`` timer was set
         self._stalled: Round = 0  # see ``Record.stalled``
+        self._is_recheck = False  # the open roll call is not that of a renewal
         self._stalled_rolls = 0  # roll calls in a row that have found it stalled and behind
         self._enlisted = False
         self._roll = 0  # order number of the pending roll call; 0 if none
@@ -369,6 +371,7 @@ class Orders:
     def _call_roll(self, out: list[Effect]) -> None:
         """Ask all ranks to respond, to detect a hung rank in a replica that is not training. In training a
         missing vote reveals such a rank; otherwise it would go unnoticed and leave the replica unusable."""
+        self._is_recheck = False
         if self._enlisted and self.run is None and not self._roll:
             self._next_order += 1
             self._roll = self._next_order
@@ -376,12 +379,13 @@ class Orders:
             out.append(SetTimer("roll", self._roll, self._config.timeouts.round))
 
     def _roll_answered(self, stalled: bool, out: list[Effect]) -> None:
-        self._note_stall(self._roll, stalled)
-        self._limit_stall(out)
+        self._note_stall(self._roll, stalled, out)
+        if not (self._is_recheck and stalled):
+            self._limit_stall(out)
         self._roll = 0
         self.tap_lag = self.tap_lag.answered(self._config, self._begun, out)
 
-    def _note_stall(self, number: int, stalled: bool) -> None:
+    def _note_stall(self, number: int, stalled: bool, out: list[Effect]) -> None:
         """Record whether a rank still computes an aborted round, as the reply to command ``number`` says."""
         order = self._order
         run = self.run
@@ -389,6 +393,14 @@ class Orders:
             self._stalled = 0
         elif order is not None and run is not None and (order.number, order.round) == (number, run.round):
             self._stalled = run.round
+        if self._stalled and self._config.revision > 3:
+            out.append(SetTimer("recheck", number, self._config.timeouts.store))
+
+    def _recheck_stall(self, out: list[Effect]) -> None:
+        """Ask the ranks again, since plans leave this replica out until it knows that they have finished."""
+        if self.run is None and not self._roll:
+            self._call_roll(out)
+            self._is_recheck = True
 
     def _limit_stall(self, out: list[Effect]) -> None:
         """Restart this replica if it has fallen behind, and has computed an aborted round for too long.

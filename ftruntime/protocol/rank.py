@@ -36,6 +36,7 @@ LEADER_TIMERS = frozenset(
         "silent",
         "order",
         "roll",
+        "recheck",
         "linger",
         "save",
         "alone",

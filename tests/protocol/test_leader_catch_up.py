@@ -344,6 +344,22 @@ def test_a_replica_that_stays_stalled_outside_a_ring_of_zeros_restarts_if_it_is_
     assert found == exits
 
 
+def test_a_stalled_replica_learns_between_two_renewals_that_its_ranks_have_finished():
+    config = job(catch_up={"window": 4, "mode": "zeros"})
+    plan = train_plan(config, 2, PAIR, (Catcher(life(2)),), zeros=False)
+    c = Chair(config, head_of(config, plan), step=1, replica=2)
+    c.leader._stalled = 3
+    c.timer("renew", 0)
+    for _ in range(10):
+        c._happens(lambda out: c.leader.done(c.leader._roll, "", out, stalled=True))
+        (timer,) = (one for one in c.timers() if one.name == "recheck")
+        assert not c.exits(), "these roll calls do not count towards timeouts.round"
+        c.timer(timer.name, timer.tag)
+        assert c.asked(m.RollCall)
+    c._happens(lambda out: c.leader.done(c.leader._roll, "", out))
+    assert not c.leader._stalled and not any(one.name == "recheck" for one in c.timers())
+
+
 def test_a_catcher_fetches_again_when_it_holds_more_rounds_than_its_window():
     c, head = catcher()
     while c.leader.way.target is not None:
