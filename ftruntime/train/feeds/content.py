@@ -27,16 +27,21 @@ _MOST_ITEMS: Final = 32  # of one container, which may hold all samples
 def seeded(*key: int) -> Iterator[None]:
     """Seed the global CPU generators of torch, NumPy and Python from ``key``, and restore them afterwards."""
     states = torch.get_rng_state(), np.random.get_state(), random.getstate()
-    seed = random_bits(*key)
-    torch.default_generator.manual_seed(seed)
-    np.random.seed(seed >> 32)
-    random.seed(seed)
+    reseed(*key)
     try:
         yield
     finally:
         torch.set_rng_state(states[0])
         np.random.set_state(states[1])
         random.setstate(states[2])
+
+
+def reseed(*key: int) -> None:
+    """Seed the generators anew within ``seeded``, which is much quicker than entering that again."""
+    seed = random_bits(*key)
+    torch.default_generator.manual_seed(seed)
+    np.random.seed(seed >> 32)
+    random.seed(seed)
 
 
 def fingerprint(content: Any) -> str:

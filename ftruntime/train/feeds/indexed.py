@@ -21,7 +21,7 @@ from ftruntime.protocol.ledger import SampleRange, exhausted
 from ftruntime.protocol.plan import Plan
 
 from .agreement import Agreement
-from .content import attributes_of, fingerprint, sampled, seeded
+from .content import attributes_of, fingerprint, reseed, sampled, seeded
 from .custom_sampler import ReplayedOrder
 from .damage import Damage, DamageLimit, SampleError, read_or_damage
 from .feed import Batch, Feed, FeedState, Share, runs_of, with_identity
@@ -283,11 +283,13 @@ class IndexedFeed(Feed):
     def probe(self) -> dict[str, str]:
         """Hash samples at even distances in the first epoch, or all samples of a small dataset."""
         found = {}
-        for number in range(0, self._order.size, -(-self._order.size // _AUDITED)):
-            located: Any = self._order.locate(number)[1]
-            with suppress(Exception), seeded(self._order.seed, number):
-                index = located[0] if self._order.of_batches else located
-                found[f"sample {number} of the first epoch"] = fingerprint(self._loader.dataset[index])
+        with seeded(self._order.seed):
+            for number in range(0, self._order.size, -(-self._order.size // _AUDITED)):
+                located: Any = self._order.locate(number)[1]
+                reseed(self._order.seed, number)
+                with suppress(Exception):
+                    index = located[0] if self._order.of_batches else located
+                    found[f"sample {number} of the first epoch"] = fingerprint(self._loader.dataset[index])
         return found
 
     def close(self) -> None:
