@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +33,8 @@ class SimulatorError(Exception):
 class Simulator:
     """Simulates histories until ``close``, with the runtime in ``sources``, by default this one."""
 
+    server: Sequence[str] = ("conformance.simulator.server",)  # a module, and its arguments
+
     def __init__(self, sources: Path = Path(__file__).parents[2]) -> None:
         self._sources = sources
         self._servers: dict[str, subprocess.Popen[bytes]] = {}
@@ -54,7 +57,7 @@ class Simulator:
     def _start(self, script: str) -> subprocess.Popen[bytes]:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("FTHSDP_")}
         self._servers[script] = subprocess.Popen(
-            [sys.executable, "-m", "conformance.simulator.server", script],
+            [sys.executable, "-m", *self.server, script],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             cwd=self._sources,

@@ -113,6 +113,7 @@ class Cluster:
                 self._start_node(host)
 
     def launch_command(self) -> list[object]:
+        """Return the words after ``fthsdp`` that start the present launch."""
         launch = self.launch
         replicas = f"1:{launch.replicas}" if launch.elastic else launch.replicas
         words: list[object] = ["launch", "--replicas", replicas, "--ranks", launch.ranks, "--history"]

@@ -77,7 +77,7 @@ def draw_history(r: Random, script: Script) -> History:
         step_s=step_s,
         save_s=round(min(LONGEST_SAVE_S, save_steps * step_s), 4),
         settings=_settings(r, launches, step_s),
-        samples=max(24, most_samples - r.randrange(4)) * r.choice((1, 1, 8)),
+        samples=max(24, most_samples - r.randrange(4)) * r.choice((1, 1, 2)),
     )
     firsts = [0, *(launch.until for launch in launches)]
     with_faults = (replace(one, faults=_faults(r, history, one, firsts[n])) for n, one in enumerate(launches))

@@ -160,6 +160,8 @@ class Effects:
             self._excuses.stall(0.0, CLOSE_S if rank.has_trained and has_quorum else HANG_S)
 
     def hang_at_start(self, fault: processes.HangAtStart) -> None:
+        """Kill a rank, and let its successor hang before it joins the job."""
+
         def hang(rank: Rank) -> None:
             rank.hangs = True
             self._fails([rank.replica])
@@ -407,8 +409,7 @@ class Effects:
             assert isinstance(file, File)
             torn = file.content[:8] + bytes(byte ^ 1 for byte in file.content[8:])
             disk.put(path, {"torn": File(bytes(torn)), "truncated": File(), "missing": None}[fault.damage])
-            for save in saves:
-                save.counts &= save.path != newest.path
+            self._judge.witness.damaged(newest)
             self._judge.damaged.append(newest)
 
     # -- the operator --------------------------------------------------------------------------

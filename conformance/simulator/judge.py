@@ -75,6 +75,7 @@ class Judge:
         excuses = self.excuses
         is_unsaved = rank in self._exports and excuses.storage_away_s > LAST_SAVE_S
         excuses.failure |= is_unsaved
+        excuses.must_save |= is_unsaved
         if rank.process.status and not (excuses.may_fail(rank) or is_unsaved or self._is_given_up()):
             self.report("restart", f"{rank.process.name} exits with {rank.process.status} without a fault")
 
@@ -98,7 +99,7 @@ class Judge:
     def check_saving(self) -> None:
         """Report a healthy job that trains on for two intervals, and the time of two saves, without one."""
         witness, settings = self.witness, self.history.settings
-        if self.must_begin_at is not None and self.must_begin_at in witness.ordered:
+        if self.must_begin_at is not None and witness.newest.step > self.must_begin_at + 1:
             self.report("status", f"tell go-back {self.must_begin_at} has succeeded, but the job trains on")
         self.must_begin_at = None
         saved_s = witness.saves[-1].whole_s if witness.saves else 0.0

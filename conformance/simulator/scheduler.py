@@ -124,5 +124,5 @@ class Scheduler:
             act(rank)
 
     def _take_time(self, operation: Operation, path: str) -> None:
-        if operation == "sync" and (".shard" in path or ".distcp" in path):
+        if operation == "sync" and (".shard" in path or ".distcp" in path) and "/probe-" not in path:
             kernel.sleep(self._history.save_s)

@@ -12,6 +12,8 @@ import os
 import sys
 import traceback
 import warnings
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from importlib import import_module
 from os import _exit, fork  # the real ones
 from typing import Final
@@ -38,8 +40,8 @@ def _hide_harness() -> None:
             vars(module).pop("__file__", None)
 
 
-def serve(script: str) -> None:
-    """Simulate histories of ``script`` until the standard input ends."""
+def serve(script: str, around: Callable[[bytes], AbstractContextManager[object]] = nullcontext) -> None:
+    """Simulate histories of ``script`` until the standard input ends, each within ``around(its line)``."""
     requests, answers, errors = sys.stdin.buffer, sys.stdout.buffer, sys.stderr
     gc.disable()  # a collection would run the finalizers of one virtual process in another
     if script == "trainer":
@@ -70,7 +72,9 @@ def serve(script: str) -> None:
         if not (child := fork()):
             faulthandler.dump_traceback_later(LIMIT_S, exit=True, file=errors)
             try:
-                answer(simulate(msgspec.json.decode(request, type=History)))
+                with around(request):
+                    outcome = simulate(msgspec.json.decode(request, type=History))
+                answer(outcome)
             except Exception:
                 answer(Outcome((Finding("simulator", traceback.format_exc()),)))
             finally:

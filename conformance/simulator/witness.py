@@ -45,13 +45,14 @@ class State:
 
 @dataclass(eq=False)
 class Save:
-    """A checkpoint that was written whole. It ``counts`` until a rollback or a fault takes it away."""
+    """A checkpoint with all its data. From its seal on, it ``counts`` until a rollback or a fault."""
 
     path: str
     step: int
     ranks: int
     whole_s: float
-    counts: bool = True
+    was_promised: bool = False
+    counts: bool = False
 
     @property
     def exists(self) -> bool:
@@ -155,20 +156,28 @@ class Witness:
             return
         begun_s = min(folder.created_s, writer.step_at_s) - self._history.save_s  # it may have been queued
 
-        def add() -> None:
-            if not any(known.path == save.path and known.whole_s >= folder.created_s for known in self.saves):
+        def add(is_promised: bool) -> None:
+            same = (one for one in self.saves if one.path == save.path and one.whole_s >= folder.created_s)
+            if (known := next(same, save)) is save:
                 console.add(writer.process.name, f"[has written {save.path}]")
-                save.counts = not any(at_s > begun_s and step < save.step for at_s, step in self.rollbacks)
                 self.saves.append(save)
+            if is_promised and not known.was_promised:
+                known.was_promised = True
+                known.counts = not any(at_s > begun_s and step < save.step for at_s, step in self.rollbacks)
 
-        def add_if_undisturbed() -> None:
-            if not (writer.process.status or self._excuses.may_fail(writer) or self._excuses.storage_away_s):
-                add()
+        def promise_if_undisturbed() -> None:
+            excuses = self._excuses
+            add(not (writer.process.status or excuses.may_fail(writer) or excuses.storage_away_s))
 
-        if path.endswith(".shard"):
-            kernel.after(SEAL_S, add_if_undisturbed)
-        else:
-            add()
+        add(is_promised=not path.endswith(".shard"))
+        kernel.after(SEAL_S, promise_if_undisturbed)
+
+    def damaged(self, newest: Save) -> None:
+        """Note that ``newest`` is lost. Checkpoints that it has made obsolete cannot take its place."""
+        kept = self._history.settings.get("checkpoints_kept", 3)
+        steps = sorted({save.step for save in self.saves if save.counts})[-kept:]
+        for save in self.saves:
+            save.counts &= save.path != newest.path and (save.step in steps or "-milestone" in save.path)
 
     def _rolled_back(self, rank: Rank, state: State) -> None:
         went = f"{rank.process.name} continues from step {state.step}"

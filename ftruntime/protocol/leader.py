@@ -96,6 +96,7 @@ class Leader(Orders):
         self._pacing = Pacing(config)
 
     def clone(self) -> Leader:
+        """Return a copy that shares no mutable state with this leader."""
         other = copy.copy(self)
         self._clone_orders(other)
         other.ending = self.ending.clone()

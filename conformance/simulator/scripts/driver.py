@@ -37,6 +37,7 @@ class Shard:
         self.weights = first_shard(probe.rank.position)
 
     def backward(self, work: Work) -> None:
+        """Fill the first bucket with the gradient, and the second with the numbers of its samples."""
         samples = [STREAM_SAMPLES * r.stream + r.start + i for r in work.ranges for i in range(r.count)]
         gradient, slots = (bucket.view(np.float32) for bucket in work.grads)
         gradient[:] = sum(sample_gradient(self.weights, sample) for sample in samples)
