@@ -151,7 +151,7 @@ class Driver:
             self.loop, self.device.snapshots, shelf, self.config.checkpoints_kept, self._storage_alert, inline
         )
         writer = self.checkpoint_writer
-        if writer.keeps:
+        if writer.keeps or self.config.replicas > 1:
             self.device.state.sample_commits()
         transfer_s = self.device.state.size_bytes / USUAL_BPS
         limits = SaveLimits(notice_seconds() or NOTICE_S, transfer_s, writer.keeps, writer.folder is not None)

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -9,6 +10,8 @@ import torch
 from ftruntime.checkpoints.catalogue import recorded
 from ftruntime.checkpoints.rotation import seal
 from ftruntime.driver.device.rank_state import RankState, Uncommitted
+from ftruntime.driver.device.snapshots import Snapshots
+from ftruntime.driver.device.threads import DeviceThreads
 from ftruntime.driver.worker import Worker
 from ftruntime.launch.orders.candidates import failed_at
 from ftruntime.protocol.head import Checkpoint, Written
@@ -59,6 +62,25 @@ def test_weights_that_are_put_back_in_other_memory_are_saved_and_followed():
     model[1].weight.data.add_(1)  # the next update
     state._record_change()
     assert state.begin_checked_copy()() is not None
+
+
+@pytest.mark.parametrize("trains_on", [False, True])
+def test_perturbed_weights_are_not_served_to_a_recovering_replica(trains_on):
+    state, model, _ = committed_state()
+    state._loop = loop = SimpleNamespace(call=lambda act: act())
+    snapshots = Snapshots(loop, state, DeviceThreads(loop, pytest.fail, inline=True), ranges=1)
+    committed = b"".join(state.trainee.state())
+    served = []
+    if trains_on:
+        state._change(model[1].weight.data.zero_, 1, "next", (), lambda: None)
+    model[1].weight.data.neg_()
+    snapshots.freeze("")
+    model[1].weight.data.neg_()
+    snapshots.range_data("", 0, lambda part, data: served.append(data))
+    state.worker.put(None)
+    assert not list(state.worker.works())
+    snapshots.range_data("", 0, lambda part, data: served.append(data))
+    assert served == [None, None if trains_on else committed]
 
 
 def candidate(folder, lineage):

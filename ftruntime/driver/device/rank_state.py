@@ -42,7 +42,7 @@ class RankState:
 
     audit:        whether ``digest`` is computed after each change, for the journal of a small model
     last_change:  a device event (``ComputeMemory.mark``) that completes after the last change of the state
-    is_altered:   whether the last copy for a checkpoint differed from the committed state
+    is_altered:   whether the last copy differed from the committed state
     """
 
     def __init__(
@@ -60,6 +60,7 @@ class RankState:
         self.memory = memory
         self.step = initial.step
         self.lineage = initial.lineage
+        self._applied = initial.lineage  # as the training thread knows it, which is earlier
         self.digest = 0
         self.part_digests: list[int] = []  # with ``audit``, one for each view of the state
         self.size_bytes = sum(len(view) for view in trainee.state())
@@ -92,24 +93,37 @@ class RankState:
     def begin_copy(self) -> StateCopy:
         """Return a pending host copy of the state, which the caller must run with ``StateCopy.make``. Later
         changes of the state wait for that copy."""
+        copy = self._new_copy()
+        self._copies.append(copy)
+        return copy
+
+    def _new_copy(self) -> StateCopy:
         order = () if self._in_parts is None else self._in_parts.turns()
         last_change = self.last_change
-        copy = StateCopy(
+        return StateCopy(
             self.memory.pool,
             self.trainee.state,
             order,
             lambda part, into: self.memory.save(part, into, last_change),
         )
-        self._copies.append(copy)
-        return copy
 
-    def begin_checked_copy(self) -> Callable[[], Bytes | None]:
-        """Return a function that makes a copy, and raises Uncommitted if the script has changed the state.
+    def copy_between_steps(self, lineage: Lineage, make: Callable[[StateCopy], object]) -> None:
+        """Have the training thread call ``make`` with a pending copy, if it then still holds ``lineage``."""
+
+        def act() -> None:
+            if self._applied == lineage:
+                make(self._new_copy())
+
+        self.worker.put(Order(act, lambda: None))
+
+    def begin_checked_copy(self, copy: StateCopy | None = None) -> Callable[[], Bytes | None]:
+        """Return a function that makes ``copy`` or a new one, and raises Uncommitted if the script has
+        changed the state.
 
         The next step normally runs beside the copy. It waits if this script has spoilt a copy before, or if
         there is no sample yet.
         """
-        copy, sample, last_change = self.begin_copy(), self._sample, self.last_change
+        copy, sample, last_change = copy or self.begin_copy(), self._sample, self.last_change
         if self._sampled is not None and (sample is None or self._was_altered):
             self.worker.put(Order(copy.result, lambda: None))
 
@@ -206,6 +220,7 @@ class RankState:
             done()
 
         def on_training_thread() -> None:
+            self._applied = lineage
             self._record_change()
             self._loop.call(on_loop)
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -25,7 +26,7 @@ RangePart = tuple[int, bytes]  # sent with a range: the bytes of the whole state
 
 
 class Snapshot(NamedTuple):
-    """A state that others may fetch. ``data`` gives its bytes, or None if there was no memory for them."""
+    """A state that others may fetch. ``data`` gives its bytes, or None if it could not be copied."""
 
     copy: StateCopy
     data: Future[Bytes | None]
@@ -59,10 +60,31 @@ class Snapshots:
 
     def freeze(self, lineage: Lineage) -> None:
         """Take a snapshot in the background. No part of the state changes before it is copied."""
-        if lineage not in self._frozen:
-            copy = self._state.begin_copy()
-            data = self._threads.copying(lambda: _if_there_is_memory(copy.make))
-            self._frozen[lineage] = Snapshot(copy, data)
+        if lineage in self._frozen:
+            return
+        copy = self._state.begin_copy()
+        make = self._state.begin_checked_copy(copy)
+
+        def committed() -> Bytes | None:
+            try:
+                return make()
+            except Uncommitted as error:
+                say(f"{error}, so the state for a recovering replica is copied again, between two steps")
+            # A job that waits for that replica reaches no later state, of which it would take a snapshot.
+            self._state.copy_between_steps(lineage, partial(self._freeze_again, lineage))
+            return None
+
+        self._frozen[lineage] = Snapshot(copy, self._threads.copying(lambda: _if_there_is_memory(committed)))
+
+    def _freeze_again(self, lineage: Lineage, copy: StateCopy) -> None:
+        data: Future[Bytes | None] = Future()
+        data.set_result(_if_there_is_memory(copy.make))
+
+        def serve() -> None:
+            if lineage in self._frozen:
+                self._frozen[lineage] = Snapshot(copy, data)
+
+        self._loop.call(serve)
 
     @property
     def serving(self) -> bool:
@@ -94,7 +116,7 @@ class Snapshots:
         """Pass piece ``index`` of the snapshot of ``lineage`` to ``done``, once that snapshot is complete.
 
         ``done`` gets two arguments: the pair (size of the whole state, checksum of the piece), and the
-        piece's bytes. The bytes are None if there was no memory for the snapshot.
+        piece's bytes. The bytes are None if the state could not be copied.
         """
         snapshot = self._frozen.get(lineage)
         if snapshot is None:
