@@ -72,6 +72,10 @@ class Pool:
 
     def reserve(self, size: int) -> None:
         """Keep a free block of ``size`` bytes whose pages are faulted in. Raises MemoryError."""
+        with self._lock:
+            if len(self._free.get(size, ())) > self._reserved_sizes.count(size):  # as after a restore
+                self._reserved_sizes.append(size)
+                return
         block = self._fresh(size)
         np.frombuffer(block, np.uint8)[:: mmap.PAGESIZE] = 0
         with self._lock:

@@ -77,6 +77,18 @@ def host_pieces(memory: ComputeMemory, block: Any, after: Any) -> Iterator[Bytes
             yield buffer[: len(piece)]
 
 
+def host_copy(memory: ComputeMemory, views: Sequence[Any]) -> Bytes:
+    """Copy ``views`` into one block of the pool, which for a whole state is the one reserved for snapshots.
+    Raises MemoryError."""
+    block = memory.pool.take(sum(map(len, views)))
+    after = memory.mark()
+    at = 0
+    for view in views:
+        memory.save(view, block[at : at + len(view)], after)
+        at += len(view)
+    return block
+
+
 def block_check(memory: ComputeMemory, block: Any, after: Any) -> bytes:
     """Return the 8-byte checksum of ``block``, read once the device event ``after`` is over."""
     return streamed_check(host_pieces(memory, block, after))

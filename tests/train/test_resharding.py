@@ -26,6 +26,7 @@ from benchmarks.scale.reshard_costs import (
 )
 from fthsdp.commands.checkpoints import checkpoints
 from ftruntime.checkpoints import BadCheckpoint, catalogue
+from ftruntime.memory import Pool
 from ftruntime.train.checkpoints import restore as restoring
 from ftruntime.train.checkpoints import state_dicts, tensor_files
 from ftruntime.train.model.boxes import Box
@@ -154,9 +155,9 @@ def test_plain_tensors_of_an_optimizer_are_not_dealt_to_another_layout(tmp_path,
         rank = Rank(mesh, position, float(position), kind)
         loaded = []
         monkeypatch.setattr(restoring, "Names", lambda trainee: rank)
-        monkeypatch.setattr(restoring, "copy_of", lambda trainee: np.zeros_like(rank.state()))
-        place = SimpleNamespace(load=lambda views, state: loaded.append(state))
-        trainee = SimpleNamespace(place=place, state=list, installed=list)
+        place = SimpleNamespace(load=lambda views, state: loaded.append(state), pool=Pool())
+        content = SimpleNamespace(stored=[])
+        trainee = SimpleNamespace(place=place, state=lambda: [rank.state()], installed=list, content=content)
         restoring.load_state(trainee, folder, position, mesh.ranks, all_buffers=True, other_mesh=swapped)
         assert np.array_equal(loaded[0], rank.state())
 

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import numpy as np
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
@@ -103,6 +102,7 @@ class TorchShelf:
         self._indexes = indexes_for(ranks)
         self._expected: Written | None = None
         self._names = Names(trainee)
+        self._pool = trainee.place.pool
         self._least_bytes = least_bytes(trainee)
         self._group = dist.new_group(backend="gloo") if ranks > 1 else None
         if position == 0 and inspects:
@@ -246,9 +246,7 @@ class TorchShelf:
 
     def read(self, name: str, size: int) -> Bytes:
         """Read this rank's part of checkpoint ``name``, which has ``size`` bytes. Raises BadCheckpoint."""
-        return read_state(
-            self._names, self.folder / name, np.zeros(size, np.uint8), self._position, self._ranks
-        )
+        return read_state(self._names, self.folder / name, self._pool.take(size), self._position, self._ranks)
 
     def seal_listed(self, recorded: Sequence[Checkpoint]) -> None:
         seal_all(self.folder, recorded)

@@ -10,16 +10,16 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 
 from ftruntime.checkpoints import BadCheckpoint
+from ftruntime.driver.compute_memory import host_copy
 from ftruntime.memory import Bytes
 from ftruntime.train.membership.failure_report import MisfitError
-from ftruntime.train.model.bucket_groups import WRAPPERS
+from ftruntime.train.model.bucket_groups import WRAPPERS, local
 from ftruntime.train.model.replica_collectives import distinct, first_given, largest
 from ftruntime.train.state.objects import same
 from ftruntime.train.state.state_tensor import NOT_PERSISTENT, PER_RANK
@@ -45,7 +45,7 @@ def load_state(
     All ranks must call it. Raises BadCheckpoint.
     """
     names = Names(trainee)
-    state = copy_of(trainee)
+    state = _room_for(trainee)
     with _failing_together():
         reader = CheckpointReader(path)
         is_cut_anew = reader.ranks == ranks and (
@@ -58,7 +58,12 @@ def load_state(
             # A tensor that is not a DTensor may be a shard, and nothing says where it belongs now (!).
             _refuse_differences(reader, position, ranks, ("model.", "optimizer."))
         _fill(reader, names, state, position, ranks, skip)
-    trainee.place.load(trainee.state(), state)
+    loaded = [skip not in part.path[:-1] for part in trainee.content.stored if local(part.tensor).numel()]
+    at = 0
+    for view, is_loaded in zip(trainee.state(), [*loaded, True], strict=True):
+        if is_loaded:
+            trainee.place.load([view], state[at : at + len(view)])
+        at += len(view)
     trainee.installed()
 
 
@@ -118,8 +123,7 @@ def load_tensors(trainee: TorchTrainee, path: Path, position: int, ranks: int) -
     """Load the tensors of the checkpoint at ``path`` into ``trainee``. Learning rates and other non-tensor
     state are left unchanged. Raises BadCheckpoint."""
     values = trainee.content.values
-    size = sum(len(view) for view in trainee.state())
-    state = read_state(Names(trainee), path, np.zeros(size, np.uint8), position, ranks)
+    state = read_state(Names(trainee), path, _room_for(trainee), position, ranks)
     state[-len(values) :] = values
     trainee.place.load(trainee.state(), state)
     trainee.installed()
@@ -127,7 +131,13 @@ def load_tensors(trainee: TorchTrainee, path: Path, position: int, ranks: int) -
 
 def copy_of(trainee: TorchTrainee) -> Bytes:
     """Return a copy of the state of ``trainee`` as one block of host memory."""
-    return np.concatenate([trainee.place.fetch(view) for view in trainee.state()])
+    return host_copy(trainee.place, trainee.state())
+
+
+def _room_for(trainee: TorchTrainee) -> Bytes:
+    """Return host memory in which a state is verified before it replaces that of ``trainee``. The driver
+    later keeps the same block for its snapshots."""
+    return trainee.place.pool.take(sum(map(len, trainee.state())))
 
 
 def read_state(names: Names, path: Path, state: Bytes, position: int, ranks: int, skip: str = "") -> Bytes:

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-import numpy as np
 from torch import Size, Tensor
 from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, MetadataIndex, TensorProperties
 from torch.distributed.checkpoint.planner import TensorWriteData, WriteItem, WriteItemType
@@ -128,7 +127,7 @@ class JointShelf(TorchShelf):
 
     def read_position(self, position: int, name: str, size: int) -> Bytes:
         names = self._names_at[position]
-        state = np.zeros(size, np.uint8)
+        state = self._pool.take(size)
         return read_state(names, self.folder / name, state, position, self._positions)
 
 

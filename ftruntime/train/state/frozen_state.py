@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import accumulate, pairwise
 from typing import Any, Final
 
 import torch
 from torch import Tensor
 
-from ftruntime.driver.compute_memory import ComputeMemory
+from ftruntime.driver.compute_memory import ComputeMemory, host_copy
 from ftruntime.train.model.accelerator import as_tensor
 from ftruntime.train.model.tensor_memory import bytes_of, local
 
@@ -22,10 +23,9 @@ class FrozenState:
     """Holds a host-memory copy of the training state's byte buffers (``views``). Raises MemoryError."""
 
     def __init__(self, views: Sequence[Any], memory: ComputeMemory) -> None:
-        self.views: list[Any] = []
-        for view in views:
-            fetched = memory.fetch(view)
-            self.views.append((fetched if isinstance(view, Tensor) else fetched.copy()).data)
+        block = host_copy(memory, views)
+        bounds = pairwise(accumulate(map(len, views), initial=0))
+        self.views: list[Any] = [block[start:end].data for start, end in bounds]
 
     def restore(self, parts: Sequence[Part], round_trips: bool) -> str:
         """Copy the saved bytes back into the tensors ``parts``. Return the name of the first tensor that had
