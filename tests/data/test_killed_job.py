@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import runpy
-from pathlib import Path
-
 import pytest
+
+from .counted_reads import measure
 
 
 @pytest.mark.slow
 def test_the_job_ends_when_each_readable_sample_is_in_the_model_once(tmp_path):
-    measure = runpy.run_path(str(Path(__file__).parents[2] / "benchmarks/training/data_reads.py"))["measure"]
     counts = measure("map", tmp_path, steps=90)
     assert counts["once"] == counts["samples"] == counts["size"] - 1
     assert (counts["repeated"], counts["damaged"]) == (0, 1) and counts["steps_alone"] > 0
