@@ -83,4 +83,4 @@ class Replica:
         self._trainee.installed()
 
     def close(self) -> None:
-        self._job._close()
+        self._job._release()

@@ -33,7 +33,7 @@ class ResumedTrainer(Trainer):
 
     @property
     def is_alone(self) -> bool:
-        return self._standalone is not None
+        return self._mode.standalone is not None
 
     def as_writer(self) -> dict[str, Any]:
         """Describe this job for a ``checkpoint-N``. Only rank 0 knows whether its step tells its samples."""
@@ -43,8 +43,8 @@ class ResumedTrainer(Trainer):
         return {"format": 1, "job": self.me.job_id, "place": place, "irregular": bool(skips)}
 
     def note_export(self, step: int) -> None:
-        if self._standalone is not None:
-            self._standalone.note(exported=step)
+        if self._mode.standalone is not None:
+            self._mode.standalone.note(exported=step)
 
 
 class Resume:

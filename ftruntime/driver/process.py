@@ -179,6 +179,8 @@ class Driver:
         )
         self.state_damage: Callable[[], str] = lambda: ""  # why the state is not that of a committed step
         self.after_notice: Callable[[], object] = lambda: None
+        self.is_idle: Callable[[], bool] = lambda: False  # whether another driver may take its signals
+        self.is_retired = False  # it is about to be stopped, and no event may end the process any more
         self._create_handlers()
 
     def _create_links(self) -> Links:
@@ -273,7 +275,7 @@ class Driver:
         end."""
         self._until = until
         if self._notice_s:
-            self._notice = Notice(self.loop, self._on_notice)
+            self._notice = Notice(self.loop, self._on_notice, self.is_idle)
         start_watch.has_joined = self._has_joined.is_set
         self.watchdog.start()
         self._thread.start()
@@ -281,7 +283,12 @@ class Driver:
     def stop(self, seconds: float = 5.0) -> None:
         """Shut down cleanly, from the training thread, once queued frames are sent."""
         self.loop.call(lambda: self._drain(self.loop.now() + seconds))
-        self._thread.join()  # the process must not exit before this thread (!)
+        if self._thread.ident is None:  # it was never started
+            self.loop.stop()
+            self.loop.run()
+            self._close()
+        else:
+            self._thread.join()  # the process must not exit before this thread (!)
         if self._notice is not None:
             self._notice.close()
 
@@ -365,6 +372,8 @@ class Driver:
 
     def handle(self, event: e.Event) -> None:
         """Pass ``event`` to the protocol, and carry out its effects. Only the control thread calls this."""
+        if self.is_retired:
+            return
         if self._observer is not None:
             self._observer.event(event)
         if isinstance(event, e.LocalError):  # it ends the rank

@@ -39,20 +39,20 @@ from .feeds import feed_of
 from .feeds.ramp import Ramp
 from .loop.forms import LoopForm, SubmittedForm
 from .loop.guards import StateGuards, refuse_steps_before_loop
+from .loop.interrupts import Interrupts
 from .loop.step import Step, check_metrics
 from .loop.steps import Steps
-from .membership.environment import Environment, environment
 from .membership.failure_report import FailureReport, final_refusals
-from .membership.life_numbers import counted
 from .membership.process_group import replica_mesh
 from .membership.restarts import Request
 from .membership.srun import Asker, adopt_ranks
-from .membership.standalone import TIMEOUTS, Standalone, launched
+from .membership.standalone import launched
 from .membership.stop_order import order_stop
 from .model.bucket_groups import device_of
 from .model.layout import ReplicaLayout
 from .model.replica_collectives import of_first_rank
 from .model.shards import ShardLayout, Shards
+from .modes import Alone, Launched
 from .process import RankProcess, Script
 from .runs.phases import Phase
 from .state.buffers import Buffers
@@ -77,11 +77,12 @@ class Inspected(NamedTuple):
 
 
 class Left(enum.Enum):
-    """How a rank leaves its job before the job's end."""
+    """How a rank leaves its job."""
 
+    END = enum.auto()  # the job has ended
+    WARM_UP = enum.auto()  # a break, or an exception in the body, before the rank has joined
     BODY = enum.auto()  # a break, or an exception in the body: the script may go on
-    GARBAGE = enum.auto()  # the same, but noticed only by the garbage collector, which must not wait
-    ERROR = enum.auto()  # an exception, as from an update
+    ERROR = enum.auto()  # an exception outside the body, as from an update or Ctrl-C
     EXIT = enum.auto()  # Python ends
 
 
@@ -110,9 +111,7 @@ class Job:
     _guards: StateGuards | None = None  # once the loop has begun
     _steps: weakref.ref[Steps] | None = None
     _request: Request | None = None  # an adapter's subclass sets it before this constructor runs
-    _left_early = _ended = False
-    # By store and replica, what leads on from the last loop that this process has left.
-    _next_phase: ClassVar[dict[tuple[str, int], Callable[[], Phase]]] = {}
+    _left_early = _is_released = False
     _before_loop: ClassVar = ExitStack()  # the hooks of the newest job, until its loop begins
 
     def __init__(
@@ -198,7 +197,14 @@ class Job:
         adopt_ranks(Asker.TRAINER)
         if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not dist.is_initialized():
             replica_mesh()
-        phase = self._phase_after_last_loop()
+        self._mode = Launched(self.execution.has_phases) if launched() else Alone(self._request)
+        try:
+            self._prepare(given)
+        except BaseException:
+            self._mode.close()
+            raise
+
+    def _prepare(self, given: Arguments) -> None:
         self._failures = FailureReport()
         with final_refusals():
             data = given.source if given.data is None else given.data
@@ -207,20 +213,20 @@ class Job:
             settings = given.settings()
         self._ends = given.epochs is not None
         self._started = False
-        self.me = self._find_job(settings)
-        self._follows = Job._next_phase.get(self._membership)
+        self._interrupts = Interrupts(False)
+        self._mode.find_job(settings)
+        self.me = self._mode.me
         self._failures.shrink_rules = self.me.layouts if self.me.missing else None
         with final_refusals():
             inspected = self._inspect(given)
             self._restore_random_state = saved_random_state(device_of(inspected.model))
-            script = self._script(given, inspected, settings)._replace(phase=phase)
+            script = self._script(given, inspected, settings)
             self._process = self._process_of(script)
             self.trainee = self._trainee(given, script, inspected.trainee)
         self.layout = script.layout
         self._buffers = script.buffers
         self._process.prepare(self.trainee, self.execution)
-        if self._standalone is not None:
-            self.me = environment(self._standalone.variables)
+        self.me = self._mode.me  # without a launcher, the job is known only now
         self._body = self._process.body
         if self.me.layouts is None:  # a shrunk replica cuts its parameters otherwise
             self._body.gradients.mark_unused()
@@ -231,22 +237,9 @@ class Job:
         if not self._process.drivers:
             return
         self.driver = self._process.drivers[0]
-        if self._standalone is not None and self.me.position:
-            self.driver.after_notice = self._standalone.pass_notice_on
         if self._process.audit:
             whole = self.driver.device.state.trainee is self.trainee and not self.me.missing
             self.driver.journal.facts = audit_facts(self._feed, self.trainee, whole)
-
-    def _phase_after_last_loop(self) -> Phase | None:
-        """Return the next training phase if the script has already run a Trainer's loop, and otherwise None.
-        Raises SystemExit if the process must restart to begin that phase."""
-        if not (Job._next_phase and launched()):
-            return None
-        me = environment()
-        go_on = Job._next_phase.get((str(me.store), me.replica))
-        if go_on is not None and not self.execution.has_phases:
-            raise ConfigError("a rehearsal runs one Trainer: rehearse each phase by itself")
-        return None if go_on is None else go_on()
 
     def _script(self, given: Arguments, inspected: Inspected, settings: dict[str, Any]) -> Script:
         model, optimizers, layout, buffers, form, _ = inspected
@@ -269,7 +262,8 @@ class Job:
             accumulation=accumulation,
             ramp=ramp,
             form=form(layout, buffers, device_of(model), given.metric_names),
-            standalone=self._standalone,
+            standalone=self._mode.standalone,
+            phase=self._mode.phase,
             request=self._request,
         )
 
@@ -288,16 +282,6 @@ class Job:
             losses=given.losses,
         )
 
-    def _find_job(self, settings: dict[str, Any]) -> Environment:
-        may_restart = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
-        saves_last = settings.get("save_last", may_restart)
-        saves = bool(settings["checkpoint_every"] or saves_last or settings.get("save_minutes"))
-        self._standalone = None if launched() else Standalone(settings["job"], saves, self._request)
-        if self._standalone is None:
-            return counted(environment(), settings["job"])
-        settings.update(timeouts=TIMEOUTS, min_replicas=1)
-        return environment(self._standalone.variables)
-
     @property
     def step(self) -> int:
         """The number of optimizer updates applied to this rank's training state so far."""
@@ -312,7 +296,7 @@ class Job:
     @property
     def key(self) -> str:
         """A short name for files of this job. It is the same in all processes and launches of the job."""
-        if key := self._process.key if self._standalone is None else self._standalone.begun.key:
+        if key := self._mode.key_of(self._process):
             return key
         return f"{zlib.crc32((self.config.random_key or self.config.initial_digest).encode()):08x}"
 
@@ -330,7 +314,8 @@ class Job:
         """
         if self._steps is not None and (steps := self._steps()) is not None and steps.is_left:
             steps.close()
-        return self._is_main_after_break if self._left_early else self._process.is_main()
+        may_have_peers = self._left_early and not self._is_released
+        return self._is_main_after_break if may_have_peers else self._process.is_main()
 
     @cached_property
     def _is_main_after_break(self) -> bool:
@@ -361,39 +346,42 @@ class Job:
             raise ConfigError(f"until is {until}: a job ends with step 1 at the earliest")
         if self._started:
             raise ConfigError("steps() is called twice: one loop runs through all epochs, see step.epoch")
-        if self._follows is not Job._next_phase.get(self._membership):
-            raise ConfigError("this Trainer was made before another's loop ran: make it after that loop")
+        self._mode.check_turn()
         self._started = True
         Job._before_loop.close()
         self._feed.until = until or 0
-        if self._process.drivers:
-            self._process.pause_watchdogs(self._standalone is not None)
+        # Other ranks may be interrupted in their bodies, and then no next step would come.
+        self._interrupts = Interrupts(self._mode.standalone is not None and self.me.ranks == 1)
+        try:
+            if self._process.drivers:
+                yield from self._train(until or 0)
+            self._leave(Left.END)
+        finally:
+            self._interrupts.release()
+        self.after_loop()
+
+    def _train(self, until: int) -> Iterator[Step]:
+        self._mode.begin_loop(self._process, self._exiting)
+        self.driver.is_idle = self._is_loop_left
+        try:
             with closing(self._make_guards()) as guards:
                 self._guards = guards
                 self.driver.state_damage = guards.state_damage
                 self._failures.before_exit = self._failed
-                if self.config.save_last and self._standalone is None:
-                    _before_threads_end(self._leave)
-                try:
-                    for work in self._process.works(until or 0):
-                        yield from self._attempt(work, guards)
-                except Exception:
-                    self._leave(Left.ERROR)  # before the script's ``finally`` destroys the process group
-                    raise
-            self._process.stop()
-        self._ended = True
-        self._restore_random_state()  # what the script draws next must not depend on what this life trained
-        self._lead_on(partial(self._process.phase.following, self._process.head))
-        self._failures.finished(self._name, self.step)
-        self._close()
-        self.after_loop()
+                for work in self._process.works(until):
+                    yield from self._attempt(work, guards)
+        except GeneratorExit:
+            raise
+        except BaseException:
+            self._leave(Left.ERROR)  # before the script's ``finally`` destroys the process group
+            raise
+
+    def _is_loop_left(self) -> bool:
+        steps = self._steps and self._steps()
+        return steps is None or steps.is_left
 
     def after_loop(self) -> None:
         """Runs at all ranks when the loop has ended without a ``break``. A subclass may override it."""
-
-    def _lead_on(self, next_phase: Callable[[], Phase]) -> None:
-        if self._standalone is None:
-            Job._next_phase[self._membership] = next_phase
 
     def refuse_next_phase(self, after: str) -> None:
         """Make any Trainer that the script creates later raise ConfigError, for example because one replica
@@ -402,11 +390,7 @@ class Job:
         def refuse() -> Phase:
             raise ConfigError(f"a second Trainer follows {after}")
 
-        self._lead_on(refuse)
-
-    @property
-    def _membership(self) -> tuple[str, int]:
-        return str(self.me.store), self.me.replica
+        self._mode.lead_on(refuse)
 
     @property
     def _name(self) -> str:
@@ -423,40 +407,62 @@ class Job:
                 with guards.watching(step):
                     self._work = work
                     try:
+                        self._interrupts.release()
                         yield step
+                        self._interrupts.hold()
                     except GeneratorExit:  # a break, or an exception in the body
-                        if work.is_ordered:
-                            is_garbage = sys.is_finalizing() or threading.get_ident() != loop_thread
-                            self._leave(Left.GARBAGE if is_garbage else Left.BODY)
+                        how = Left.BODY if work.is_ordered else Left.WARM_UP
+                        self._leave(how, sys.is_finalizing() or threading.get_ident() != loop_thread)
                         raise
                     finally:
                         self._work = None
                 self._body.complete(work, step)
 
-    def _leave(self, how: Left) -> None:
+    def _leave(self, how: Left, is_garbage: bool = False) -> None:
         """Stop training at this replica, once its state is held elsewhere or saved. One departure may be
-        noticed in several ways, and only the first call waits. While the script goes on, other replicas can
-        still fetch the state from it."""
-        if how is Left.ERROR or (self.config.save_last and how is not Left.GARBAGE):
-            self.driver.hand_over(at_exit=how is Left.EXIT)
-        if self._left_early or how in (Left.ERROR, Left.EXIT):
+        noticed in several ways, and only the first call waits. ``is_garbage`` says that the garbage collector
+        has noticed it, which must not wait."""
+        if self._is_released:
+            return
+        if how is Left.END:
+            self._release(has_ended=True)
+            self._restore_random_state()  # the script's next draw must not depend on what this life trained
+            self._mode.lead_on(partial(self._process.phase.following, self._process.head))
+            self._failures.finished(self._name, self.step)
+            return
+        saves = how is Left.ERROR or bool(self.config.save_last)
+        # With save_last=False a break saves nothing but an exception does, and only excepthook can tell.
+        may_save_later = how is Left.BODY and not saves and self.driver.checkpoint_writer.keeps
+        try:
+            if saves and not is_garbage:
+                self.driver.hand_over(at_exit=how is Left.EXIT)
+        finally:  # also after a second Ctrl-C
+            self._mode.left(self._release, is_settled=not (is_garbage or may_save_later))
+        if how is not Left.BODY or self._left_early:
             return
         self._left_early = True
         self.refuse_next_phase("a break, which ends only one replica's loop: use job.stop()")
         self._process.pause(True, final=True)
-        if how is Left.BODY:
+        if not (is_garbage or self._is_released):  # other replicas can still fetch the state
             with suppress(MemoryError, RuntimeError):  # an error of the device may be why the loop has ended
                 self._process.freeze_state()
 
+    def _release(self, has_ended: bool = False) -> None:
+        """End the job's threads, give its signals back, and leave nothing that refers to the model."""
+        if self._process.drivers:
+            stop = self._process.stop if has_ended else self._process.abandon
+            stop()
+            self._failures.before_exit = self._process.failure_note()
+        self._is_released = True
+        self._feed.close()
+        self._mode.close(has_ended)
+
+    def _exiting(self) -> None:
+        self._leave(Left.EXIT)
+
     def _failed(self, error: BaseException) -> None:
         self._leave(Left.ERROR)
-        self._process.failed(error)
-
-    def _close(self) -> None:
-        self._feed.close()
-        if self._standalone is not None:
-            self._standalone.note(loop="followed" if self._standalone.begun.until else "ended")
-            self._standalone.close()
+        self._process.failure_note()(error)
 
     def stop(self) -> None:
         """End the whole job after the step that it is training now. All ranks of a replica must call it.
@@ -468,7 +474,7 @@ class Job:
             raise ConfigError(
                 "job.stop() is called outside the loop: call it in the body or in a hook, without break"
             )
-        if not (self._ended or self._in_warm_up) and self.me.position == 0:
+        if not (self._is_released or self._in_warm_up) and self.me.position == 0:
             if (head := order_stop(self.driver)) is not None:
                 self._process.phase.note_stop(head)
 
@@ -519,7 +525,7 @@ class Job:
     def _state_protected(self) -> Iterator[None]:
         """Let the driver read a copy of the state during the block, and restore the original afterwards.
         Raises ConfigError if the block has left the state changed."""
-        if self._guards is None or self._ended or self._left_early or self.trainee.is_frozen:
+        if self._guards is None or self._is_released or self._left_early or self.trainee.is_frozen:
             yield
             return
         self._guards.check_state()
@@ -542,10 +548,3 @@ class Job:
                 f"the script changed {changed} in job.pause() and did not put it back: restore it before the "
                 "pause ends, or change it in after_update="
             )
-
-
-def _before_threads_end(method: Callable[[Left], None]) -> None:
-    """Call ``method`` at Python's exit, if its object still exists. ``sys.exit`` calls no excepthook and
-    closes no iterator that has a name, and by the time of ``atexit`` thread pools take no more work."""
-    reference = weakref.WeakMethod(method)
-    vars(threading)["_register_atexit"](lambda: (alive := reference()) and alive(Left.EXIT))

@@ -6,8 +6,9 @@
 from __future__ import annotations
 
 import atexit
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -133,6 +134,8 @@ class RankProcess:
         self.phase = script.phase or Phase(me)
         self.key = ""  # see ``Run.key``
         self._description = b""
+        self.shelf: TorchShelf | None = None
+        self._found_head: Head | None = None
         self._stateless = False
         self._branched_at = 0
         self._self_test: SelfTest | None = None
@@ -151,6 +154,7 @@ class RankProcess:
             self.phase.pass_over(trainee)
             return
         self._branched_at = self._resumption.branched_at
+        self._found_head = self._resumption.found.head
         self._data_digest = self.config.initial_digest
         self._tell_trainee()
         if is_only_replica(me) and takes_scales(trainee.place, self.config):
@@ -159,7 +163,7 @@ class RankProcess:
         self._execution = execution(me, trainee, self.config)
         self._execution.watch(self.body, self._layout, self._feed)
         self.audit |= self._execution.audit
-        shelf = self._name_initial_state(script.settings)
+        self.shelf = shelf = self._name_initial_state(script.settings)
         if execution.resumes:
             self._resumption.record(self.config, {} if self._feed.state is None else self._feed.state.values)
             self._description = self._resumption.description
@@ -476,28 +480,31 @@ class RankProcess:
         for driver in self.drivers:
             driver.watchdog.paused = paused
 
-    def failed(self, error: BaseException) -> None:
-        """Hold ``error``, with which this process ends, against a candidate that has its state."""
-        is_of_input = isinstance(error, ConfigError | SampleError) or is_storage_error(error)
-        if isinstance(error, Exception) and not is_of_input:
-            try:
-                within(JOIN_S, self._failed_at_candidate)
-            except (OSError, ValueError, Unreachable) as problem:
-                say(f"replica {self._me.replica} cannot note its failure in the last checkpoint: {problem}")
+    def failure_note(self) -> Callable[[BaseException], None]:
+        """Return a function that holds the error with which this process ends against a candidate that has
+        the present state. It outlives the job, so it does not refer to the model."""
+        return partial(_note_failure, self._me.replica, self._blame_candidate())
 
-    def _failed_at_candidate(self) -> None:
+    def _blame_candidate(self) -> Callable[[], object]:
         me, driver = self._me, self.drivers[0]
         state, folder = driver.device.state, driver.checkpoint_writer.folder
         if folder is None:
-            return
+            return lambda: None
         candidate = folder / name_of(state.step, state.lineage, CANDIDATE)
         if state.step == self.config.origin.step and self._restarted_from is not None:
-            failed_at(self._restarted_from, has_started_from=True)
-        elif self._script.standalone is not None:
-            failed_at(candidate, has_started_from=False)
-        elif candidate.exists():
-            at = Connect(str(me.store), self.config.job, me.token)
-            replica_failed(at, folder.parent, me.replica, candidate_of(self._resumption.found.head))
+            return partial(failed_at, self._restarted_from, has_started_from=True)
+        if self._script.standalone is not None:
+            return partial(failed_at, candidate, has_started_from=False)
+        at = Connect(str(me.store), self.config.job, me.token)
+        blame = partial(replica_failed, at, folder.parent, me.replica, candidate_of(self._found_head))
+        return lambda: blame() if candidate.exists() else None
+
+    def abandon(self) -> None:
+        """Shut the drivers down in the middle of a job that no other replica continues."""
+        for driver in self.drivers:
+            driver.is_retired = True
+            driver.wait_for_readers()  # the script is about to change the state
+            driver.stop()
 
     def stop(self) -> None:
         """Shut the drivers down after the last step, and print which step is saved.
@@ -544,3 +551,12 @@ class RankProcess:
         for driver in self.drivers:
             driver.wait_for_readers()
         return True
+
+
+def _note_failure(replica: int, blame: Callable[[], object], error: BaseException) -> None:
+    is_of_input = isinstance(error, ConfigError | SampleError) or is_storage_error(error)
+    if isinstance(error, Exception) and not is_of_input:
+        try:
+            within(JOIN_S, blame)
+        except (OSError, ValueError, Unreachable) as problem:
+            say(f"replica {replica} cannot note its failure in the last checkpoint: {problem}")

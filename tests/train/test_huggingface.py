@@ -212,7 +212,9 @@ def test_early_stopping_ends_the_job_and_the_best_model_is_loaded_but_no_phase_m
     tmp_path, monkeypatch
 ):
     next_phases = []
-    monkeypatch.setattr(Job, "_lead_on", lambda job, next_phase: next_phases.append(next_phase))
+    monkeypatch.setattr(
+        "ftruntime.train.modes.Alone.lead_on", lambda mode, next_phase: next_phases.append(next_phase)
+    )
     stopping = transformers.EarlyStoppingCallback(early_stopping_patience=2)
     settings = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "load_best_model_at_end": True}
     worst = {"metric_for_best_model": "loss", "greater_is_better": True, "max_steps": 100}

@@ -104,7 +104,7 @@ class TorchShelf:
         self._names = Names(trainee)
         self._pool = trainee.place.pool
         self._least_bytes = least_bytes(trainee)
-        self._group = dist.new_group(backend="gloo") if ranks > 1 else None
+        self.group = dist.new_group(backend="gloo") if ranks > 1 else None
         if position == 0 and inspects:
             with contextlib.suppress(OSError):  # reported when a checkpoint is read or written
                 _refuse_newer(folder)
@@ -183,7 +183,7 @@ class TorchShelf:
     def _agree(self, status: str) -> str:
         """Wait for all ranks, and return the first non-empty ``status``, if that is EXISTS, or else "". Any
         other is a failure, and is raised as an OSError at every rank."""
-        if self._group is not None and (found := first_given(status, self._group)) is not None:
+        if self.group is not None and (found := first_given(status, self.group)) is not None:
             status = f"rank {found.first}: {found.value}" if found.first else found.value
         if status not in ("", EXISTS):
             raise OSError(status)
@@ -206,8 +206,8 @@ class TorchShelf:
             dcp.save(
                 self._content(state),
                 storage_writer=writer,
-                process_group=self._group,
-                no_dist=self._group is None,
+                process_group=self.group,
+                no_dist=self.group is None,
             )
         except CheckpointException as error:
             rank, (cause, _) = min(error.failures.items())
@@ -238,7 +238,7 @@ class TorchShelf:
         this rank's shardings. If any rank passes a ``failure``, raise OSError at every rank."""
         by_digest = {checksum_of(msgspec.json.encode(stage.tensors)): stage for stage in own}
         report = _Report(failure, list(by_digest), list(by_digest.values()))
-        reports = [Held(report, 0, 1)] if self._group is None else distinct(report, self._group)
+        reports = [Held(report, 0, 1)] if self.group is None else distinct(report, self.group)
         for report, rank, _ in reports:
             if report.failure:
                 raise OSError(f"rank {rank}: {report.failure}" if rank else report.failure)

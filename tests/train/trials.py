@@ -1,0 +1,70 @@
+"""Runs trials in one process, leaves them in the ways that the arguments name, and prints what remains."""
+
+import contextlib
+import gc
+import json
+import os
+import signal
+import sys
+import threading
+import weakref
+
+import psutil
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+
+from fthsdp import ConfigError, Trainer
+
+weights = []
+held = []
+
+
+def trial(way):
+    def after_update(update):
+        if (update.step, way) == (2, "hook"):
+            raise ZeroDivisionError
+        if (update.step, way) == (3, "interrupted-update"):
+            signal.raise_signal(signal.SIGINT)
+
+    torch.manual_seed(len(weights))
+    model = torch.nn.Linear(8, 1)
+    weights.append(weakref.ref(model.weight))
+    job = Trainer(
+        model,
+        torch.optim.AdamW(model.parameters()),
+        DataLoader(TensorDataset(torch.ones(64, 8)), 8),
+        save_every=0 if way == "unsaved" else 1000,
+        save_last=False if way == "not-last" else None,
+        accumulation=0 if way == "refused" else 1,
+        after_update=after_update,
+    )
+    steps = job.steps(until=10**6 if way == "sigterm" else 4)
+    if way == "held":
+        held.append(steps)
+    for step in steps:
+        if way == "warm-up" or (step.number, way) == (2, "error"):
+            raise ZeroDivisionError
+        if step.number == 2 and way in ("break", "unsaved", "not-last", "held"):
+            break
+        if (step.number, way) in ((2, "ctrl-c"), (7, "sigterm")):
+            signal.raise_signal(signal.SIGINT if way == "ctrl-c" else signal.SIGTERM)
+        for (x,) in step:
+            step.backward(model(x).square().mean())
+    if way == "break":
+        assert job.is_main == (job.me.position == 0) and job.step == 2
+
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+gc.freeze()
+for way in sys.argv[1:]:
+    with contextlib.suppress(ZeroDivisionError, KeyboardInterrupt, ConfigError):
+        trial(way)
+    gc.collect()
+    remains = {
+        "models": sum(weight() is not None for weight in weights),
+        "threads": threading.active_count(),
+        "descriptors": psutil.Process().num_fds(),
+        "handles SIGTERM": signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL,
+    }
+    if os.environ.get("RANK", "0") == "0":
+        print(json.dumps(remains), flush=True)
