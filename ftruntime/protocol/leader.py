@@ -216,7 +216,7 @@ class Leader(Orders):
             self._call_roll(out)
         elif name == "poll":
             self.session.poll(out)
-            self._restore_again(out)
+            self._fetch_again(out)
             self._repeat_settings(out)
         elif name == "turn" and self.run is not None:
             self.run.waits = False

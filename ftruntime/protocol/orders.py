@@ -510,13 +510,16 @@ class Orders:
         self._unreadable = tuple(name for name in self._unreadable if name in recorded)
         return self._unreadable
 
-    def _restore_again(self, out: list[Effect]) -> None:
-        """Try once more to read the checkpoint for which the job waits."""
+    def _fetch_again(self, out: list[Effect]) -> None:
+        """Try once more to get the state for which the job waits. While nobody trains, no new plan would."""
         head = self.session.client.head
-        waits = self._config.on_unreadable == "wait" and self.way.target is None and self._order is None
-        if waits and head is not None and head.status is Status.RUNNING and head.round == self._begun:
-            catcher = head.plan.catcher(self.session.me)
-            if catcher is not None and head.plan.restore:
+        is_idle = self.way.target is None and self._order is None
+        if is_idle and head is not None and head.status is Status.RUNNING and head.round == self._begun:
+            if head.plan.restore:
+                waits = self._config.on_unreadable == "wait"
+            else:
+                waits = self._config.revision > 3 and not head.plan.contributors
+            if waits and (catcher := head.plan.catcher(self.session.me)) is not None:
                 self._catch_up(head, head.plan, catcher, out)
 
     def _held_vote(self, vote: m.Vote, out: list[Effect]) -> None:
