@@ -22,6 +22,7 @@ STEPS_LOST: Final = 3  # the launcher's exit status
 # ``fthsdp check`` would need a log of the faults for these. Stalls and restarts are judged here instead.
 TIMED_INVARIANTS: Final = ("blast_radius", "progress", "convergence")
 EXPECTED_ERROR: Final = re.compile(r"\(injected\)|\[Errno (5|28)\]|No module named 'tocrh'")
+STRANDED: Final = re.compile(r"the job is over at .* cannot read checkpoint")
 SAVED: Final = re.compile(r"step (\d+) is saved|the newest saved state is step (\d+)")
 
 
@@ -74,6 +75,10 @@ class Judge:
     def _exited(self, rank: Rank) -> None:
         excuses = self.excuses
         is_unsaved = rank in self._exports and excuses.storage_away_s > LAST_SAVE_S
+        # A job that has ended does not wait for an operator to give up its damaged last checkpoint.
+        is_unsaved |= bool(self.damaged) and any(
+            STRANDED.search(one) for one in output_of(rank.process).lines
+        )
         excuses.failure |= is_unsaved
         excuses.must_save |= is_unsaved
         if rank.process.status and not (excuses.may_fail(rank) or is_unsaved or self._is_given_up()):

@@ -158,7 +158,7 @@ class Witness:
 
         def add(is_promised: bool) -> None:
             same = (one for one in self.saves if one.path == save.path and one.whole_s >= folder.created_s)
-            if (known := next(same, save)) is save:
+            if (known := next(same, save)) not in self.saves:
                 console.add(writer.process.name, f"[has written {save.path}]")
                 self.saves.append(save)
             if is_promised and not known.was_promised:
