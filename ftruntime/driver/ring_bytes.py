@@ -20,6 +20,7 @@ from ftruntime.protocol.geometry import ALIGNMENT, Geometry
 from ftruntime.protocol.layout import Spot, layout
 
 Add = Callable[[Bytes, Bytes, Bytes], None]  # (received, own, where to): in the type of the gradients
+NORM_ELEMENTS: Final = 1 << 20  # summed at once; replicas of all releases must round alike
 ITEM: Final = {"float32": 4, "float64": 8, "bfloat16": 2, "float16": 2}
 
 
@@ -167,11 +168,13 @@ def square_norm(sums: Sequence[Bytes], dtype: str) -> float:
     """Return the squared norm of all buckets, summed in float64 and in a fixed order, so that equal bytes
     give equal bits."""
     total = 0.0
+    squares = np.empty(NORM_ELEMENTS, np.float64)
     for block in sums:
         values = as_floats(block, dtype)
-        for start in range(0, len(values), 1 << 20):  # a part at a time, since it is a copy
-            part: npt.NDArray[Any] = values[start : start + (1 << 20)].astype(np.float64)
-            total += float(np.add.reduce(part * part))
+        for start in range(0, len(values), NORM_ELEMENTS):
+            part = squares[: len(values) - start]
+            part[:] = values[start : start + NORM_ELEMENTS]
+            total += float(np.add.reduce(np.square(part, out=part)))
     return total
 
 

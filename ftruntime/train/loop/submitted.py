@@ -19,7 +19,7 @@ from ftruntime.train.model.shards import Shards
 from ftruntime.train.model.unused import UNUSED
 from ftruntime.train.state.named_losses import NamedLosses
 
-from .loss_scale import Number, is_one
+from .loss_scale import Number, copy_scaled, is_one
 
 
 class SubmittedGradients:
@@ -106,9 +106,14 @@ class SubmittedGradients:
                 firsts.append(target[:1])
             self._lacking[bucket] -= 1
         if targets:
-            torch._foreach_copy_(targets, sources)
-            if not is_one(scale):
-                torch._foreach_mul_(targets, scale.reshape(()) if isinstance(scale, Tensor) else scale)
+            factor = scale.reshape(()) if isinstance(scale, Tensor) else scale
+            if flat.is_cpu and all(source.is_cpu for source in sources):  # one pass instead of two
+                for target, source in zip(targets, sources, strict=True):
+                    copy_scaled(target, source, factor)
+            else:
+                torch._foreach_copy_(targets, sources)
+                if not is_one(factor):
+                    torch._foreach_mul_(targets, factor)
             torch._foreach_add_(firsts, 0.0)  # or negative zeros would mark a parameter as unused
         if not self._lacking[bucket]:
             flat[sum(piece.numel for piece in self._groups[bucket].pieces) :].zero_()

@@ -31,6 +31,13 @@ def set_gradients(group: Group, sums: Tensor, divisor: float, clip: float, in_pl
         for param, start, numel in group.pieces:
             param.grad = sums[start : start + numel].view_as(param)
         return
+    if sums.is_cpu:  # where a pass over the memory costs more than a call
+        for param, start, numel in group.pieces:
+            shard = local(_gradient_of(param))
+            torch.div(sums[start : start + numel].view_as(shard), divisor, out=shard)
+            if clip != 1.0:
+                shard.mul_(clip)
+        return
     for dtype in dict.fromkeys(piece.param.dtype for piece in group.pieces):
         means = mean(torch.empty_like(sums, dtype=dtype))
         pieces = [piece for piece in group.pieces if piece.param.dtype == dtype]
