@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 import torch
 import torch.distributed as dist
+import xxhash
 
 from ftruntime.driver.compute_memory import host_pieces
 from ftruntime.memory import host_bytes
@@ -27,6 +28,8 @@ CHUNK_BYTES: Final = 1 << 20
 DEVICE_CHUNK_BYTES: Final = 8 << 20
 RANGE_BYTES: Final = 64 << 20  # of a state: five seconds at 100 Mbit/s
 COMPARE_EVERY: Final = 100
+FAST_DIGEST: Final = "x"  # begins the digest of a state of which some rank has used XXH3
+BLAKE_BYTES: Final = 4 << 20
 DEFAULTS: Final = {"stragglers": "ease"}
 
 
@@ -107,14 +110,19 @@ def _fitted(trainee: TorchTrainee, given: CatchUp, gradient_bytes: int) -> Catch
     return msgspec.structs.replace(given, ranges=ranges, held_bytes=held_bytes)
 
 
-def state_digest(trainee: TorchTrainee) -> str:
-    """Return a hash of the state at all ranks of the replica. Only replicas with equal hashes can join a
-    job."""
-    digest = hashlib.blake2b(digest_size=16)
-    for part in trainee.state():
+def state_digest(trainee: TorchTrainee, fast: bool = True) -> str:
+    """Return a hash of the state at all ranks of the replica. Only replicas with equal hashes can join a job.
+
+    XXH3 is twenty times as fast as BLAKE2b, by which releases up to 0.4 named their jobs. BLAKE2b is used
+    without ``fast``, and for a small state, whose random numbers thus stay those of these releases.
+    """
+    views = trainee.state()
+    fast = fast and sum(map(len, views)) > BLAKE_BYTES
+    digest = xxhash.xxh3_128() if fast else hashlib.blake2b(digest_size=16)
+    for part in views:
         for piece in host_pieces(trainee.place, part, None):
             digest.update(piece.data)
-    own = digest.digest()
     if not dist.is_initialized():
-        return own.hex()
-    return hashlib.blake2b(b"".join(gathered(own)), digest_size=16).hexdigest()
+        return FAST_DIGEST * fast + digest.hexdigest()
+    kinds, digests = zip(*gathered((fast, digest.digest())), strict=True)
+    return FAST_DIGEST * any(kinds) + hashlib.blake2b(b"".join(digests), digest_size=16).hexdigest()

@@ -47,8 +47,8 @@ from .admission.first_data import check_first_data
 from .admission.self_test import SelfTest
 from .arguments import Arguments, check_agrees
 from .checkpoints.dcp_storage import TorchShelf
-from .checkpoints.initial_state import adopt_initial_state, keep_initial_state
-from .configure import fallbacks, job_config, state_digest
+from .checkpoints.initial_state import adopt_initial_state, is_stored, keep_initial_state
+from .configure import fallbacks, job_config
 from .execution import Execution
 from .feeds import Feed, Share
 from .feeds.damage import SampleError, is_storage_error
@@ -137,6 +137,7 @@ class RankProcess:
         self.shelf: TorchShelf | None = None
         self._found_head: Head | None = None
         self._stateless = False
+        self._saves_initial = True
         self._branched_at = 0
         self._self_test: SelfTest | None = None
 
@@ -171,6 +172,7 @@ class RankProcess:
             self._stateless = self._resumption.stateless
         if shelf is not None:
             self.phase.record(shelf.folder)
+            self._saves_initial = not (self._restarted_from or self._stateless or is_stored(me, shelf))
         if self.config.prove and me.replicas > 1 and execution.resumes:
             if shelf is not None:
                 self._self_test = SelfTest(me, shelf.folder, trainee, self.body, self._resumption)
@@ -317,7 +319,7 @@ class RankProcess:
         def named() -> TorchShelf | None:
             is_named = resumption.stateless or "initial_digest" in settings
             self.config = resumption.named(
-                self.config, ("" if is_named else state_digest(self.trainee)) + of_data
+                self.config, of_data if is_named else resumption.initial_digest(self.config, of_data)
             )
             if me.checkpoints is None:
                 return None
@@ -378,7 +380,7 @@ class RankProcess:
             observe=me.observe,
             description=self._description,
             stateless=self._stateless,
-            saves_initial=self._restarted_from is None,
+            saves_initial=self._saves_initial,
             place=me.place,
             fallbacks=fallbacks(me, config, self._script.settings),
         )

@@ -24,8 +24,8 @@ from typing import Final
 import msgspec
 
 from ftruntime.checkpoints import BadCheckpoint
-from ftruntime.checkpoints.catalogue import create_once, delete, durable
-from ftruntime.checkpoints.deadline import CALL_S
+from ftruntime.checkpoints.catalogue import create_once, delete, durable, is_published
+from ftruntime.checkpoints.deadline import CALL_S, JOIN_S, within
 from ftruntime.checkpoints.object_path import location
 from ftruntime.checkpoints.phase_ends import PhaseEnd
 from ftruntime.checkpoints.runs import INITIAL
@@ -156,6 +156,17 @@ def adopt_initial_state(
     if me.position == 0:
         inform(f"replica {me.replica} takes the job's initial state, made by replica {claim.replica}: {path}")
     return True
+
+
+def is_stored(me: Environment, shelf: TorchShelf) -> bool:
+    """Return whether ``shelf`` is known to hold the initial state, which then need not be copied for a save.
+    All ranks of the replica must call it."""
+    try:
+        return at_first_rank(
+            me.position, lambda: within(JOIN_S, lambda: is_published(shelf.folder / INITIAL))
+        )
+    except (OSError, BadCheckpoint):
+        return False
 
 
 def keep_initial_state(trainee: TorchTrainee, shelf: TorchShelf) -> None:

@@ -58,6 +58,7 @@ from ftruntime.protocol.recovery import newest_of
 from ftruntime.protocol.registry import NO_JOB, identity
 from ftruntime.protocol.setting import Scope
 from ftruntime.train.checkpoints.restore import load_state, refuse_other_model
+from ftruntime.train.configure import FAST_DIGEST, state_digest
 from ftruntime.train.membership.environment import Environment, new_job_id
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.membership.life_numbers import read_store
@@ -561,6 +562,25 @@ class Resumption:
         if run.config.origin.ledger or run.config.initial_digest == config.initial_digest:
             return False
         return self._load_initial_state(run) or self.stateless
+
+    def initial_digest(self, config: JobConfig, data_digest: str) -> str:
+        """Return the hash of the trainee's state and the data, of the kind that names the job."""
+        me = self._me
+        if run := self._previous if self.joins else self._abandoned:
+            fast = run.config.initial_digest.rpartition(":")[2].startswith(FAST_DIGEST)
+            return state_digest(self._trainee, fast) + data_digest
+        digest = state_digest(self._trainee) + data_digest
+        if not (digest.startswith(FAST_DIGEST) and self._looks and me.checkpoints is None):
+            return digest
+
+        def has_other_name() -> bool:  # only the store knows a job without checkpoints
+            head = read_store(me, config.job, QUIET_S)[0].head
+            own = beginning(replace(config, initial_digest=digest)).lineage
+            return head is not None and head.chain[0].lineage != own
+
+        if me.replicas > 1 and not self._phase.is_new and at_first_rank(me.position, has_other_name):
+            return state_digest(self._trainee, fast=False) + data_digest
+        return digest
 
     def named(self, config: JobConfig, digest: str) -> JobConfig:
         """Return ``config`` with ``initial_digest`` set from ``digest``, the hash of the state and the data.

@@ -90,6 +90,7 @@ class Trial:
         self.layouts: list[list[list[int]]] = []
         self._outlines: dict[Cell, list[Outline]] = {}
         self._fills: dict[int, Tensor | float] = {}
+        self._spare: dict[int, Tensor] = {}  # tensors of the trial step that can serve as placeholders
         self._remember()
         device = local(updated[0]).device if updated else torch.device("cpu")
         with random_state_kept(device), _without_hooks(optimizers):
@@ -218,6 +219,9 @@ class Trial:
         one = next((one for one in self._optimizers.all if one.state is table), None)
         if one is not None and is_torch_optimizer(one):
             self._fills[number] = _first_value(one, param, slot.path)
+            # Fresh host memory is slow. An accelerator's allocator reuses the memory by itself.
+            if not self._cells.holders and type(shard := local(tensor)) is Tensor and shard.is_cpu:
+                self._spare[number] = tensor
         elif param in self._copies and next(inner_tensors(tensor))[1] is tensor:
             before = self._copies[param][0]
             if any(torch.equal(local(tensor).to(value), value) for value in (before, local(param))):
@@ -246,7 +250,10 @@ class Trial:
         self._cells.outliner.accepts = lambda value: False
         for number, slot in enumerate(self.slots):
             if slot.tensor is None:
-                slot.tensor = slot.zeros()
+                spare = self._spare.pop(number, None)
+                if spare is not None:
+                    local(spare).zero_()
+                slot.tensor = slot.zeros() if spare is None else spare
                 fill = self._fills.get(number, 0.0)
                 if isinstance(fill, Tensor):
                     local(slot.tensor).copy_(fill)
