@@ -8,12 +8,15 @@ from __future__ import annotations
 
 from typing import Final
 
+from ftruntime.protocol.shard import MAX_FROZEN
+
 GRADIENT_VALUE_BYTES: Final = 4  # Gradients are summed in float32, whatever the model's type.
 WIRE_VALUE_BYTES: Final = {"same": GRADIENT_VALUE_BYTES, "bfloat16": 2}  # by ``Ftar.wire_dtype``
 # With several replicas a GPU holds gradients and their sums, also with accumulation and in a recovery.
 GRADIENT_COPIES: Final = 2
 SLOT_SETS: Final = 3  # one to send from, one to receive into, and a spare one for a retry
 SLOT_SHARE: Final = 16  # All slots together take at most this fraction of the gradients' size.
+WAITING_SAVES: Final = 2  # copies of the state that may wait for a slow disk
 LEAST_CHUNK_BYTES: Final = 64 << 10
 LEAST_HELD_BYTES: Final = 256 << 20
 
@@ -27,6 +30,12 @@ def most_chunk_bytes(gradient_bytes: int, slots: int) -> int:
     """Return the largest chunk size at which all slots take at most 1 / ``SLOT_SHARE`` of ``gradient_bytes``,
     but no less than ``LEAST_CHUNK_BYTES``."""
     return max(LEAST_CHUNK_BYTES, gradient_bytes // (SLOT_SHARE * SLOT_SETS * slots) // 16 * 16)
+
+
+def most_state_copies(replicas: int) -> int:
+    """Return how many copies of its state a rank may hold in host memory at once: those of saves, and one for
+    each replica that began to recover at another step. ``job.pause()`` takes one more."""
+    return WAITING_SAVES + min(MAX_FROZEN, replicas - 1)
 
 
 def default_held_bytes(host_share_bytes: int, state_bytes: int, gradient_bytes: int) -> int:

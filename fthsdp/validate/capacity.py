@@ -86,10 +86,10 @@ def gpu_memory(job: PlannedJob, suggest: bool = True) -> Check:
 
 
 def host_memory(job: PlannedJob, suggest: bool = True) -> Check:
-    """Check that a host has the memory for the model states and summed gradients that catch-up needs."""
+    """Check that a host has the memory for the states and gradients that saves and recoveries keep."""
     used, limit = host_bytes(job) / GIB, job.accept.memory_share * job.cluster.host_memory_gib
     there = job.cluster.host_memory_gib
-    why = f"states and sums kept for replicas that return take {used:,.0f} GiB of a host's {there:,.0f} GiB"
+    why = f"copies for saves and recoveries take up to {used:,.0f} GiB of a host's {there:,.0f} GiB"
     mend = (
         ""
         if used <= limit or not suggest

@@ -18,6 +18,7 @@ from ftruntime.rank_memory import (
     GRADIENT_COPIES,
     GRADIENT_VALUE_BYTES,
     default_held_bytes,
+    most_state_copies,
     slot_bytes,
     wire_bytes,
 )
@@ -32,7 +33,6 @@ WRITE_GBYTES = 40 / 504
 READ_GBYTES = 150 / 504
 BEST_GBYTES = 2000.0  # for the whole job
 BACKWARD = 2 / 3  # The backward pass takes this share of a step, as in the emulator.
-FROZEN = 2  # A donor keeps this many states on its host: those of two catchers that began apart.
 
 
 class Sizes(NamedTuple):
@@ -69,11 +69,13 @@ def gpu_bytes(job: PlannedJob) -> int:
 
 
 def host_bytes(job: PlannedJob) -> int:
-    """Return a host's peak memory in bytes. A donor holds snapshots of the state; a returning replica holds
-    the state that it fetches, and the summed gradients of the steps that the others train meanwhile."""
+    """Return a host's peak memory in bytes. A training rank holds copies of its state. A recovering one
+    holds the state that it fetches, and the reduced gradients of the steps that others train meanwhile."""
     s = sizes(job)
-    donor = FROZEN * s.state + (s.gradients if job.runtime.gradient_retention == "host" else 0)
-    catcher = s.state + min(held_steps(job), most_held_steps(job) + 1) * s.gradients
+    retained = s.gradients if job.runtime.gradient_retention == "host" else 0
+    donor = most_state_copies(job.layout.replicas) * s.state + retained
+    behind = min(held_steps(job), most_held_steps(job) + 1) if job.layout.replicas > 1 else 0
+    catcher = s.state + behind * s.gradients
     return min(job.cluster.gpus_per_host, job.cluster.gpus) * max(donor, catcher)
 
 

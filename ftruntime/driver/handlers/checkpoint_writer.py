@@ -29,12 +29,13 @@ from ftruntime.observe import say
 from ftruntime.protocol.head import Checkpoint, Fork, Head, Written
 from ftruntime.protocol.ids import Step
 from ftruntime.protocol.save_turns import RETRY_S
+from ftruntime.rank_memory import WAITING_SAVES
 from ftruntime.threads import RankThread
 from ftruntime.wire import Loop
 
 TOO_SLOW: Final = "the disk is too slow: older checkpoints are still being written"
 NO_FOLDER: Final = "this process has no folder of checkpoints: set FTHSDP_CHECKPOINTS"
-WAITING: Final = 2  # copies that may wait for the disk; bounds memory use when the disk is slow
+WAITING: Final = WAITING_SAVES
 LATER_S: Final = 10.0  # time for a checkpoint's writer, if alive, to mark it as recorded
 OVERDUE_S: Final = 60.0  # a save that takes longer, plus the time of its bytes at USUAL_BPS, is an alert
 USUAL_BPS: Final = 50e6

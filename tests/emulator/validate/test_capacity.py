@@ -76,10 +76,18 @@ def test_a_job_that_does_not_fit_gets_the_nearest_setting_that_does(job, check):
 
 def test_a_recovering_replica_holds_no_more_bytes_than_a_trainer_allows():
     # A GPU has 12 GiB of state, 4 GiB of gradients and 64 GiB of its host, of which it may hold 26.
-    job = _but(model__parameters=2048 * 2**30, cluster__host_memory_gib=512, cluster__host_gbps=1)
+    job = _but(
+        model__parameters=8192 * 2**30, cluster__host_memory_gib=512, cluster__host_gbps=1, layout__replicas=2
+    )
     assert (host_memory(job).used, host_memory(job).ok) == (8 * (12 + 24), True)
     assert (catch_up(job).limit, catch_up(job).ok) == (5, False)
     assert not host_memory(changed(job, "runtime.held_gib", 60)).ok
+
+
+@pytest.mark.parametrize(("replicas", "copies"), [(1, 2), (2, 3), (4, 5), (8, 6), (64, 6)])
+def test_a_host_holds_two_saves_and_a_snapshot_for_up_to_four_other_replicas(replicas, copies):
+    job = _but(layout__replicas=replicas, cluster__host_gbps=0.01 if replicas == 1 else 400)
+    assert host_memory(job).used == 8 * copies * sizes(job).state / 2**30
 
 
 def test_the_nearest_number_of_replicas_is_the_largest_that_fits():
