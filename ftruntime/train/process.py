@@ -20,6 +20,7 @@ from ftruntime.checkpoints import folder_of
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.object_path import is_url
+from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.data.order import Striping
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.device.gradient_blocks import GradientBlocks, takes_scales
@@ -48,6 +49,7 @@ from .admission.self_test import SelfTest
 from .arguments import Arguments, check_agrees
 from .checkpoints.dcp_storage import TorchShelf
 from .checkpoints.initial_state import adopt_initial_state, is_stored, keep_initial_state
+from .checkpoints.linking import link_unchanged
 from .configure import fallbacks, job_config
 from .execution import Execution
 from .feeds import Feed, Share
@@ -339,12 +341,15 @@ class RankProcess:
         # Loading another initial state changes the digest, and so the folder: it is then named again.
         if resumption.joins:
             return named() if resumption.take_initial_state(self.config) else shelf
+        if resumption.loaded is not None and self._restarted_from is None:
+            link_unchanged(self.trainee, me, resumption.loaded, shelf.folder / INITIAL)
         adopts = self._script.form.adopts_state
         if (adopts or me.replicas > 1) and not self._script.standalone:
             adopted = adopt_initial_state(self.trainee, me, self.config, shelf, self.phase.earlier, adopts)
             shelf = named() if adopted else shelf
         if shelf is not None and self.config.origin.ledger and self._restarted_from is None:
-            keep_initial_state(self.trainee, shelf)
+            if not is_stored(me, shelf):
+                keep_initial_state(self.trainee, shelf)
         return shelf
 
     @property

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -16,6 +17,9 @@ from torch import Tensor
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 
 from ftruntime.checkpoints import BadCheckpoint
+from ftruntime.checkpoints.object_path import is_url
+from ftruntime.checkpoints.runs import INITIAL
+from ftruntime.driver.checksums import range_check
 from ftruntime.driver.compute_memory import host_copy
 from ftruntime.memory import Bytes
 from ftruntime.train.membership.failure_report import MisfitError
@@ -33,9 +37,16 @@ from .state_dicts import Names, keys_of
 OTHERS = "`others`"  # what messages call the plain values
 
 
+class Loaded(NamedTuple):
+    """A checkpoint, and the checksum of this rank's state in it if a new run could link its files."""
+
+    path: Path
+    checksum: bytes
+
+
 def load_state(
     trainee: TorchTrainee, path: Path, position: int, ranks: int, all_buffers: bool, other_mesh: bool = False
-) -> None:
+) -> Loaded:
     """Load the checkpoint at ``path`` into ``trainee``, which has not trained yet (design 3.9).
 
     Non-persistent buffers are loaded only if ``all_buffers`` is set and the sharding is unchanged. Set
@@ -65,6 +76,13 @@ def load_state(
             trainee.place.load([view], state[at : at + len(view)])
         at += len(view)
     trainee.installed()
+    if reader.ranks == ranks and not is_cut_anew and path.name != INITIAL and not is_url(path):
+        with contextlib.suppress(BadCheckpoint):  # it need not have the buffers that were skipped
+            if not all(loaded):
+                skipped = (part for part in names.parts(state) if skip in part.path[:-1])
+                reader.fill({".".join(keys_of(part, position)): part.tensor for part in skipped}, position)
+            return Loaded(path, range_check(state))
+    return Loaded(path, b"")
 
 
 def refuse_other_model(trainee: TorchTrainee, path: Path, remedy: str) -> None:

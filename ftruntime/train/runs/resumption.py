@@ -57,7 +57,7 @@ from ftruntime.protocol.record import Record
 from ftruntime.protocol.recovery import newest_of
 from ftruntime.protocol.registry import NO_JOB, identity
 from ftruntime.protocol.setting import Scope
-from ftruntime.train.checkpoints.restore import load_state, refuse_other_model
+from ftruntime.train.checkpoints.restore import Loaded, load_state, refuse_other_model
 from ftruntime.train.configure import FAST_DIGEST, state_digest
 from ftruntime.train.membership.environment import Environment, new_job_id
 from ftruntime.train.membership.failure_report import MisfitError
@@ -110,6 +110,7 @@ class Resumption:
         self._requested = at_first_rank(me.position, lambda: requested)
         self.config = requested
         self.joins = False
+        self.loaded: Loaded | None = None  # the checkpoint with which a new run of the same model begins
         self.stateless = False
         self.description = b""  # set by ``record``
         self.key = ""  # likewise; see ``Run.key``
@@ -443,7 +444,9 @@ class Resumption:
         constants = self._constants(run)
         kept = self._program.keeping(constants) if self._program and constants else contextlib.nullcontext()
         with script.loading(before or {}), kept:
-            load_state(self._trainee, path, me.position, me.ranks, all_buffers, other_mesh)
+            loaded = load_state(self._trainee, path, me.position, me.ranks, all_buffers, other_mesh)
+        if run is not None and self._has_tensors_of(run):
+            self.loaded = loaded
         edits = script_changes(before or script.before_edit(trained=True), script.values)
         script.impose({change.name for change in edits}, origin.step)
         if me.position == 0:
