@@ -15,6 +15,7 @@ import click
 import msgspec
 
 from conformance.checker import BadEntry, CorruptLog, Entry, Result, check
+from conformance.checker.guarantees import HELD, NOT_EXERCISED
 from conformance.journals.run_log import streamed_log
 from emulator.results.summary import guarantees_table, invariants_table
 from ftruntime.protocol.errors import ConfigError
@@ -22,6 +23,7 @@ from ftruntime.stores import DamagedLog, StoreUnavailable
 
 from ..cli import OK, WRONG, UserError
 
+CONVERGENCE = "catch-up convergence"
 AUDITED = ("equality", "gradient")  # without an audit, digests are 0 and sums are empty
 TIMED = ("progress", "convergence")
 PROGRESS_ENTRIES = 1_000_000
@@ -52,15 +54,38 @@ def check_run(folder: Path, as_json: bool) -> int:
       fthsdp check --json run
     """
     verdict = judge(folder)
+    result = verdict.as_json()
+    if of_dry_run := _convergence_of_dry_run(folder):
+        limit_convergence(result, of_dry_run["verdict"], of_dry_run["checked_on"])
     try:
         if as_json:
-            click.echo(json.dumps(verdict.as_json()))
+            click.echo(json.dumps(result))
         else:
-            verdict.show()
+            verdict.show(result["guarantees"])
     except OSError as error:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # or Python's last flush would fail too
         raise UserError(f"the verdict cannot be written: {error.strerror}") from None
     return OK if verdict.result.ok else WRONG
+
+
+def _convergence_of_dry_run(folder: Path) -> dict[str, str]:
+    """Return what a dry run in ``folder`` has said about convergence, if there was one. Raises UserError."""
+    file = folder / "rehearsal.json"
+    try:
+        checked = json.loads(file.read_bytes()).get("check") if file.exists() else None
+    except (OSError, ValueError) as error:
+        raise UserError(f"{file} cannot be read: {error}") from None
+    return dict((checked or {}).get("guarantees", {}).get(CONVERGENCE, {}))
+
+
+def limit_convergence(result: dict[str, Any], verdict: str, checked_on: str) -> None:
+    """Replace a "held" in ``result``, since the journals do not show what stood for a large tensor."""
+    guarantee = result["guarantees"][CONVERGENCE]
+    if guarantee["verdict"].startswith(HELD):
+        guarantee["checked_on"] = checked_on
+        if verdict == NOT_EXERCISED:
+            guarantee["verdict"] = verdict
+            result["not_exercised"] = list(dict.fromkeys([*result["not_exercised"], "convergence"]))
 
 
 def judge(folder: Path) -> Verdict:

@@ -25,10 +25,9 @@ from ftruntime.protocol.description import some
 from ftruntime.protocol.errors import ConfigError
 
 from ..cli import OK, one_line
-from .check import judge
+from .check import CONVERGENCE, judge, limit_convergence
 
 REPORT: Final = "report.txt"  # in the job's folder
-CONVERGENCE: Final = "catch-up convergence"
 SHOWN_LINES: Final = 20  # of the output of a job that has failed
 NOISE: Final = re.compile(r"\S+ \S+ INFO |frame #\d+: |Exception raised from |\[[WI]\d+ |\s*$")
 
@@ -59,7 +58,7 @@ def check_job(rehearsal: Rehearsal, status: int) -> Checked:
         )
     verdict.caveats.extend(_missed(rehearsal))
     result = verdict.as_json()
-    _limit_convergence(result, reports)
+    _name_witnesses(result, reports)
     with (folder / REPORT).open("w") as file, contextlib.redirect_stdout(file):
         verdict.show(result["guarantees"])
     problems = [f"the check has failed: {line}" for line in verdict.result.failures]
@@ -87,20 +86,16 @@ def _missed(rehearsal: Rehearsal) -> Iterator[str]:
         yield f"faults[{index}] ({kind_of(fault)}) was not injected: its target never reached {fault.point}"
 
 
-def _limit_convergence(result: dict[str, Any], reports: Sequence[Report]) -> None:
-    """Correct the checker's ``result``, since the journals do not show what stood for a large tensor."""
-    guarantee = result["guarantees"][CONVERGENCE]
-    if not guarantee["verdict"].startswith(HELD):
-        return
+def _name_witnesses(result: dict[str, Any], reports: Sequence[Report]) -> None:
     if names := sorted({report.tensor for report in reports if isinstance(report, Unexamined)}):
-        guarantee["verdict"] = NOT_EXERCISED
-        guarantee["checked_on"] = (
+        why = (
             f"the mock cannot follow how training changes {some(names)}: raise --compute-mib, or try a "
             "smaller model; the rest of the state was recovered"
         )
-        result["not_exercised"] = list(dict.fromkeys([*result["not_exercised"], "convergence"]))
+        limit_convergence(result, NOT_EXERCISED, why)
     elif any(isinstance(report, Sizes) and report.witnessed for report in reports):
-        guarantee["checked_on"] += "; one element stood for each large tensor"
+        checked_on = result["guarantees"][CONVERGENCE]["checked_on"]
+        limit_convergence(result, HELD, f"{checked_on}; one element stood for each large tensor")
 
 
 def conclude(

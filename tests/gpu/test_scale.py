@@ -37,6 +37,7 @@ from faultinject.run_faults import (
 from faultinject.strategies import run_schedules
 from faultinject.vocabulary.job import JobKilled, NodeLost
 from fthsdp.cli import main
+from fthsdp.commands.check import check_run
 from ftruntime.protocol.config import Ftar, JobConfig
 
 EXAMPLE = Path(__file__).parents[2] / "examples/at_scale.py"
@@ -220,6 +221,9 @@ def test_large_tensors_are_fetched_and_restored_or_named_as_unexamined(words, ve
     faults = CRASH, v.AllReplicasCrash(step=5, point="compute.launch")
     check = dry_run([STATE, *words.split()], Schedule(job=SMALL, faults=faults), fold=True)["check"]
     assert check["guarantees"]["catch-up convergence"]["verdict"] == verdict
+    summary = max(dry_run._folder.glob("*/job/rehearsal.json"), key=lambda file: file.stat().st_mtime)
+    later = CliRunner().invoke(check_run, ["--json", str(summary.parent)])
+    assert json.loads(later.stdout)["guarantees"] == check["guarantees"]
     assert check["guarantees"]["exactly-once data"]["checked_on"].endswith("as each rank was fed them")
 
 
