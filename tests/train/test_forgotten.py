@@ -111,6 +111,29 @@ def test_logs_scratch_constants_and_declared_state_train_without_a_word(script, 
     assert "training changes" not in capfd.readouterr().err
 
 
+class SavesACopyOfTheCentre:
+    def __init__(self, held, copied):
+        self.held, self.copied = held, copied
+
+    def state_dict(self):
+        return {"centre": self.copied(self.held["centre"]), "length": len(self.held["queue"])}
+
+    def load_state_dict(self, state):
+        self.held["centre"] = torch.as_tensor(state["centre"]).clone()
+
+
+@pytest.mark.parametrize("copied", [lambda one: one.detach().clone(), copy.deepcopy, torch.Tensor.tolist])
+@pytest.mark.parametrize("after", [move_centre, lambda it: it.held["centre"].add_(1)])
+def test_a_tensor_that_a_state_dict_copies_is_not_forgotten(copied, after, capfd):
+    train(centred, after, lambda it: {"centre": SavesACopyOfTheCentre(it.held, copied)})
+    assert "training changes" not in capfd.readouterr().err
+
+
+def test_a_tensor_that_a_registered_object_leaves_out_is_refused():
+    with pytest.raises(ConfigError, match=r"^training changes it\.held\['queue'\]"):
+        train(queued, state=lambda it: {"centre": SavesACopyOfTheCentre(it.held, torch.clone)})
+
+
 @pytest.mark.parametrize("batches", [[1, 1], [0]], ids=["computed twice", "without samples"])
 def test_the_batch_is_not_named_after_an_unusual_step(batches, capfd):
     model = nn.Linear(4, 4)

@@ -19,6 +19,7 @@ from typing import Any, ClassVar, Final
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from ftruntime.observe import say
 from ftruntime.protocol.description import some
@@ -44,6 +45,7 @@ OVERWRITING: Final = (
     "__setitem__",
 )
 FIRST_ONLY: Final = ("to", "type_as", "view_as", "expand_as")  # they use no value of a second argument
+COPYING: Final = ("clone", "__deepcopy__", "to", "cpu", "float", "cat", "stack", "numpy", "tolist", "item")
 REMEDY: Final = 'give it to the Trainer in state=, or name it in buffers={"NAME": "local"} if it may be reset'
 
 
@@ -66,6 +68,18 @@ class _Seen:
         return not self.is_of(tensor) or self._version != tensor._version or self.has_other_values(tensor)
 
 
+class _CopyRecorder(TorchFunctionMode):
+    """Records the storage addresses of the tensors that are copied while it is active."""
+
+    def __init__(self) -> None:
+        self.sources: set[int] = set()
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if getattr(func, "__name__", "") in COPYING:
+            self.sources |= {_memory_of(one) for one in tree_leaves(args[:1]) if isinstance(one, Tensor)}
+        return func(*args, **(kwargs or {}))
+
+
 class ForgottenState:
     """Detects tensors that training changes but a restart would not restore. It searches the script's
     variables and the objects in ``roots``. Tensors that ``buffers`` declares "local" are exempt."""
@@ -82,6 +96,7 @@ class ForgottenState:
         self._mentioned: set[str] = set()
         self._after_body: dict[str, weakref.ref[Tensor]] = {}  # of the followed step, before its hooks
         self._flow = _Flow()
+        self._saved_as_copy: set[int] = set()  # storage addresses
 
     @contextmanager
     def watching(self, first_attempt: bool) -> Iterator[None]:
@@ -120,6 +135,7 @@ class ForgottenState:
     def _look(self, number: int) -> None:
         if number <= FOLLOWED + 1:
             self._check_parameters(in_body=False)
+        self._saved_as_copy = self._copied_by_state_dicts()
         found = self._outside_the_state()
         changed = {name for name in found.keys() & self._seen.keys() if self._seen[name].differs(found[name])}
         for name, tensor in found.items():
@@ -137,11 +153,20 @@ class ForgottenState:
             self._mentioned.update(names)
             say(f"training changes {some(names)}, which a restart resets: {REMEDY}")
 
+    def _copied_by_state_dicts(self) -> set[int]:
+        """Return the addresses of the tensors that are saved although a ``state_dict`` has only a copy."""
+        recorder = _CopyRecorder()
+        with recorder:
+            for one in self._trainee.content.objects:
+                if not isinstance(one.target, dict):
+                    one.target.state_dict()
+        return recorder.sources
+
     def _outside_the_state(self) -> dict[str, Tensor]:
         params = list(self._model.parameters())
         known = [*self._trainee.tensors, *params, *self._model.buffers(), *(p.grad for p in params)]
         known += [tensor for one in self._trainee.content.objects for tensor in one.originals]
-        memory = {0, *(_memory_of(tensor) for tensor in known if tensor is not None)}
+        memory = {0, *self._saved_as_copy, *(_memory_of(tensor) for tensor in known if tensor is not None)}
         return {
             name: tensor
             for name, tensor in reachable_tensors(self._model, self._roots).items()
