@@ -12,6 +12,7 @@ Then the run as a whole must have lost nothing that was saved (``restarts``), an
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import math
 from collections import Counter, defaultdict
@@ -34,7 +35,7 @@ from .compare import Comparison, scheduled_rate_differs
 from .findings import UNDISTURBED, Aspect, Finding, Held, Leeway, describe
 from .history import History, Step, Whole, history_of
 from .records import AWAITED_STEPS, Ended, Refused, Saved, Struck, Update, Wrote
-from .restores import Restores, replicas_differ
+from .restores import Restores, overwritten_values, replicas_differ
 from .run import Run
 from .sums import wrong_sums
 
@@ -60,10 +61,12 @@ class Verdict:
     """Holds the problems found in one run. ``exercised`` counts the non-trivial checks made after a fault.
 
     allowed: the findings that ``--allow`` covers
+    harmless: the names of values that differ until the script overwrites them, and change no update
     """
 
     findings: list[Finding] = field(default_factory=list)
     allowed: list[Finding] = field(default_factory=list)
+    harmless: frozenset[str] = frozenset()
     exercised: Counter[Aspect] = field(default_factory=Counter)
     steps_recovered: int = 0  # that followed a fault, and so could have been compared
     steps_redone: int = 0
@@ -113,6 +116,7 @@ class Judge:
         self._exported = _last_exports(undisturbed, self.expected)
         steps = self.expected.steps
         self._averages = moving_averages(steps)
+        self._harmless: set[str] = set()  # as earlier runs have shown
         paths: set[str] = set()
         for step in steps:
             paths.update(step.view.tensors("objects"), step.view.tensors("generators"))
@@ -156,8 +160,31 @@ class Judge:
         return compare.SAME_ORDER
 
     def judge(self, run: Run) -> Verdict:
-        """Check everything that was observed. The findings that explain the others come first."""
+        """Check everything that was observed. The findings that explain the others come first.
+
+        A value that the script overwrites before it has changed an update is no finding. One that stays
+        different is, because it may act in a longer job, as the count of a scheduler does.
+        """
         history = history_of(run.records, self.expected)
+        verdict = self._verdict(run, history)
+        differing = frozenset(name for finding in verdict.findings for name in finding.names)
+        if not differing:
+            return verdict
+        comparable = _same_plans(run, history, self.expected.steps)
+        # A run may end before it overwrites the value, so the evidence of earlier runs counts too.
+        overwritten = self._harmless | overwritten_values(comparable, self.expected.steps, self.leeway)
+        if not differing & overwritten:
+            return verdict
+        # A difference hides those that it could explain, so the run is judged again without these values.
+        lenient = copy.copy(self)
+        lenient.leeway = dataclasses.replace(self.leeway, unsteady=self.leeway.unsteady | overwritten)
+        rest = lenient._verdict(run, history)
+        if any(finding.aspect in compare.DIVERGING for finding in rest.findings):
+            return verdict
+        self._harmless |= overwritten
+        return dataclasses.replace(rest, harmless=differing & overwritten)
+
+    def _verdict(self, run: Run, history: History) -> Verdict:
         recovered = _recovered_steps(run, history)
         verdict = Verdict(
             steps_recovered=len(recovered),

@@ -59,6 +59,7 @@ class Report:
     unjudged_exports: the names of exported weight files that could not be compared
     own_errors: the exceptions of the probes, each of which has left a case untested
     reference:  the number of steps in which the job equalled the reference script
+    harmless:   the names of values that differ after a fault until they are overwritten, and change no update
     """
 
     steps: int = 0
@@ -76,6 +77,7 @@ class Report:
     unjudged: list[str] = field(default_factory=list)
     unjudged_exports: list[str] = field(default_factory=list)
     own_errors: list[str] = field(default_factory=list)
+    harmless: set[str] = field(default_factory=set)
 
     @property
     def is_vacuous(self) -> bool:
@@ -102,6 +104,12 @@ class Report:
         for finding in findings:
             if not any((each.aspect, each.names) == (finding.aspect, finding.names) for each in self.allowed):
                 self.allowed.append(finding)
+
+    def note_harmless(self, names: frozenset[str]) -> None:
+        """Add a note for those of ``names`` that no earlier case has reported."""
+        if new := sorted(names - self.harmless):
+            self.notes.append(f"not restored, but overwritten before it changed an update: {_listed(new)}")
+            self.harmless |= names
 
     def add(self, other: Report) -> None:
         """Add the counts of another job's report."""

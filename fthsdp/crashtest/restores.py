@@ -53,6 +53,18 @@ def replicas_differ(step: Step, leeway: Leeway) -> list[Finding]:
     return []
 
 
+def overwritten_values(steps: Sequence[Step], expected: Sequence[Step], leeway: Leeway) -> set[str]:
+    """Return the names of the values in the script's objects that differ from the ``expected`` ones in some
+    step of a process, and are equal again in its last step."""
+    by_start: dict[str, list[set[str]]] = defaultdict(list)
+    for step in steps:
+        for start, view in step.views.items():
+            if view.is_complete and step.number < len(expected):
+                differences = unequal_bits("objects", view, expected[step.number].view, "", leeway)
+                by_start[start].append({each.name for each in differences})
+    return {name for by_step in by_start.values() for names in by_step for name in names - by_step[-1]}
+
+
 class Restores:
     """Checks that each state which a Trainer loaded from a checkpoint or a peer equals the original.
 

@@ -132,6 +132,11 @@ class CrashTest:
             for index, fault in enumerate(itertools.chain(*cases)):
                 check_fault(fault, f"faults[{index}]", menu.shape)
             self.try_cases(cases, jobs)
+        if self.report.failed == {Aspect.OTHER}:
+            self.report.notes.append(
+                "no update was seen to differ, but this state may act in a longer job: save it, or if it is "
+                "only logged, name it with --allow"
+            )
         for pattern in self.job.allow if self.report.cases else ():
             named = (
                 (each.aspect, name) for each in self.report.allowed for name in each.names or [each.text]
@@ -299,7 +304,8 @@ class CrashTest:
         def unless_alike(case: Case) -> CaseOutcome | None:
             if menu is not None and any(each <= self._recoveries(case) for each in broken):
                 return None
-            if (outcome := self.try_case(case)).aspects:
+            # State that has changed no update hides nothing that the other cases could find.
+            if (outcome := self.try_case(case)).aspects - {Aspect.OTHER}:
                 seen[case] = outcome.symptoms
                 always = list(seen.values()).count(seen.get(cases[0])) >= REPEATS
                 broken.append(set() if always else self._recoveries(case))
@@ -374,6 +380,7 @@ class CrashTest:
         verdict = outcome.verdict
         report.recovered += verdict.steps_recovered
         report.allow(verdict.allowed)
+        report.note_harmless(verdict.harmless)
         replay = self.replay_command(outcome.case)
         tested = not (idle or outcome.own_error)
         report.results.append(Result(outcome.describe(), verdict.findings, verdict.allowed, tested, replay))

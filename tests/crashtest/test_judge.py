@@ -406,3 +406,37 @@ def test_older_weights_in_an_export_fail_unless_the_last_ones_are_in_another_pla
     run.records.insert(2, run.records.pop())
     run.records += [Exported(path=str(tmp_path / "other.pt"), weights=summarise(1.0))] * moved
     assert bool(Judge(plain_run(tmp_path)).judge(run).findings) != moved
+
+
+PREVIOUS = "Clock.batch in previous"
+
+
+def with_a_clock(run, wrong_in=()):
+    for update in (each for each in run.records if isinstance(each, Update)):
+        update.objects = {PREVIOUS: summarise(-1 if update.step in wrong_in else update.step)}
+    return run
+
+
+@pytest.mark.parametrize(
+    ("wrong_in", "off_from", "failed"),
+    [
+        pytest.param([4, 5], STEPS, [], id="overwritten"),
+        pytest.param([4], 5, [Aspect.OTHER, Aspect.WEIGHTS], id="overwritten after it has acted"),
+        pytest.param(range(4, STEPS), STEPS, [Aspect.OTHER], id="lasting"),
+        pytest.param([4, 6, 7], STEPS, [Aspect.OTHER], id="equal once by chance"),
+    ],
+)
+def test_a_value_passes_only_if_it_is_overwritten_without_an_effect(tmp_path, wrong_in, off_from, failed):
+    judge = Judge(with_a_clock(plain_run(tmp_path)))
+    verdict = judge.judge(with_a_clock(plain_run(tmp_path, (KILLED,), off_from), wrong_in))
+    assert [finding.aspect for finding in verdict.findings] == failed
+    assert verdict.harmless == (set() if failed else {PREVIOUS})
+
+
+def test_a_harmless_value_is_reported_once_and_passes_in_a_run_that_ends_with_it(tmp_path):
+    judge, report = Judge(with_a_clock(plain_run(tmp_path))), Report()
+    for wrong_in in ([4], [STEPS - 1]):
+        verdict = judge.judge(with_a_clock(plain_run(tmp_path, (KILLED,)), wrong_in))
+        assert verdict.findings == []
+        report.note_harmless(verdict.harmless)
+    assert str(report).count(PREVIOUS) == 1
