@@ -17,7 +17,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from benchmarks.pages import write_measured
+from benchmarks.pages import machine, write_measured
 
 SCRIPT = Path(__file__).with_name("plain_rank.py")
 LAUNCHERS = {"torchrun": ["torch.distributed.run"], "fthsdp launch": ["fthsdp", "launch"]}
@@ -81,7 +81,7 @@ def main() -> None:
             f"| {name} | {middle:.2f} | {min(seconds):.2f} | {max(seconds):.2f} | {middle / theirs:.2f} |"
         )
     print("\n".join(lines))
-    write_measured(Path(__file__).with_suffix(".md"), "\n".join(lines))
+    write_measured(Path(__file__).with_suffix(".md"), "\n".join([f"{machine()}.\n", *lines]))
 
 
 if __name__ == "__main__":

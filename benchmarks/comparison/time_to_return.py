@@ -19,7 +19,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.pages import write_measured
+from benchmarks.pages import machine, write_measured
 from emulator.workers.ports import free_port
 from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.observe.start_phases import PHASES
@@ -149,7 +149,7 @@ def main() -> None:
         if options.torchft_python:
             lines.append(row("torchft", megabytes, TorchFT(shape, options.torchft_python), trials, cold_s))
     if options.torchft_python:
-        write_measured(Path(__file__).with_suffix(".md"), "\n".join(lines))
+        write_measured(Path(__file__).with_suffix(".md"), "\n".join([f"{machine()}.\n", *lines]))
 
 
 if __name__ == "__main__":

@@ -27,7 +27,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 from xxhash import xxh3_64_digest
 
-from benchmarks.pages import write_measured
+from benchmarks.pages import machine, write_measured
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 from ftruntime.train.checkpoints.restore import copy_of
@@ -170,7 +170,7 @@ def main() -> None:
                     print(line, flush=True)
                     lines.append(line)
     if options.write:
-        write_measured(Path(__file__).with_suffix(".md"), "\n".join(lines))
+        write_measured(Path(__file__).with_suffix(".md"), "\n".join([f"{machine()}.\n", *lines]))
 
 
 if __name__ == "__main__":
