@@ -139,6 +139,11 @@ def scopes_table() -> str:
 # -- commands and variables ----------------------------------------------------------------------------
 
 
+def _meaning(help_text: str) -> str:
+    """Return an option's help on one line, without the empty default that click shows."""
+    return plain(" ".join(help_text.split())).removesuffix(' [default: ""]')
+
+
 def _command(context: click.Context) -> Iterator[str]:
     """Describe a command as its ``--help`` does, and then the commands below it."""
     command = context.command
@@ -152,7 +157,7 @@ def _command(context: click.Context) -> Iterator[str]:
                 yield plain(paragraph)
     options = [option for option in command.params if isinstance(option, click.Option)]
     records = filter(None, (option.get_help_record(context) for option in options))
-    if rows := [(f"`{names}`", plain(" ".join(text.split()))) for names, text in records]:
+    if rows := [(f"`{names.removesuffix(' RANGE')}`", _meaning(text)) for names, text in records]:
         yield table(["option", "meaning"], rows)
     yield from _commands_below(context)
 

@@ -16,6 +16,8 @@ from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).resolve().parent.parent
 DIAGRAMS = runpy.run_path(str(ROOT / "docs/diagrams.py"))
+TABLE = re.compile(r"<table>.*?</table>", re.S)
+CODE = re.compile(r"(?<=<code>)[^<]+")
 LINK = re.compile(r"\]\(([^)#\s:]+)[^):]*\)")
 
 
@@ -35,5 +37,18 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """Return the page with its generated blocks made anew. The search lists guides before the reference."""
     if page.file.src_uri.startswith("docs/guides/"):
         page.meta["search"] = {"boost": 4}
+    if page.is_homepage:
+        page.meta["hide"] = ["navigation"]  # it would list only this page
     has_blocks = ROOT / page.file.src_uri in DIAGRAMS["pages"]()
     return DIAGRAMS["renewed"](markdown) if has_blocks else markdown
+
+
+def on_page_content(html: str, **_: object) -> str:
+    """Let the code in tables break only between its words."""
+    return TABLE.sub(lambda table: CODE.sub(_whole_words, table[0]), html)
+
+
+def _whole_words(code: re.Match[str]) -> str:
+    # GitHub needs a backslash before a bar in a table, but MkDocs would show it.
+    text = code[0].replace("\\|", "|")
+    return re.sub(r"[^\s|]+\|?", r'<span style="white-space: nowrap">\g<0></span><wbr>', text)

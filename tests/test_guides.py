@@ -14,6 +14,7 @@ from pathlib import Path
 from queue import Queue
 
 import pytest
+import torch
 
 from tests.browser import kept_open, needs_a_browser
 
@@ -30,6 +31,9 @@ TERMS = {
     "sbatch": "cluster",
     "OOM": "memory",
     "gradient accumulation": "convert",
+    "gradient clipping": "convert",
+    "RNG": "convert",
+    "export weights": "checkpoints",
     "NCCL timeout": "monitor",
     "LoRA": "hugging-face",
     "fault injection": "crash-test",
@@ -93,14 +97,21 @@ def _run(command, folder):
     )
 
 
-def test_the_converted_script_logs_once_and_keeps_its_best_loss(tmp_path):
+@pytest.mark.filterwarnings("ignore:torch.distributed is")  # dcp.load without a process group
+def test_the_converted_script_logs_once_and_keeps_its_best_loss(tmp_path, monkeypatch):
     (tmp_path / "train.py").write_text(_blocks("convert", "python")[0])
     ran = _run(_blocks("convert", "sh")[0], tmp_path)
     assert ran.returncode == 0, ran.stderr
     logged = re.findall(r"^step (\d+): loss \S+, best (\S+)$", ran.stdout, re.M)
     assert [step for step, _ in logged] == ["100", "200", "300"]
     assert float(logged[-1][1]) < float(logged[0][1])
-    assert (tmp_path / "best.pt").exists() and (tmp_path / "last.pt").exists()
+    assert (tmp_path / "best.pt").exists() and ran.stdout.count("last validation loss") == 1
+
+    monkeypatch.chdir(tmp_path)
+    (path,) = tmp_path.glob("run/checkpoints/*/step-300-*")
+    (export,) = [block for block in _blocks("checkpoints", "python") if "dcp.load" in block]
+    exec(export, {"torch": torch, "model": torch.nn.Linear(16, 1), "path": path})
+    torch.testing.assert_close(torch.load("weights.pt"), torch.load("last.pt"), rtol=0, atol=0)
 
 
 def test_the_crash_test_finds_the_guides_bug_and_passes_its_fix(tmp_path):

@@ -39,6 +39,7 @@ class Config(TypedDict, total=False):
     slow_seconds:      a straggler also takes at least this many seconds longer than the median (default 0.5)
     prove:             whether a replica must reproduce the job's warm-up to join (default: ``warm_up``)
     same_data:         ``False`` accepts data that differs between replicas and restarts, such as random rows
+    streams:           the most replicas that can ever share the data; the first start fixes it
     recompute_every:   steps between checks in which all replicas compute the same microbatch
     duplicate_every:   steps between checks in which each rank computes its step twice
     timeouts:          fields of ``Timeouts``, in seconds
@@ -62,6 +63,7 @@ class Config(TypedDict, total=False):
     slow_seconds: float
     prove: bool
     same_data: bool
+    streams: int
     recompute_every: int
     duplicate_every: int
     timeouts: Timeouts | Mapping[str, float]
