@@ -22,6 +22,13 @@ import msgspec
 from ftruntime.protocol.description import differing, some
 
 RANKS: Final = "the number of ranks"
+CALL: Final = "the call of"  # a function; the phases of a script differ in such a setting
+SEED: Final = "the seed"
+OUTPUT_DIR: Final = "output_dir"
+TWINS: Final = (
+    "an earlier job of this command looks the same, so a restart would stop: give each Trainer its own "
+    "job=, or each command an argument of its own"
+)
 
 
 class Description(msgspec.Struct, frozen=True):
@@ -30,11 +37,16 @@ class Description(msgspec.Struct, frozen=True):
     command:   if this differs, it is another job: the arguments, the task of srun, the variables of loops
     settings:  what decides the result, such as the optimizer's options
     hints:     what may differ between two jobs, but also between two starts of one
+    source:    a digest of the code, which tells an edited job from the next trial of a sweep
     """
 
     command: dict[str, str] = {}
     settings: dict[str, str] = {}
     hints: dict[str, str] = {}
+    source: str = ""
+
+    def changes(self, other: Description) -> list[str]:
+        return differing(self.hints | self.settings, other.hints | other.settings)
 
 
 class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -70,10 +82,14 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
         environment variables must match too."""
         return (self.host, self.folder) == (other.host, other.folder) and self.has_variables_of(other)
 
+    def has_command_of(self, other: JobNote) -> bool:
+        """Whether one Slurm job or torchrun agent has run both, with the same command."""
+        is_shared = not self.attempts.keys().isdisjoint(other.attempts)
+        return is_shared and not differing(self.description.command, other.description.command)
+
     def restarts(self, earlier: JobNote) -> bool:
         """Whether this is a later attempt at the command of ``earlier``."""
-        is_later = bool(differing(self.attempts, earlier.attempts))
-        return is_later and not differing(self.description.command, earlier.description.command)
+        return self.has_command_of(earlier) and bool(differing(self.attempts, earlier.attempts))
 
 
 class Saved(NamedTuple):
@@ -217,24 +233,27 @@ def _restarted(start: Start, jobs: Sequence[StoredJob]) -> Choice:
         return _continued(named[:1])
 
     def changes(job: StoredJob) -> list[str]:
-        theirs = job.note.description
-        return differing(own.settings, theirs.settings) + differing(own.hints, theirs.hints)
+        return own.changes(job.note.description)
 
-    def fits(job: StoredJob) -> bool:
-        settings = differing(own.settings, job.note.description.settings)
-        # A script may derive any setting from the number of ranks, which an elastic restart changes.
-        return not settings or RANKS in settings
-
+    trials = [job.note.description for job in jobs if start.note.has_command_of(job.note)]
+    trials = [trial for trial in trials if not any(name.startswith(CALL) for name in own.changes(trial))]
+    swept = {name for trial in trials for name in trial.changes(trials[0])} - {RANKS}
     exact = [job for job in earlier if not changes(job)]
     exact = exact or [job for job in earlier if changes(job) == [RANKS] and job.note.loop != "ended"]
-    fitting = exact or list(filter(fits, earlier))
-    if len(fitting) == 1 and (exact or fitting[0].note.loop == "open"):
-        warning = f"this restart continues its job, although it differs in {some(changes(fitting[0]))}"
-        return _continued(fitting)._replace(message="" if exact else warning)
-    # A job that has ended with other settings is an earlier trial. An open one may be this one, edited.
-    candidates = fitting or [job for job in earlier if job.note.loop == "open"]
+    if len(exact) == 1:
+        return _continued(exact)
+    possible = [job for job in earlier if not _is_other_trial(own, job.note, swept)]
+    fitting = [job for job in possible if not _other_settings(own, job.note)]
+    candidates = exact or fitting or possible
+    if not exact and len(fitting) == 1 and fitting[0].note.loop == "open":
+        names = changes(fitting[0])
+        # A name with the time in it differs between trials too.
+        if RANKS in names or swept.isdisjoint(set(names) - {OUTPUT_DIR, SEED}):
+            warning = f"this restart continues its job, although it differs in {some(names)}"
+            return _continued(fitting)._replace(message=warning)
     if not _newest(candidates):
-        return Choice(Action.BEGIN, own=candidates[:1] if exact else ())
+        has_twin = any(not own.changes(trial) for trial in trials)
+        return Choice(Action.BEGIN, own=exact[:1], message=TWINS if has_twin else "")
     why = "several jobs of this command are alike"
     remedy = "set FTHSDP_BEGIN_WITH to continue one, or start anew to begin at step 0"
     if exact:
@@ -244,6 +263,25 @@ def _restarted(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     return _refusal(
         f"this restart cannot tell which job it is, since {why}", [[j] for j in candidates], remedy
     )
+
+
+def _other_settings(own: Description, note: JobNote) -> list[str]:
+    names = differing(own.settings, note.description.settings)
+    # A script may derive any setting from the number of ranks, which an elastic restart changes.
+    return [] if RANKS in names else names
+
+
+def _is_other_trial(own: Description, note: JobNote, swept: set[str]) -> bool:
+    """Whether the job of ``note`` is another one of a sweep, and not this one after a change. ``swept`` names
+    what the jobs of this command are known to differ in."""
+    settings = _other_settings(own, note)
+    is_edited = note.description.source not in ("", own.source)
+    if note.loop == "open":  # it may also have crashed, or run beside this one
+        return not is_edited and not swept.isdisjoint(settings)
+    if not swept.isdisjoint(own.changes(note.description)):
+        return True
+    # A script that ends its loop before the time limit goes on at its next requeue.
+    return bool(settings) and not (is_edited and note.loop == "ended")
 
 
 def _resumed(start: Start, export: Export, jobs: Sequence[StoredJob]) -> Choice | None:

@@ -5,6 +5,7 @@ A script runs in this process, with a stand-in for the Trainer that asks the rea
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import runpy
 import shutil
@@ -16,12 +17,13 @@ import pytest
 
 from ftruntime.checkpoints import Manifest
 from ftruntime.checkpoints.catalogue import RECORDED, durable
-from ftruntime.checkpoints.choice import Export
+from ftruntime.checkpoints.choice import TWINS, Export
 from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
 from ftruntime.checkpoints.jobs import next_run_number
 from ftruntime.checkpoints.runs import Run, write_run
 from ftruntime.launch.first_checkpoint import first_checkpoint
 from ftruntime.protocol.config import JobConfig
+from ftruntime.protocol.description import Program
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.membership.restarts import Request, Restarts
 
@@ -79,13 +81,13 @@ class Starts:
         place = choose_checkpoints(Path(folder), "place", sys.argv)
         return place, job_id_of(Path(folder)), first_checkpoint(Path(folder), place, given)
 
-    def alone(self, request=None, loop="open", **variables):
+    def alone(self, request=None, loop="open", program=None, **variables):
         begun = []
 
         def trainer(model, lr):
             restarts = Restarts("job", request)
             restarts.look()
-            begun.append(restarts.begin({"lr": str(lr)}, None, saves=True))
+            begun.append(restarts.begin({"lr": str(lr)}, program, saves=True))
             restarts.note(loop=loop)
             return []
 
@@ -155,10 +157,57 @@ def test_a_restart_names_all_jobs_that_it_may_be_and_takes_the_one_that_is_named
 
 
 @pytest.mark.parametrize("change", list(CHANGES)[3:-1])
-def test_a_restart_takes_nothing_from_an_ended_trial_that_differs(starts, change):
-    save(*starts.slurm(0, loop="ended")[:2])
+def test_a_restart_takes_nothing_from_an_earlier_trial_that_differs(starts, change):
+    save(*starts.slurm(0, loop="followed" if "edit" in CHANGES[change] else "ended")[:2])
     starts.change(**CHANGES[change])
     assert not starts.slurm(1)[2]
+
+
+def test_an_edit_does_not_send_a_job_to_step_0_that_ends_its_loop_before_each_requeue(starts):
+    save(*starts.slurm(0, loop="ended")[:2])
+    starts.change(edit=("0.1", "0.2"))
+    with pytest.raises(ConfigError, match=r"differs from the earlier start in lr"):
+        starts.slurm(1)
+
+
+@pytest.mark.parametrize(("name", "first"), [("WIDTH", "open"), ("VERBOSE", "ended")])
+def test_a_sweep_by_a_variable_goes_on_past_a_crashed_or_finished_trial_as_on_2782de28(starts, name, first):
+    save(*starts.slurm(0, loop=first, **{name: 1})[:2])
+    second = save(*starts.slurm(0, **{name: 2})[:2])
+    assert Path(starts.slurm(1, **{name: 2})[2]).resolve() == second
+    assert not starts.slurm(1, **{name: 3})[2]
+
+
+def test_a_new_trial_does_not_take_an_unfinished_one_whose_variable_is_not_traced(starts):
+    save(*starts.slurm(0, loop="ended", VERBOSE=1)[:2])
+    save(*starts.slurm(0, VERBOSE=2)[:2])
+    with pytest.raises(ConfigError, match="VERBOSE"):
+        starts.slurm(1, VERBOSE=3)
+
+
+def test_the_next_trial_of_a_queue_does_not_take_one_with_another_dropout(starts):
+    starts.change(edit=('os.environ.get("WIDTH")', 'float(os.listdir("queue")[0])'))
+    Path("queue/0.1").mkdir(parents=True)
+    save(*starts.slurm(0)[:2])
+    Path("queue/0.1").rename("queue/0.5")
+    with pytest.raises(ConfigError, match="width"):
+        starts.slurm(1)
+
+
+@pytest.mark.parametrize("seed", ["os.getpid()", "os.environ['SLURM_RESTART_COUNT']", "len(os.listdir())"])
+def test_a_seed_that_is_new_at_each_start_is_no_other_job_as_on_2782de28(starts, seed):
+    starts.change(edit=("import os", f"import os, random; random.Random().seed({seed})"))
+    saved = save(*starts.slurm(0, program=Program(seed=1))[:2])
+    with pytest.raises(ConfigError, match="the seed") if "listdir" in seed else contextlib.nullcontext():
+        assert Path(starts.slurm(1, program=Program(seed=2))[2]).resolve() == saved
+
+
+def test_twins_are_warned_of_before_any_requeue(starts, monkeypatch):
+    monkeypatch.setattr("ftruntime.train.membership.restarts.say", (lines := []).append)
+    for width in (1, 2, 1):
+        assert TWINS not in lines
+        starts.slurm(0, WIDTH=width)
+    assert TWINS in lines
 
 
 def test_each_task_of_a_requeued_sweep_finds_its_own_job(starts):

@@ -69,7 +69,10 @@ def results(site):
     [
         pytest.param("train(task, penalty=(0.0, 1.0)[task])", 1, (0, 1), id="57def889: by task"),
         pytest.param(
-            "train(task, penalty=float(os.environ['PENALTY']))", 1, (0, 1), id="57def889: by wrapper"
+            "if sys.argv[1:]: fthsdp.replica_mesh()\ntrain(task, penalty=float(os.environ['PENALTY']))",
+            1,
+            (0, 1),
+            id="57def889: by wrapper",
         ),
         pytest.param("fthsdp.job_size(); train(task)", 2, (0, 0), id="2782de28: one program"),
     ],

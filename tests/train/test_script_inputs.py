@@ -1,6 +1,7 @@
 """What reaches a script's training is found, and what only reaches its logs is not."""
 
 import runpy
+import sys
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from torch.utils.data import DataLoader
 task = int(os.environ["SLURM_PROCID"])
 began = time.time()
 model = data = None
+import helpers
 {before}
 def main():
     job = Trainer(model, DataLoader(data))
@@ -22,13 +24,31 @@ def main():
         step.backward(loss)
 main()
 """
+HELPERS = """
+import os, time, torch
+TASK = int(os.environ["SLURM_PROCID"])
+def by_task(loss): return loss * TASK
+def by_config(loss, config): return loss * config["decay"]
+def rows(): return torch.randn(8)
+def device(): return f"cpu:{TASK}"
+def network(): return torch.nn.Dropout(TASK / 2)
+def fit(step, penalty, out):
+    step.backward(penalty)
+    print(out, TASK)
+class Loop:
+    def __init__(self, penalty): self.penalty = penalty
+    def run(self, step): step.backward(self.penalty)
+"""
 
 
 @pytest.fixture
 def asked(tmp_path, monkeypatch):
     monkeypatch.setattr(
-        "ftruntime.train.membership.script_inputs.is_own_module", lambda name, _: name == "__main__"
+        "ftruntime.train.membership.script_inputs.is_own_module",
+        lambda name, _: name in ("__main__", "helpers"),
     )
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "helpers.py").write_text(HELPERS)
 
     def ask(question, before="", body="", task=0):
         answers = []
@@ -38,6 +58,7 @@ def asked(tmp_path, monkeypatch):
         with torch.random.fork_rng([]):
             torch.manual_seed(2**60)  # as large as the system's
             runpy.run_path(str(tmp_path / "train.py"), {"Trainer": trainer}, "__main__")
+        del sys.modules["helpers"]
         return answers[0]
 
     return ask
@@ -53,14 +74,20 @@ IN_THE_LOSS = [
     ),
     ("criterion = torch.nn.CrossEntropyLoss(label_smoothing=task / 10)", "loss = criterion(loss)"),
     ("kind = [torch.abs, torch.square][task]", "loss = kind(loss)"),
+    ("", "loss = helpers.by_task(loss)"),
+    ("from helpers import by_config as f\nconfig = {'decay': task, 'at': began}", "loss = f(loss, config)"),
+    ("", "helpers.fit(step, task, began)"),
+    ("", "helpers.Loop(task).run(step)"),
 ]
 ELSEWHERE = [
+    ("model = helpers.network()", ""),
     ("torch.manual_seed(task)", ""),
     ("model = torch.nn.Dropout(task / 2)", ""),
     ("data = [f'fold-{task}']", ""),
     ("", "loss *= int(os.environ['SLURM_PROCID'])"),
 ]
 HARMLESS = [
+    ("model = torch.nn.Tanh().to(helpers.device())", "helpers.fit(step, 0.5, task)"),
     ("async def report(): return task", ""),
     ("out = f'result-{task}'", "if task == 0: print(loss, time.time() - began, out)"),
     ("device = f'cpu:{task}'\nmodel = torch.nn.Tanh().to(device)", "loss = loss.to(device)"),
@@ -89,6 +116,7 @@ data = Rows()"""
     ("before", "draw"),
     [
         ("x = torch.randn(8); data = list(x)", "torch.randn"),
+        ("data = helpers.rows()", "torch.randn"),
         ("data = torch.rand(8); torch.manual_seed(0)", "torch.rand"),
         ("torch.manual_seed(0); data = np.random.rand(8)", "np.random.rand"),
         ("def make(): return torch.randint(4, (8,))\ndata = make()", "torch.randint"),

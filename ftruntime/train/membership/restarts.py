@@ -21,7 +21,9 @@ from msgspec.structs import replace
 
 from ftruntime.checkpoints.catalogue import BadCheckpoint, checksum_of, delete, read_seal
 from ftruntime.checkpoints.choice import (
+    OUTPUT_DIR,
     RANKS,
+    SEED,
     Action,
     Choice,
     Description,
@@ -113,7 +115,9 @@ class Restarts:
         if not has_hosts:
             command["the task"] = variables.get("SLURM_PROCID", "0")
         folder = str(request.output_dir) if request else ""
-        description = _of_script(command, folder) if attempts else Description()
+        inputs = ScriptInputs()
+        description = _of_script(inputs, command, folder) if attempts else Description()
+        self._renews_seed = bool(attempts) and inputs.renews_seed()
         self._note = JobNote(folder=folder, attempts=attempts, description=description, process=_process())
         self._jobs: list[StoredJob] = []
         self._new_place = ""
@@ -124,13 +128,10 @@ class Restarts:
         notes = {place: job_notes(place) for place in self._places()}
         self._add_earlier_notes(notes)
         resumes = self._request is not None and self._request.export is not None
-        self._notes = notes
         for place, noted in notes.items():
-            if resumes or any(map(self._note.restarts, noted.values())):
-                found = {job.id: job for job in stored_jobs(place, noted)}
-                self._jobs += [
-                    found.get(one) or StoredJob(one, str(place), note) for one, note in noted.items()
-                ]
+            may_continue = resumes or any(map(self._note.restarts, noted.values()))
+            found = {job.id: job for job in stored_jobs(place, noted)} if may_continue else {}
+            self._jobs += [found.get(one) or StoredJob(one, str(place), note) for one, note in noted.items()]
         return choose(self._start(), self._jobs)
 
     def likely_place(self, saves: bool) -> str:
@@ -145,7 +146,9 @@ class Restarts:
         if program is not None and self._request is not None:  # a framework seeds after the model is made
             program = replace(program, weights="")
         late = _of_trainer(script, program, int(os.environ.get("WORLD_SIZE", "1")))
-        description = Description(early.command, late.settings | early.settings, late.hints | early.hints)
+        if self._renews_seed and SEED in late.settings:
+            late.hints[SEED] = late.settings.pop(SEED)
+        description = replace(early, settings=late.settings | early.settings, hints=late.hints | early.hints)
         self._note = replace(self._note, description=description, started_unix_s=time.time())
         choice = chosen(self._start(), self._jobs)
         if choice.action is Action.BEGIN and not (self._request and self._request.load):
@@ -235,11 +238,11 @@ class Restarts:
         return (job_note(path.parent.parent, job_of(path)) or JobNote()).key
 
     def _note_followed(self) -> None:
-        for place, noted in self._notes.items():
-            for job_id, note in noted.items():
-                is_own = (note.process, note.attempts) == (self._note.process, self._note.attempts)
-                if is_own and note.attempts and note.loop != "followed":
-                    note_job(place, job_id, replace(note, loop="followed"))
+        for job in self._jobs:
+            note = job.note
+            is_own = (note.process, note.attempts) == (self._note.process, self._note.attempts)
+            if is_own and note.attempts and note.loop != "followed":
+                note_job(location(job.place), job.id, replace(note, loop="followed"))
 
     def _mention_earlier_job(self, saves: bool) -> None:
         if self._is_restart:
@@ -251,14 +254,15 @@ class Restarts:
                     say(f"a new job begins; to continue the previous one, set FTHSDP_BEGIN_WITH={path}")
 
 
-def _of_script(command: dict[str, str], output_dir: str) -> Description:
-    inputs = ScriptInputs()
+def _of_script(inputs: ScriptInputs, command: dict[str, str], output_dir: str) -> Description:
+    fractions, of_model = inputs.of_model()
     used = {f"the variable {name}": text for name, text in variable_digests(inputs.variables())}
     named = {f"the variable {name}": text for name, text in script_variables(sys.argv[:1])}
     return Description(
         command | inputs.loops(),
-        inputs.calls() | inputs.of_loss() | used,
-        inputs.of_model() | named | {"output_dir": output_dir},
+        inputs.calls() | inputs.of_loss() | fractions | used,
+        of_model | named | {OUTPUT_DIR: output_dir},
+        inputs.source(),
     )
 
 
@@ -272,7 +276,7 @@ def _of_trainer(script: Mapping[str, str], program: Program | None, ranks: int) 
     shapes = sorted(text for text in program.tensors.values() if "[" in text)
     hints = {f"the tensors on {ranks} ranks": checksum_of(repr(shapes).encode())}
     if program.seed < CHOSEN_SEED:
-        settings["the seed"] = str(program.seed)
+        settings[SEED] = str(program.seed)
     if program.seed < CHOSEN_SEED and program.weights:
         # One job makes the same weights again only from the same random numbers, layout and libraries.
         made = checksum_of(repr((program.draws, ranks, sorted(program.versions.items()))).encode())[-6:]

@@ -1,33 +1,37 @@
 """Finds the values of a script that reach its training, but that its Trainer is never given.
 
 Two trials of a sweep may differ only in ``penalty``, as in ``step.backward(error + penalty * norm)``. This
-module follows the names in such a call back through the assignments of the file, and reads their present
-values from the stack. It sees only the script's own files that are on the stack, and so may miss an input.
+module follows the names in such a call back through the assignments, and reads their present values from the
+stack. It sees the script's own files that are on the stack or that these call, and so may miss an input.
 """
 
 from __future__ import annotations
 
 import ast
-import contextlib
 import dataclasses
+import functools
 import inspect
 import linecache
 import os
 import re
+import sys
 import zlib
 from argparse import Namespace
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from types import FrameType, SimpleNamespace
+from types import FrameType, FunctionType, SimpleNamespace
 from typing import Any, Final
 
 import torch
+
+from ftruntime.checkpoints.choice import CALL
 
 from .own_code import is_own_module
 
 CHOSEN_SEED: Final = 100_000  # a larger seed may come from the clock or from the system
 MOST_PARTS: Final = 6  # of a name such as ``config.loss.penalty``
 MOST_ITEMS: Final = 64
+MOST_NODES: Final = 40_000  # of syntax trees, after which no further module is read
 # These say where the script runs and what it reports, and not what it computes.
 PLACING: Final = ("to", "cuda", "device", "set_device", "autocast", "print", "write", "info")
 PLACING_KEYWORDS: Final = ("rank", "device", "device_id", "map_location", "num_workers")
@@ -35,6 +39,9 @@ TRAINING: Final = re.compile(r"backward|submit|steps|Job|\w*Trainer|\w*seed\w*|c
 DRAW: Final = re.compile(
     r"(torch|(?:np|numpy)\.random|random)\.(rand|randn|randint|random|normal|uniform|gauss)(_like)?"
 )
+PASSING: Final = re.compile(r"time(_ns)?|now|getpid|u?rand(om|int|range)|\w+_RESTART_COUNT")
+FRACTION: Final = re.compile(r"-?\d{1,3}(\.\d+|(\.\d+)?e-\d+)")
+SEEDING: Final = r"(?!initial)\w*seed\w*"
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _UNKNOWN: Final = object()
 Name = tuple[str, ...]
@@ -44,7 +51,7 @@ class ScriptInputs:
     """Inspects the script that has called this constructor."""
 
     def __init__(self) -> None:
-        frames: dict[str, list[FrameType]] = {}
+        self._frames: list[FrameType] = []
         frame = inspect.currentframe()
         # A forked process has the stack of its parent, whose loops are not the script's.
         while frame and (module := frame.f_globals.get("__name__", "")) not in (
@@ -52,110 +59,150 @@ class ScriptInputs:
             "multiprocessing.process",
         ):
             if is_own_module(module, frame.f_globals.get("__file__")):
-                frames.setdefault(frame.f_code.co_filename, []).append(frame)
+                self._frames.append(frame)
             is_top = (module, frame.f_code.co_name) == ("__main__", "<module>")
             frame = None if is_top else frame.f_back
-        self._files: list[_File] = []
-        for name, own in frames.items():
-            with contextlib.suppress(OSError, SyntaxError, ValueError):  # it is being edited
-                # Only the cache has the cell of a notebook.
-                source = (
-                    Path(name).read_bytes() if os.path.exists(name) else "".join(linecache.getlines(name))
-                )
-                self._files.append(_File(ast.parse(source), own))
+
+    @functools.cached_property
+    def _code(self) -> _Code:
+        return _Code(self._frames, follows_calls=True)
+
+    def source(self) -> str:
+        """Return a digest of the code, without its comments."""
+        return f"{zlib.crc32(''.join(map(ast.dump, self._code.modules)).encode()):08x}"
 
     def loops(self) -> dict[str, str]:
         """Return digests of the variables of the loops that the script is in."""
-        found = {}
-        for file in self._files:
-            for node in (outer for call in file.running for outer in file.around(call)):
-                for loop in [node] if isinstance(node, ast.For) else getattr(node, "generators", ()):
-                    for target in (one for one in ast.walk(loop.target) if isinstance(one, ast.Name)):
-                        found[target.id] = _text(file.value(file.scope(node), (target.id,)), whole=True)
+        code, found = self._code, {}
+        for node in (outer for call in code.running for outer in code.around(call)):
+            for loop in [node] if isinstance(node, ast.For) else getattr(node, "generators", ()):
+                for target in (one for one in ast.walk(loop.target) if isinstance(one, ast.Name)):
+                    found[target.id] = _text(code.value(code.scope(node), (target.id,)), whole=True)
         return _digests(found)
 
     def calls(self) -> dict[str, str]:
         """Return which of its calls of each function the script is in, as for its second ``Trainer(``."""
         return {
-            f"the call of {_callee(call)}": str(file.calls(re.escape(_callee(call))).index(call))
-            for file in self._files
-            for call in file.running
+            f"{CALL} {_callee(call)}": str(self._code.calls(_callee(call)).index(call))
+            for call in self._code.running
         }
 
     def of_loss(self) -> dict[str, str]:
         """Return digests of the values from which the training loop computes its loss."""
-        return _digests(
-            {k: v for f in self._files for k, v in f.inputs(f.calls("backward"), deep=False)[0].items()}
-        )
+        return _digests(self._code.inputs(self._code.calls("backward"), deep=False)[0])
 
-    def of_model(self) -> dict[str, str]:
-        """Return digests of the values behind the Trainer's first argument, except paths, which may move."""
-        found: dict[str, str] = {}
-        for file in self._files:
-            calls = [ast.Call(call.func, call.args[:1], []) for call in file.calls("Trainer|Job")]
-            found |= file.inputs(calls, deep=True)[0]
-        return _digests({name: text for name, text in found.items() if "/" not in text})
+    def of_model(self) -> tuple[dict[str, str], dict[str, str]]:
+        """Return digests of the values behind the Trainer's first argument: of fractions, such as a dropout
+        rate, and of all but paths. Only the former are sure to be settings, and not a port or a time."""
+        calls = [ast.Call(call.func, call.args[:1], []) for call in self._code.calls("Trainer|Job")]
+        found = self._code.inputs(calls, deep=True)[0].items()
+        fractions = {name: text for name, text in found if FRACTION.fullmatch(text)}
+        return _digests(fractions), _digests({name: text for name, text in found if "/" not in text})
 
     def of_training(self) -> dict[str, str]:
         """Return digests of all values behind the loss, the seed and the Trainer's arguments."""
-        return _digests({k: v for f in self._files for k, v in f.inputs(f.training(), deep=True)[0].items()})
+        return _digests(self._code.inputs(self._code.training(), deep=True)[0])
 
     def variables(self) -> list[str]:
         """Return the environment variables that are set, and from which those values were made."""
-        nodes = (node for file in self._files for node in file.inputs(file.training(), deep=True)[1])
-        texts = {str(node.value) for node in nodes if isinstance(node, ast.Constant)}
-        return sorted(texts & set(os.environ))
+        nodes = self._code.inputs(self._code.training(), deep=True)[1]
+        return sorted({str(node.value) for node in nodes if isinstance(node, ast.Constant)} & set(os.environ))
 
     def has_call(self, pattern: str) -> bool:
-        return any(file.calls(pattern) for file in self._files)
+        return bool(self._code.calls(pattern))
+
+    def renews_seed(self) -> bool:
+        """Whether each start may get another seed, as from the clock or the count of restarts."""
+        nodes = self._code.inputs(self._code.calls(SEEDING), deep=True)[1]
+        words = [_callee(node) for node in nodes if isinstance(node, ast.Call)]
+        words += [str(node.value) for node in nodes if isinstance(node, ast.Constant)]
+        return any(map(PASSING.fullmatch, words))
 
     def unseeded_draw(self) -> str:
         """Return the function that has drawn a DataLoader's data from a generator without a seed, or ""."""
-        seeds = [(file, call) for file in self._files for call in file.calls(r"(?!initial)\w*seed\w*")]
-        for file in self._files:
-            for loader in file.calls(r"\w*DataLoader"):
-                for call in file.inputs([loader], deep=True)[1]:
-                    if not isinstance(call, ast.Call) or any(
-                        word.arg == "generator" for word in call.keywords
-                    ):
-                        continue
-                    if (
-                        _callee(call) == "default_rng"
-                        and not (call.args or call.keywords)
-                        and file.has_run(call)
-                    ):
-                        return ast.unparse(call.func)
-                    drawn = DRAW.fullmatch(ast.unparse(call.func))
-                    if not drawn or not file.has_run(call):
-                        continue
-                    own = [(one, seed) for one, seed in seeds if _seeds(seed, drawn[1])]
-                    comes_later = all(one is file and file.precedes(call, seed) for one, seed in own)
-                    # The system's seeds have 53 bits or more, so a smaller one was set in another file.
-                    if comes_later and (
-                        torch.initial_seed() >> 40 or (own if drawn[1] == "torch" else seeds)
-                    ):
-                        return drawn[0]
+        lacks_seed = bool(torch.initial_seed() >> 40)  # the system's seeds have 53 bits or more
+        code = _Code(self._frames, follows_calls=lacks_seed)  # every recovery waits for this
+        seeds = code.calls(SEEDING)
+        for call in code.inputs(code.calls(r"\w*DataLoader"), deep=True)[1]:
+            if not isinstance(call, ast.Call) or any(word.arg == "generator" for word in call.keywords):
+                continue
+            if _callee(call) == "default_rng" and not (call.args or call.keywords) and code.has_run(call):
+                return ast.unparse(call.func)
+            if (drawn := DRAW.fullmatch(ast.unparse(call.func))) and code.has_run(call):
+                own = [seed for seed in seeds if _seeds(seed, drawn[1])]
+                sees_seeding = lacks_seed or (own if drawn[1] == "torch" else seeds)
+                if sees_seeding and all(code.precedes(call, seed) for seed in own):
+                    return drawn[0]
         return ""
 
 
-class _File:
-    """The syntax tree of one file, and those ``frames`` of the stack that run it, the innermost first."""
+class _Code:
+    """The syntax trees of the files that ``frames`` run, the innermost first, and if it ``follows_calls``
+    also of the script's modules that these call.
 
-    def __init__(self, tree: ast.Module, frames: list[FrameType]) -> None:
-        self._tree = tree
-        self._frames = frames
-        self._parents = {child: node for node in ast.walk(tree) for child in ast.iter_child_nodes(node)}
-        self._calls = sorted((n for n in self._parents if isinstance(n, ast.Call)), key=_end)
-        self._defined = {n.name: n for n in self._parents if isinstance(n, ast.FunctionDef)}
-        places = filter(None, (inspect.getframeinfo(frame, 0).positions for frame in frames))
-        ends = {(place.end_lineno, place.end_col_offset) for place in places}
-        self.running = [call for call in self._calls if _end(call) in ends]
+    modules:  the global variables of each tree
+    running:  the calls that the frames are in
+    """
+
+    def __init__(self, frames: list[FrameType], follows_calls: bool) -> None:
+        self.modules: dict[ast.AST, dict[str, Any]] = {}
+        self.running: list[ast.Call] = []
+        self._trees: dict[str, ast.AST] = {}  # by the name of the file
+        self._frames: dict[ast.AST, list[FrameType]] = {}
+        self._parents: dict[ast.AST, ast.AST] = {}
+        self._calls: list[ast.Call] = []
+        self._defined: dict[tuple[ast.AST, str], ast.FunctionDef] = {}
         self._sources: dict[tuple[ast.AST, str], list[tuple[Name, ast.expr]]] = {}
+        for frame in frames:
+            tree = self._read(frame.f_code.co_filename, frame.f_globals)
+            self._frames.setdefault(tree, []).append(frame)
+            place = inspect.getframeinfo(frame, 0).positions
+            end = place and (place.end_lineno, place.end_col_offset)
+            self.running += [call for call in self._calls if _end(call) == end and self._top(call) is tree]
+        for call in self._calls if follows_calls else ():  # the list grows meanwhile
+            if len(self._parents) < MOST_NODES and (home := self._home(call, _name(call.func))[0]):
+                self._read(home["__file__"], home)
         for node in self._parents:
             for scope, name, source in self._assignments(node):
-                self._sources.setdefault((self._owner(scope, name, binds=True), name[0]), []).append(
-                    (name, source)
-                )
+                owner = self._owner(scope, name, binds=True)
+                self._sources.setdefault((owner, name[0]), []).append((name, source))
+
+    def _read(self, file: str, variables: dict[str, Any]) -> ast.AST:
+        if file in self._trees:
+            return self._trees[file]
+        try:  # only the cache has the cell of a notebook
+            text = Path(file).read_bytes() if os.path.exists(file) else "".join(linecache.getlines(file))
+            tree = ast.parse(text)
+        except (OSError, SyntaxError, ValueError):  # it is being edited
+            tree = ast.parse("")
+        parents = {child: node for node in ast.walk(tree) for child in ast.iter_child_nodes(node)}
+        self._trees[file] = tree
+        self.modules[tree] = variables
+        self._parents |= parents
+        self._calls += sorted((node for node in parents if isinstance(node, ast.Call)), key=_end)
+        for node, parent in parents.items():
+            if isinstance(node, ast.FunctionDef):
+                named = parent if node.name == "__init__" and isinstance(parent, ast.ClassDef) else node
+                self._defined[tree, named.name] = node
+        return tree
+
+    def _home(self, node: ast.AST, name: Name) -> tuple[dict[str, Any], str]:
+        """If ``name`` at ``node`` is a function or class of the script, return the variables of its module
+        and its name there."""
+        for scope in (self.scope(node), self._top(node)) if name else ():
+            if type(value := self.value(scope, name)) is FunctionType or issubclass(type(value), type):
+                home = getattr(sys.modules.get(value.__module__), "__dict__", {})
+                if home.get("__file__") and is_own_module(value.__module__, home["__file__"]):
+                    return home, value.__name__
+        return {}, ""
+
+    def _called(self, call: ast.Call) -> ast.FunctionDef | None:
+        home, name = self._home(call.func, _name(call.func))
+        tree = self._trees.get(home.get("__file__", ""))
+        return self._defined.get((tree, name) if tree else (self._top(call.func), _callee(call)))
+
+    def _top(self, node: ast.AST) -> ast.AST:
+        return [node, *self.around(node)][-1]
 
     def calls(self, pattern: str) -> list[ast.Call]:
         return [call for call in self._calls if re.fullmatch(pattern, _callee(call))]
@@ -169,7 +216,7 @@ class _File:
             yield node
 
     def scope(self, node: ast.AST) -> ast.AST:
-        return next((outer for outer in self.around(node) if isinstance(outer, _FUNCTIONS)), self._tree)
+        return next((outer for outer in self.around(node) if isinstance(outer, _FUNCTIONS)), self._top(node))
 
     def precedes(self, one: ast.expr, other: ast.expr) -> bool:
         return self.scope(one) is self.scope(other) and _end(one) < _end(other)
@@ -181,15 +228,18 @@ class _File:
         scope = self.scope(node)
         if frame := self._frame(scope):
             return node.lineno <= frame.f_lineno
+        if scope in self.modules:
+            return True
         name = getattr(scope, "name", "")
         if name == "__init__":
             name = getattr(self._parents[scope], "name", "")
         return bool(depth and name) and any(self.has_run(call, depth - 1) for call in self.calls(name))
 
     def value(self, scope: ast.AST, name: Name) -> Any:
-        frames = [frame for frame in self._frames if frame.f_code.co_name.endswith(("comp>", "genexpr>"))]
+        stack = self._frames.get(self._top(scope), [])
+        frames = [frame for frame in stack if frame.f_code.co_name.endswith(("comp>", "genexpr>"))]
         tables = [frame.f_locals for frame in (*frames, self._frame(scope)) if frame]
-        tables += [self._frames[0].f_globals] if scope is self._tree else []
+        tables += [self.modules.get(scope, {})]
         found: Any = next((table[name[0]] for table in tables if name[0] in table), _UNKNOWN)
         for part in name[1:]:  # statically, since a property may do anything
             is_item = isinstance(found, dict) and part in found
@@ -202,7 +252,8 @@ class _File:
         waiting: list[tuple[ast.AST, Name]] = []
         for call in calls:
             # The arguments of the script's own function count where that function uses them.
-            parts = [] if getattr(call.func, "id", "") in self._defined else [*call.args, *call.keywords]
+            called = self._called(call) if isinstance(call.func, ast.Name) else None
+            parts = [] if called and called.name != "__init__" else [*call.args, *call.keywords]
             receiver = [call.func] if deep and isinstance(call.func, ast.Attribute) else []
             waiting += [(part, ()) for part in (*parts, *receiver, *self._conditions(call, deep))]
         values, seen = {}, dict[tuple[ast.AST, Name], None]()
@@ -227,7 +278,10 @@ class _File:
                 for _, source in sources
             )
             if is_final:
-                values[".".join(name)] = _text(value)
+                values[_label(self.modules[self._top(scope)], name)] = _text(value)
+            home, there = self._home(node, name)
+            if tree := self._trees.get(home.get("__file__", "")):
+                sources += [(name, source) for _, source in self._sources.get((tree, there), [])]
             if deep or not is_final or inspect.isfunction(value):
                 for own, source in sources:
                     waiting += [
@@ -254,7 +308,7 @@ class _File:
                 function = self.scope(node)
                 named = outer if isinstance(outer := self._parents[function], ast.ClassDef) else function
                 yield self.scope(named), (getattr(named, "name", ""),), value
-            case ast.Call() if isinstance(called := self._defined.get(_callee(node)), ast.FunctionDef):
+            case ast.Call() if called := self._called(node):
                 names = [argument.arg for argument in called.args.args if argument.arg != "self"]
                 yield from ((called, (name,), value) for name, value in zip(names, node.args, strict=False))
                 yield from ((called, (word.arg,), word.value) for word in node.keywords if word.arg)
@@ -272,8 +326,9 @@ class _File:
         return self._parents.get(scope, scope) if name[0] == "self" else scope  # all methods share it
 
     def _frame(self, scope: ast.AST) -> FrameType | None:
-        name = "<module>" if scope is self._tree else getattr(scope, "name", "<lambda>")
-        return next((f for f in self._frames if name in f.f_code.co_qualname.split(".")[-2:]), None)
+        name = "<module>" if scope in self.modules else getattr(scope, "name", "<lambda>")
+        stack = self._frames.get(self._top(scope), [])
+        return next((f for f in stack if name in f.f_code.co_qualname.split(".")[-2:]), None)
 
     def _conditions(self, node: ast.AST, deep: bool) -> list[ast.expr]:
         """Return the tests on which ``node`` depends; only if ``deep`` also those that have been passed."""
@@ -294,6 +349,10 @@ def _name(node: ast.AST) -> Name:
         ):
             return (*outer, part) if (outer := _name(owner)) else ()
     return ()
+
+
+def _label(module: Mapping[str, Any], name: Name) -> str:
+    return ".".join((module.get("__name__", ""), *name)).removeprefix("__main__.")
 
 
 def _unpacked(target: ast.expr, value: ast.expr) -> Iterator[tuple[Name, ast.expr]]:

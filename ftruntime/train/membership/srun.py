@@ -39,6 +39,7 @@ from .script_inputs import CHOSEN_SEED, ScriptInputs
 POLL_S: Final = 0.1
 QUIET_POLLS: Final = 300
 STORE_S: Final = 1800.0  # torch's default timeout
+APART: Final = "To train alone at once, set RANK=0 WORLD_SIZE=1 MASTER_ADDR=127.0.0.1 MASTER_PORT=0"
 TASK_VARIABLES: Final = ("SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID", "PMI_RANK", "PMIX_RANK")
 
 
@@ -61,13 +62,11 @@ def adopt_ranks(asker: Asker = Asker.MESH) -> None:
             variables.update(RANK=str(dist.get_rank()), WORLD_SIZE=str(dist.get_world_size()))
     elif "RANK" in variables:
         if asker is Asker.TRAINER and _why_alone.cache_info().currsize and (why := _difference("again")):
-            raise ConfigError(f"job_size() has counted srun's tasks as ranks, but {why}: call it later")
+            raise ConfigError(f"job_size() has counted srun's tasks as ranks, but {why}. {APART}")
     elif int(variables.get("SLURM_STEP_NUM_TASKS") or 1) > 1 and not _is_in_shell():
-        if (
-            asker is Asker.MESH
-            or ScriptInputs().has_call("replica_mesh|init_replica_group")
-            or not _why_alone()
-        ):
+        # A call in the source may never run, so the Trainer compares the tasks if it finds no mesh.
+        expects_mesh = asker is Asker.SIZE and ScriptInputs().has_call("replica_mesh|init_replica_group")
+        if asker is Asker.MESH or not _why_alone(expects_mesh):
             variables.update(RANK=variables["SLURM_PROCID"], WORLD_SIZE=variables["SLURM_STEP_NUM_TASKS"])
             variables.setdefault("LOCAL_RANK", variables["SLURM_LOCALID"])
 
@@ -80,8 +79,8 @@ def _is_in_shell() -> bool:
 
 
 @functools.cache
-def _why_alone() -> str:
-    if why := _difference("first"):
+def _why_alone(expects_mesh: bool) -> str:
+    if why := "" if expects_mesh else _difference("first"):
         say(
             f"task {os.environ['SLURM_PROCID']} of srun trains a model of its own, since {why}. To train one "
             "model with all tasks, call fthsdp.replica_mesh() first"
@@ -122,7 +121,7 @@ def _await_count(store: dist.Store, key: str, count: int) -> bool:
     while (found := store.add(key, 0)) < count and polls * POLL_S < hang_seconds():
         polls += 1
         if polls == QUIET_POLLS:
-            say(f"task {os.environ['SLURM_PROCID']} waits for {count - found} more tasks of srun")
+            say(f"task {os.environ['SLURM_PROCID']} waits for {count - found} more tasks of srun. {APART}")
         time.sleep(POLL_S)
     return found >= count
 
@@ -175,7 +174,7 @@ def _join(file: Path) -> tuple[dist.Store, str]:
     while not (file.name in os.listdir(file.parent) and (text := file.read_text()).endswith("\n")):
         polls += 1
         if polls == QUIET_POLLS:
-            say(f"this task waits for task 0 to write {file}, which all hosts must see")
+            say(f"this task waits for task 0 to write {file}, which all hosts must see. {APART}")
         if polls * POLL_S > hang_seconds():
             raise TimeoutError("it is missing after FTHSDP_HANG_SECONDS")
         time.sleep(POLL_S)
