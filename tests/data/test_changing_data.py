@@ -12,6 +12,7 @@ from ftruntime.protocol.config import Origin
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.skips import ahead
 from ftruntime.train.feeds import Mixture
+from ftruntime.train.feeds.mixture import continue_mixture
 from tests.data.fed import FedJob
 
 
@@ -112,6 +113,16 @@ def test_skipped_samples_stay_skipped_under_new_weights_and_no_others_do(changes
     trained = trained[: -len(job.values())] + job.run(30).values()
     assert len(skipped) == 36 and not skipped & set(trained) and len(set(trained)) == len(trained)
     assert set(mixed([1, 1], shuffle=shuffle).run(16).values()) <= set(trained)
+
+
+def test_the_state_of_a_mixture_with_skips_has_a_format_number():
+    def continued(weights, saved):
+        return continue_mixture(Mixture([range(9)] * 2, weights), saved, [1, 2], 2, (), [(3, 5)])
+
+    saved = continued([1, 2], continued([1, 1], {}))
+    assert saved["mixture format"] == 2 and continued([1, 2], saved) == saved
+    with pytest.raises(ConfigError, match="format 3 is newer"):
+        continued([1, 2], saved | {"mixture format": 3})
 
 
 def test_a_mixture_of_other_parts_is_other_data():

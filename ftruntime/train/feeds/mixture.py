@@ -11,11 +11,13 @@ from typing import Any, Final, NamedTuple
 from torch.utils.data import Dataset, IterableDataset
 
 from ftruntime.data.order import random_bits, shuffled
+from ftruntime.formats import FIRST, refusal
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.skips import merged
 
 HISTORY: Final = "mixture"  # begins the keys of a mixture in the feed's state
+FORMAT: Final = 2  # of those keys. 1 has no skips, and no key for its number
 Spans = list[tuple[int, int]]  # (start, end), sorted and apart
 
 
@@ -131,6 +133,8 @@ def continue_mixture(
     order_key:  further seeds for the order within each dataset
     skips:      the places that the job has been told to skip
     """
+    if why := refusal(saved.get(f"{HISTORY} format", FIRST), FORMAT):
+        raise ConfigError(f"the Mixture's stored state cannot be read: {why}")
     history = {f"{HISTORY} part {part}": digest for part, digest in enumerate(parts)}
     earlier = {key: digest for key, digest in saved.items() if key.startswith(f"{HISTORY} part")}
     stages = {0: mixture.weights}
@@ -159,6 +163,8 @@ def continue_mixture(
         history |= {f"{HISTORY} weight {part} {begins}": _bits(w) for part, w in enumerate(weights) if w}
     for name, skipped in [("places", mixture._skipped_places), *enumerate(mixture._skipped_samples)]:
         history |= {f"{HISTORY} skip {name} {first}": end for first, end in skipped}
+        if skipped:
+            history[f"{HISTORY} format"] = FORMAT
     return history
 
 
