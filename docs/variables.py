@@ -136,6 +136,10 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "FTHSDP_CRASHTEST": ("", "The file with the settings of the probe that observes a crash-tested job."),
         "FTHSDP_STEP_COUNT": ("", "Where a script without a Trainer counts its optimizer steps."),
         "FTHSDP_EARLIER_WORK": ("", "What a restarted script without a Trainer has to continue."),
+        "FTHSDP_BARE_LINE": (
+            "",
+            "The command has no options, and starts again if the script makes a Trainer.",
+        ),
         "FTHSDP_STDOUT": ("", "The file for a rank's standard output, with torchrun's log options."),
         "FTHSDP_FAILED_AT": ("", "The Unix time at which the replica last failed."),
         "FTHSDP_HOOK": ("", "The module that a dry run or a crash test runs in each process of its job."),

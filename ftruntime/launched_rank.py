@@ -9,16 +9,18 @@ import atexit
 import contextlib
 import json
 import os
+import threading
 import time
 from pathlib import Path
 from typing import Final
 
 from .after_import import when_imported
-from .copies import refuse_copies
+from .copies import refuse_copies, watch_until_joined
 from .resume_check import ResumeCheck
 from .step_count import EARLIER, Earlier, step_counter
 
 STDOUT: Final = "FTHSDP_STDOUT"
+BARE_LINE: Final = "FTHSDP_BARE_LINE"
 GLOO_THREAD: Final = "(pt_gloo_runloop)"
 GLOO_LOOKS: Final = 500
 GLOO_LOOK_S: Final = 0.004
@@ -32,9 +34,19 @@ def prepare_rank() -> None:
     refuse_copies()
     atexit.register(_let_gloo_finish)  # the first to be registered runs last
     step_counter.open()
+    if os.environ.pop(BARE_LINE, ""):
+        watch_until_joined(_AwaitRelaunch())
     if earlier := os.environ.pop(EARLIER, ""):
         ResumeCheck(Earlier(*json.loads(earlier)), step_counter).start()
     when_imported("torch", _watch_start)
+
+
+class _AwaitRelaunch:
+    """Keeps an unexpected Trainer from beginning a job of the wrong size, until the launcher kills it."""
+
+    def remove(self) -> None:
+        step_counter.note(has_trainer=True)
+        threading.Event().wait()
 
 
 def _watch_start() -> None:

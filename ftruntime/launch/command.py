@@ -19,7 +19,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import FORMS
 from ftruntime.wire import Endpoint, Loop
 
-from .job import LaunchedJob, Options
+from .job import LaunchedJob, Options, UnexpectedTrainer
 from .nodes.node import Node
 from .ranks.local_ranks import StartRank, check_script
 from .ranks.parent_death import bound
@@ -29,6 +29,7 @@ from .rules.supervisor import TRIES
 from .torchrun_options import NOTICE, Translation, translate
 
 SETTINGS = {"show_default": True, "help_option_names": ["-h", "--help"]}
+WORDS = f"{__name__}.words"
 STEPS_LOST = 3  # exit status
 NODE = "import sys; from ftruntime.launch.command import own_node; sys.exit(own_node(*sys.argv[1:]))"
 job_option = click.option("--job", default=Options.job, help="Name of the job.")
@@ -52,10 +53,22 @@ class LaunchCommand(click.Command):
         options = [one for one in self.get_params(ctx) if isinstance(one, click.Option)]
         flags = [name for one in options if one.is_flag for name in one.opts]
         names = [name for one in options for name in one.opts]
+        ctx.meta[WORDS] = list(args)
         ctx.meta[__name__] = found = translate(args, names, flags, ctx.with_resource(contextlib.ExitStack()))
         return super().parse_args(ctx, found.arguments)
 
     def invoke(self, ctx: click.Context) -> Any:
+        had_notice = NOTICE in os.environ
+        try:
+            return self._invoke(ctx)
+        except UnexpectedTrainer:
+            size = f"--replicas={Options.replicas}"
+            say(f"the script makes a Trainer, so it starts again; to save that time, give {size} before it")
+        if not had_notice:
+            os.environ.pop(NOTICE, None)
+        return self.main([size, *ctx.meta[WORDS]], ctx.command_path, standalone_mode=False)
+
+    def _invoke(self, ctx: click.Context) -> Any:
         """Run the launcher. If the same command runs on several hosts, each of them runs a node."""
         found: Translation = ctx.meta[__name__]
         for note in found.notes:

@@ -95,6 +95,10 @@ class Options:
     any_folder: bool = False  # if ``folder`` is taken, a numbered one beside it will do
 
 
+class UnexpectedTrainer(Exception):
+    """A line without options was taken for torchrun's, but its script makes a Trainer."""
+
+
 class LaunchedJob:
     """A job that this process launches and supervises. ``start_rank``, if given, starts each rank's process;
     by default ranks are forked from a *warm* process, which has done their imports.
@@ -223,6 +227,8 @@ class LaunchedJob:
         try:
             self._loop.run()
             self._errors.forward()
+            if self._has_unexpected_trainer() and not self._was_signalled:
+                raise UnexpectedTrainer
             if self._succeeded() and self._supervisor.script.is_plain:
                 self._machine.families.release()
             saved = self._what_is_saved()
@@ -421,7 +427,13 @@ class LaunchedJob:
 
     def _review(self) -> None:
         self._loop.after(REVIEW_S, self._review)
+        if self._has_unexpected_trainer():
+            self._stop()
         self._end_if_stuck()
+
+    def _has_unexpected_trainer(self) -> bool:
+        line = self._options.torchrun
+        return line is not None and line.is_bare and self._supervisor.script.has_trainer
 
     def _end_if_stuck(self) -> None:
         needed = min(self._config.min_replicas, self._options.replicas)  # an earlier launch may have had more

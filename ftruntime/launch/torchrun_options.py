@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import difflib
+import itertools
 import os
 import shutil
 import socket
@@ -83,10 +84,16 @@ def translate(
         notes = [f"{name} is ignored, because the command gives the job's size" for name in variables]
         arguments = ["--replicas=1", *found.own, "--", *found.program] if has_limit else words
         return Translation(arguments, tuple(notes))
-    is_bare = os.path.isfile(words[0]) and not imports_fthsdp(words)
-    if not (found.torchruns or variables or has_limit or is_bare):
+    if not (found.torchruns or variables or has_limit or _is_bare(words)):
         return Translation(words)
     return _Line(found, held).translation()
+
+
+def _is_bare(words: list[str]) -> bool:
+    """Whether the line begins with a script that seems to have no Trainer. Release 0.4 ran such a script
+    only with ``--replicas 1``, which it also took from behind the script."""
+    has_size = "--replicas=1" in words or ("--replicas", "1") in itertools.pairwise(words)
+    return os.path.isfile(words[0]) and not has_size and not imports_fthsdp(words)
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -291,9 +298,10 @@ class _Line:
             raise click.UsageError(f"a value of {names} does not fit: {error}; see torchrun --help") from None
         name, port = self._endpoint() if self._fixes_master else ("", 0)
         has_rank = self._is_static and (is_head or "node_rank" in self._given)
+        size = f"--nnodes {self._nodes} --nproc-per-node {self._each}"
         return Torchrun(
             is_plain=self._is_plain,
-            shared=f"--nnodes {self._nodes} --nproc-per-node {self._each} --rdzv-id {args.rdzv_id}",
+            shared=f"{size} --rdzv-id {args.rdzv_id}" if self._is_plain else size,
             run_id=str(uuid.uuid4()) if self._is_standalone else args.rdzv_id,
             role=args.role,
             signals=args.signals_to_handle,
@@ -303,6 +311,7 @@ class _Line:
             master_name=name,
             join_s=next((float(self._conf[key]) for key in JOIN_KEYS if key in self._conf), None),
             python=self._python(),
+            is_bare=self._is_plain and not (self._given or self._words.own),
         )
 
 

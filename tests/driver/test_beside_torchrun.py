@@ -114,3 +114,29 @@ def test_ranks_see_the_same_under_both_launchers(tmp_path, name):
 def test_the_guide_names_each_variable_that_differs():
     guide = (ROOT / "docs/guides/unchanged-script.md").read_text()
     assert [name for name in (*DIFFERENT, "MASTER_ADDR") if f"`{name}`" not in guide] == []
+
+
+FAILING = """
+import os
+from torch.distributed.elastic.multiprocessing.errors import record
+
+@record
+def main():
+    raise ValueError(os.environ["WRAPPED"], os.environ["MASTER_ADDR"])
+
+main()
+"""
+
+
+@pytest.mark.slow
+def test_both_launchers_follow_python_exec_and_local_addr_and_fill_a_schedulers_error_file(tmp_path):
+    (tmp_path / "train.py").write_text(FAILING)
+    python, error = tmp_path / "wrapper", tmp_path / "error.json"
+    python.write_text(f'#!/bin/sh\nWRAPPED=yes exec {sys.executable} "$@"')
+    python.chmod(0o700)
+    variables = {"PYTHONPATH": str(ROOT), "PYTHON_EXEC": str(python), "TORCHELASTIC_ERROR_FILE": str(error)}
+    for launcher in TORCHRUN, [*FTHSDP, "launch"]:
+        line = [*launcher, "--standalone", "--local-addr=127.0.0.2", "train.py"]
+        assert subprocess.run(line, cwd=tmp_path, env=os.environ | variables, timeout=240).returncode == 1
+        assert json.loads(error.read_text())["message"]["message"] == "ValueError: ('yes', '127.0.0.2')"
+        error.unlink()

@@ -95,6 +95,18 @@ def test_a_bare_line_is_torchruns_unless_its_script_imports_fthsdp(tmp_path):
         assert (found["replicas"], len(found["command"])) == expected
 
 
+def test_a_bare_line_keeps_what_it_meant_on_2782de28(tmp_path, monkeypatch):
+    package = tmp_path / "site-packages/lab"
+    package.mkdir(parents=True)
+    (package / "__init__.py").write_text("from .loop import main")
+    (package / "loop.py").write_text("import torch, fthsdp")
+    (tmp_path / "train.py").write_text("import lab")
+    assert parsed(f"{tmp_path}/train.py --replicas 1 --ranks 4")["ranks"] == 4
+    monkeypatch.syspath_prepend(package.parent)
+    found = parsed(f"{tmp_path}/train.py --folder x")
+    assert (found["replicas"], found["folder"]) == (2, Path("x"))
+
+
 def test_the_launchers_own_options_need_no_torch(monkeypatch):
     monkeypatch.setitem(sys.modules, "torch.distributed.run", None)
     monkeypatch.setenv("PET_NNODES", "4")

@@ -561,7 +561,8 @@ class NodePool:
         line = self._job.torchrun
         if line is not None and report.shared not in ("", line.shared):
             return f"node {report.name} has {report.shared}, and the first {line.shared}: give all the same"
-        if report.node_rank is not None and not self._parts:  # later, it replaces a host that is lost
+        # Later, it replaces a host that is lost. A Trainer takes any seat, as in release 0.4.
+        if report.node_rank is not None and not self._parts and self._job.is_plain:
             for name, other in self._nodes.items():
                 if other.report.node_rank == report.node_rank and name != report.name:
                     return f"nodes {name} and {report.name} have --node-rank {report.node_rank}: change one"

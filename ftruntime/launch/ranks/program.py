@@ -171,6 +171,11 @@ class LibraryImports:
 
 
 class _AllImports(LibraryImports):
+    def _follow(self, node: ast.Import | ast.ImportFrom, package: str, found: list[str] | None) -> None:
+        if found is None:  # an installed package may make the Trainer
+            self._at_top += [f"import {getattr(node, 'module', None) or one.name}" for one in node.names]
+        super()._follow(node, package, found)
+
     def _stop_at(self, file: str, node: ast.AST) -> None:
         """Search on, since nothing is preloaded."""
 
