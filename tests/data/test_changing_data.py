@@ -9,6 +9,7 @@ import pytest
 from torch.utils.data import DataLoader, Subset
 
 from ftruntime.protocol.config import Origin
+from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.skips import ahead
 from ftruntime.train.feeds import Mixture
