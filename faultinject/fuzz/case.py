@@ -12,7 +12,7 @@ from ftruntime.protocol.config import JobConfig
 
 from ..schedule import Schedule
 from ..shape import JobShape
-from ..vocabulary import AnyFault, Hang, HangAtStart, Phase
+from ..vocabulary import AnyFault, Crash, Hang, HangAtStart, Phase
 from .draw import draw_faults
 from .gpu_loss import LAST_ONSET_S, draw_gpu_losses, draw_policy
 from .outages import with_long_outage
@@ -23,6 +23,7 @@ AFTERWARDS = (60.0, 150.0, 300.0)  # seconds of training after the last onset; a
 HANGS = 360.0  # the same where somebody hangs: so long may it last until that is noticed
 RETURN = (Phase.FETCH, Phase.JOIN)
 GPU_LOSS_EVERY = 10  # one case in so many has GPUs that stay broken
+CRASH_LOOP_EVERY = 20
 SHAPE = ("replicas", "ranks_per_replica", "min_replicas", "buildings")
 
 
@@ -62,6 +63,8 @@ def _draw_shape_and_faults(r: Random, number: int) -> Case:
     job = _draw_job(r)
     if number % GPU_LOSS_EVERY == GPU_LOSS_EVERY - 1:
         return _gpu_loss_case(r, number, job | draw_policy(r, job["replicas"]))
+    if number % CRASH_LOOP_EVERY == CRASH_LOOP_EVERY - 2:
+        return _crash_loop_case(r, number, job)
     drawn = Case(number=number, job=job, faults=())
     faults = draw_faults(r, drawn.shape, job["step_seconds"])
     rest = max(AFTERWARDS) if any(fault.phase in RETURN for fault in faults) else r.choice(AFTERWARDS)
@@ -75,6 +78,22 @@ def _gpu_loss_case(r: Random, number: int, job: dict[str, Any]) -> Case:
     faults = draw_gpu_losses(r, Case(number=number, job=job, faults=()).shape, job["step_seconds"])
     steps = math.ceil((LAST_ONSET_S + HANGS) / job["step_seconds"])
     return Case(number=number, job={**job, "steps": steps}, faults=faults)
+
+
+def _crash_loop_case(r: Random, number: int, job: dict[str, Any]) -> Case:
+    """Crash some or all replicas again and again, around as often as the launcher restarts them."""
+    first_s, gap_s = r.uniform(240.0, 320.0), r.uniform(40.0, 200.0)  # after the first commit
+    replicas = r.sample(range(job["replicas"]), r.choice((1, job["replicas"], job["replicas"])))
+    loses_hosts = r.random() < 0.25
+    times = [round(first_s + count * gap_s, 1) for count in range(r.randint(4, 7))]
+    faults = tuple(
+        Crash(at=at, host=(replica, 0)) if loses_hosts else Crash(at=at, replica=replica)
+        for at in times
+        for replica in replicas
+    )
+    steps = math.ceil((first_s + 2 * gap_s) / job["step_seconds"])
+    quick = {"restart_seconds": 20.0, "restart_backoff": False}  # or most crashes would find no process
+    return Case(number=number, job={**job, **quick, "steps": steps}, faults=faults)
 
 
 def _last_onset(faults: tuple[AnyFault, ...], job: dict[str, Any]) -> float:

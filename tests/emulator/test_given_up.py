@@ -12,8 +12,9 @@ from emulator.config.settings import RunSettings
 from emulator.config.settings_file import make_settings
 from emulator.emulation import Emulation
 from faultinject import Schedule
+from faultinject.fuzz import draw_case
 from faultinject.vocabulary import Crash
-from fthsdp.selftest.fuzz.run import Names
+from fthsdp.selftest.fuzz.run import ENDLESS, STUCK, Names, judge
 
 
 def crash_loop(seed, crashes, loses_hosts=False, **more):
@@ -43,3 +44,10 @@ def test_the_fifth_failure_without_progress_ends_the_job_unless_hosts_were_lost(
 def test_a_stored_run_of_an_earlier_release_is_never_given_up(tmp_path):
     (tmp_path / "settings.json").write_text(json.dumps({"run_schema": 3}))
     assert not crash_loop(1, 7, restart_rules=make_settings({}, tmp_path / "settings.json").restart_rules)
+
+
+@pytest.mark.parametrize(("tries", "labels"), [(4, (STUCK,)), (5, ()), (6, (ENDLESS,))])
+def test_a_drawn_crash_loop_finds_a_retry_too_few_or_too_many(monkeypatch, tries, labels):
+    monkeypatch.setattr("ftruntime.launch.rules.supervisor.TRIES", tries)
+    verdict = judge(draw_case(0, 78))
+    assert (verdict.labels, verdict.events["jobs given up"]) == (labels, 1)

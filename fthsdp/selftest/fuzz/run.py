@@ -1,4 +1,5 @@
-"""Runs one case and checks that every invariant holds and the job reaches its last step.
+"""Runs one case and checks that every invariant holds and the job reaches its last step,
+unless a crash loop has used up its retries.
 
 Nothing is written to disk. Samples have ids but no text, because their content does not affect the protocol.
 """
@@ -24,11 +25,13 @@ from emulator.config.settings_file import convert
 from emulator.emulation import Emulation
 from faultinject import kind_of
 from faultinject.fuzz import Case
+from faultinject.vocabulary import Crash
+from ftruntime.launch.rules.supervisor import TRIES
 from ftruntime.protocol.ledger import SampleRange
 
 AGAIN_S = 0.5  # interval at which the timeout signal repeats
 MOST_SECONDS = 30.0  # of CPU time; a case usually takes 0.1 s, so this means an endless loop
-SLOW, STUCK = "too slow", "stuck"
+SLOW, STUCK, ENDLESS = "too slow", "stuck", "never given up"
 COLLECT_EVERY = 16  # cases between two collections of garbage
 
 
@@ -98,8 +101,12 @@ def run(case: Case, seconds: float = MOST_SECONDS) -> Ran:
     labels, details, result = _carry_out(emulation, entries, seconds)
     head = emulation.the_hub.store.head
     out_of_data = head is not None and head.finished
-    if not labels and emulation.step_reached < case.job["steps"] and not out_of_data:
-        labels, details = (STUCK,), (_stuck(emulation, case),)
+    crashes = _crashes_without_progress(case, entries)
+    may_stop = out_of_data or (emulation.given_up and crashes >= TRIES)
+    if not labels and emulation.step_reached < case.job["steps"] and not may_stop:
+        labels, details = (STUCK,), (emulation.given_up or _stuck(emulation, case),)
+    if not labels and crashes > TRIES:
+        labels, details = (ENDLESS,), (f"a replica has crashed {crashes} times without a new highest step",)
     verdict = Verdict(
         number=case.number,
         labels=labels,
@@ -109,7 +116,7 @@ def run(case: Case, seconds: float = MOST_SECONDS) -> Ran:
         phases=dict(Counter(str(fault.phase) for fault in emulation.faults_injected if fault.phase)),
         points={} if emulation.points is None else dict(emulation.points.reached),
         struck=dict(Counter(fault.point for fault in emulation.faults_injected if fault.point)),
-        events=dict(_events(entries)),
+        events=dict(_events(entries) + Counter({"jobs given up": int(bool(emulation.given_up))})),
         virtual_seconds=round(emulation.now, 6),
         wall_seconds=time.monotonic() - began,
     )
@@ -146,6 +153,22 @@ def _failure_lines(result: Result) -> Iterator[str]:
 def _where(error: Exception) -> str:
     last = traceback.extract_tb(error.__traceback__)[-1]
     return f"{type(error).__name__} in {last.filename.replace(chr(92), '/').split('/')[-1]}:{last.name}"
+
+
+def _crashes_without_progress(case: Case, entries: list[Any]) -> int:
+    """Return the most lives that one replica has lost between two highest steps. It is 0 unless all faults
+    crash replicas: a lost host costs no retry, and no other drawn case may be given up."""
+    is_loop = all(isinstance(fault, Crash) and fault.replica is not None for fault in case.faults)
+    if not is_loop or settings_of(case).restart_rules == 1:
+        return 0
+    lost: dict[tuple[int, int], set[int]] = {}  # incarnations, by the highest step and the replica
+    highest = 0
+    for entry in entries:
+        if entry[0] == "head" and entry[7] and entry[7]["outcome"] == "committed":
+            highest = max(highest, entry[7]["step_after"])
+        elif entry[0] == "crash" and entry[3]:
+            lost.setdefault((highest, entry[2]), set()).add(entry[3])
+    return max(map(len, lost.values()), default=0)
 
 
 def _stuck(emulation: Emulation, case: Case) -> str:
