@@ -23,6 +23,7 @@ from ftruntime.protocol.description import differing, some
 
 RANKS: Final = "the number of ranks"
 CALL: Final = "the call of"  # a function; the phases of a script differ in such a setting
+WEIGHTS: Final = "the initial weights"
 SEED: Final = "the seed"
 OUTPUT_DIR: Final = "output_dir"
 TWINS: Final = (
@@ -278,7 +279,8 @@ def _is_other_trial(own: Description, note: JobNote, swept: set[str]) -> bool:
     is_edited = note.description.source not in ("", own.source)
     if note.loop == "open":  # it may also have crashed, or run beside this one
         return not is_edited and not swept.isdisjoint(settings)
-    if not swept.isdisjoint(own.changes(note.description)):
+    has_other_weights = any(name.startswith(WEIGHTS) for name in settings)
+    if has_other_weights or not swept.isdisjoint(own.changes(note.description)):
         return True
     # A script that ends its loop before the time limit goes on at its next requeue.
     return bool(settings) and not (is_edited and note.loop == "ended")

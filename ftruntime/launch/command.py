@@ -58,6 +58,7 @@ class LaunchCommand(click.Command):
         return super().parse_args(ctx, found.arguments)
 
     def invoke(self, ctx: click.Context) -> Any:
+        """Run the line, and run it again if it was wrongly taken for torchrun's."""
         had_notice = NOTICE in os.environ
         try:
             return self._invoke(ctx)

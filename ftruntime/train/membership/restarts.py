@@ -24,6 +24,7 @@ from ftruntime.checkpoints.choice import (
     OUTPUT_DIR,
     RANKS,
     SEED,
+    WEIGHTS,
     Action,
     Choice,
     Description,
@@ -280,7 +281,7 @@ def _of_trainer(script: Mapping[str, str], program: Program | None, ranks: int) 
     if program.seed < CHOSEN_SEED and program.weights:
         # One job makes the same weights again only from the same random numbers, layout and libraries.
         made = checksum_of(repr((program.draws, ranks, sorted(program.versions.items()))).encode())[-6:]
-        settings[f"the initial weights ({made})"] = program.weights
+        settings[f"{WEIGHTS} ({made})"] = program.weights
     return Description(settings=settings, hints=hints | program.data)
 
 

@@ -242,7 +242,7 @@ class _Code:
         tables += [self.modules.get(scope, {})]
         found: Any = next((table[name[0]] for table in tables if name[0] in table), _UNKNOWN)
         for part in name[1:]:  # statically, since a property may do anything
-            is_item = isinstance(found, dict) and part in found
+            is_item = issubclass(type(found), dict) and part in found
             found = found[part] if is_item else inspect.getattr_static(found, part, _UNKNOWN)
         return found
 
