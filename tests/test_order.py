@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from collections import Counter
@@ -68,4 +69,4 @@ def test_every_test_that_the_gate_names_exists():
         function, _, parameter = test.removesuffix("]").partition("[")
         assert (ROOT / path).exists(), name
         source = (ROOT / path).read_text() if test else ""
-        assert not test or (f"def {function}(" in source and parameter in source), name
+        assert not test or (re.search(rf"(def|class) {function}\b", source) and parameter in source), name
