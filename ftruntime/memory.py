@@ -70,6 +70,19 @@ class Pool:
         with self._lock:
             return self.take(size) if self._free.get(size) else None
 
+    def take_of_reserve(self, size: int) -> Bytes:
+        """Return ``size`` bytes, from a larger reserved block if one is free. Raises MemoryError."""
+        for reserved in self._reserved_sizes:
+            if reserved > size and (block := self.take_free(reserved)) is not None:
+                return block[:size]
+        return self.take(size)
+
+    def release(self) -> None:
+        """Give all free blocks back to the system, also the reserve."""
+        self._reserved_sizes = []
+        self.trim()
+        self.trim()
+
     def reserve(self, size: int) -> None:
         """Keep a free block of ``size`` bytes whose pages are faulted in. Raises MemoryError."""
         with self._lock:

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from ftruntime.checkpoints.choice import Export
 from ftruntime.checkpoints.earlier_notes import earlier_saves
+from ftruntime.formats import refusal
 from ftruntime.train import ConfigError, Trainer, final_refusals
 from ftruntime.train.checkpoints.stored_values import values_for
 from ftruntime.train.membership.restarts import Request
@@ -65,6 +66,8 @@ class Resume:
         # save_total_limit may have deleted it since the job began, which matters only if it must be loaded.
         step = self._state.get("global_step", -1) if self.checkpoint else 0
         writer = (self._state.get("stateful_callbacks") or {}).get(WRITER, {})
+        if why := refusal(writer.get("format", 1), 1):
+            raise ConfigError(f"{self.checkpoint}: {why}")
         if not writer and (save := earlier_saves(source).get(step)):
             writer = {"job": save.job.job_id, "place": save.job.place}
         self._is_irregular = writer.get("irregular", False)

@@ -207,6 +207,10 @@ class ObjectPath:
 
         return self._with_client(attempt)
 
+    def copy_to(self, url: str) -> None:
+        """Have the server copy this object, so that its bytes are not uploaded again."""
+        self._call(lambda client: client.cp_file(self.url, url), self.stat().st_size)
+
     def unlink(self, missing_ok: bool = True) -> None:
         with contextlib.suppress(FileNotFoundError):
             self._call(lambda client: client.rm_file(self.url))

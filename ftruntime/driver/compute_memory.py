@@ -80,7 +80,7 @@ def host_pieces(memory: ComputeMemory, block: Any, after: Any) -> Iterator[Bytes
 def host_copy(memory: ComputeMemory, views: Sequence[Any]) -> Bytes:
     """Copy ``views`` into one block of the pool, which for a whole state is the one reserved for snapshots.
     Raises MemoryError."""
-    block = memory.pool.take(sum(map(len, views)))
+    block = memory.pool.take_of_reserve(sum(map(len, views)))
     after = memory.mark()
     at = 0
     for view in views:

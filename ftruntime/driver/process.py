@@ -144,7 +144,7 @@ class Driver:
             inline=inline,
         )
         check_ranges(self.device.state.size_bytes, self.config.catch_up)
-        self.device.snapshots.reserve()
+        self.device.snapshots.reserve(has_peers=self.config.replicas > 1)
         if shelf is None and settings.checkpoints is not None:
             shelf = PlainShelf(folder_of(settings.checkpoints, begins.lineage), settings.position)
         self.checkpoint_writer = CheckpointWriter(

@@ -100,6 +100,18 @@ class SamplesState(Protocol):
         """Return a sample of the present state, with which a later copy of it is compared."""
 
 
+@runtime_checkable
+class SavesInPart(Protocol):
+    """An optional interface for a trainee whose checkpoint storage holds a part of the state already."""
+
+    def stored_bytes(self) -> int:
+        """Return the size of that part."""
+
+    def copy_for_save(self, copy_views: Callable[[Sequence[Any]], Any], after: Any) -> Any:
+        """Return a copy of the state after the device event ``after``, which its storage accepts and which is
+        sliced like a whole one. ``copy_views`` copies the state's views, of which some may be left empty."""
+
+
 def compared_parts(trainee: Trainee) -> list[tuple[str, Any]]:
     """Return the name and the bytes of each part of the state that replicas compare."""
     if isinstance(trainee, ComparedInParts):

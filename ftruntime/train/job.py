@@ -456,6 +456,7 @@ class Job:
         self._is_released = True
         self._feed.close()
         self._mode.close(has_ended)
+        self.trainee.place.pool.release()  # the script may keep the Trainer
 
     def _exiting(self) -> None:
         self._leave(Left.EXIT)

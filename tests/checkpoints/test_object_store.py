@@ -34,6 +34,7 @@ from ftruntime.train.state.trainee import TorchTrainee
 from tests.driver.launched import Launched
 from tests.train.test_shelf import flat, trained
 
+from .frozen import FrozenJob
 from .s3 import BUCKET, SECRET, TEAM_KEY, S3Server, needs_s3
 
 pytestmark = [pytest.mark.slow, needs_s3]
@@ -193,6 +194,17 @@ def test_a_server_without_bulk_deletion_loses_the_files_one_by_one(place, monkey
     old = files_of(place / "job" / "step-1-a")
     delete(old)
     assert not old.sizes()
+
+
+def test_frozen_weights_are_uploaded_once_and_every_checkpoint_is_complete(place, requests):
+    job = FrozenJob(place / "job")
+    job.save()
+    job = FrozenJob(place / "job", step=1)
+    job.save()
+    delete(files_of(place / "job" / "initial"))
+    job.save()
+    assert 1 < sum(len(keys.get("Body", b"")) for _, keys in requests) / job.frozen_bytes < 1.2
+    assert [name for name, _ in requests].count("copy_object") == 3
 
 
 def test_a_rank_restores_with_ten_requests_and_no_listing(place, requests, monkeypatch):

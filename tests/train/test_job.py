@@ -131,6 +131,7 @@ WITHOUT_LAUNCHER = {
     ("huggingface_checks", "ftruntime.train.membership.srun"),
     ("huggingface_resume", "ftruntime.checkpoints.choice"),
     ("huggingface_resume", "ftruntime.checkpoints.earlier_notes"),
+    ("huggingface_resume", "ftruntime.formats"),
     ("huggingface_resume", "ftruntime.train.checkpoints.stored_values"),
     ("huggingface_resume", "ftruntime.train.membership.restarts"),
 }

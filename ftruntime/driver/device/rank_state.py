@@ -10,6 +10,7 @@ import hashlib
 import zlib
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from functools import partial
 from typing import Any
 
 from ftruntime.driver.compute_memory import ComputeMemory, block_check
@@ -17,6 +18,7 @@ from ftruntime.driver.worker import (
     Awaited,
     Order,
     SamplesState,
+    SavesInPart,
     StateSample,
     Trainee,
     UpdatesInParts,
@@ -68,6 +70,7 @@ class RankState:
         self._threads = threads
         self._audit = audit
         self._in_parts = trainee if isinstance(trainee, UpdatesInParts) else None
+        self.saved_in_part = trainee if isinstance(trainee, SavesInPart) else None
         self._copies: list[StateCopy] = []
         self._checksums: list[Future[Any]] = []
         self._before_change: list[Callable[[], object]] = []
@@ -90,14 +93,14 @@ class RankState:
 
     # -- readers -------------------------------------------------------------------------------
 
-    def begin_copy(self) -> StateCopy:
+    def begin_copy(self, for_save: bool = False) -> StateCopy:
         """Return a pending host copy of the state, which the caller must run with ``StateCopy.make``. Later
         changes of the state wait for that copy."""
-        copy = self._new_copy()
+        copy = self._new_copy(self.saved_in_part if for_save else None)
         self._copies.append(copy)
         return copy
 
-    def _new_copy(self) -> StateCopy:
+    def _new_copy(self, in_part: SavesInPart | None = None) -> StateCopy:
         order = () if self._in_parts is None else self._in_parts.turns()
         last_change = self.last_change
         return StateCopy(
@@ -105,6 +108,7 @@ class RankState:
             self.trainee.state,
             order,
             lambda part, into: self.memory.save(part, into, last_change),
+            None if in_part is None else partial(in_part.copy_for_save, after=last_change),
         )
 
     def copy_between_steps(self, lineage: Lineage, make: Callable[[StateCopy], object]) -> None:
@@ -117,13 +121,13 @@ class RankState:
         self.worker.put(Order(act, lambda: None))
 
     def begin_checked_copy(self, copy: StateCopy | None = None) -> Callable[[], Bytes | None]:
-        """Return a function that makes ``copy`` or a new one, and raises Uncommitted if the script has
-        changed the state.
+        """Return a function that makes ``copy`` or one for a save, and raises Uncommitted if the script
+        has changed the state.
 
         The next step normally runs beside the copy. It waits if this script has spoilt a copy before, or if
         there is no sample yet.
         """
-        copy, sample, last_change = copy or self.begin_copy(), self._sample, self.last_change
+        copy, sample, last_change = copy or self.begin_copy(for_save=True), self._sample, self.last_change
         if self._sampled is not None and (sample is None or self._was_altered):
             self.worker.put(Order(copy.result, lambda: None))
 

@@ -51,10 +51,12 @@ class Snapshots:
     def state_bytes(self) -> int:
         return self._state.size_bytes
 
-    def reserve(self) -> None:
+    def reserve(self, has_peers: bool = True) -> None:
         """Preallocate host memory for one snapshot at startup, so that no later copy waits for page
-        faults."""
-        _if_there_is_memory(lambda: self._state.memory.pool.reserve(self.state_bytes))
+        faults. Without peers, that is only what a save copies."""
+        in_part = self._state.saved_in_part
+        size = self.state_bytes - (0 if has_peers or in_part is None else in_part.stored_bytes())
+        _if_there_is_memory(lambda: self._state.memory.pool.reserve(size))
 
     # -- states that leave -----------------------------------------------------------------------
 

@@ -13,12 +13,17 @@ from ftruntime.memory import Bytes, Pool
 PIECE: Final = 16 << 20  # bytes between checks for cancellation: a few milliseconds
 
 
+class _Cancelled(Exception):
+    pass
+
+
 class StateCopy:
     """Copies the buffers that ``state()`` returns into one host buffer from ``pool``. A background thread
     calls ``make`` to run the copy; any other thread may call the other methods.
 
-    order:  the indices of the buffers to copy first, in the order in which the optimizer changes them
-    save:   copies one buffer into host memory
+    order:    the indices of the buffers to copy first, in the order in which the optimizer changes them
+    save:     copies one buffer into host memory
+    in_part:  makes the copy instead, with the function that copies buffers (``SavesInPart``)
     """
 
     def __init__(
@@ -27,9 +32,10 @@ class StateCopy:
         state: Callable[[], Sequence[Any]],
         order: Sequence[int],
         save: Callable[[Any, Bytes], None],
+        in_part: Callable[[Callable[[Sequence[Any]], Bytes]], Bytes] | None = None,
     ) -> None:
         self._pool = pool
-        self._state = state
+        self._make = in_part or (lambda copy_views: copy_views(state()))
         self._save = save
         self._turn = {view: turn for turn, view in enumerate(order)}
         self._copied = 0  # views, in their order
@@ -45,20 +51,21 @@ class StateCopy:
         with self._news:
             self._begun = self._wanted
         try:
-            return self._make() if self._begun else None
+            return self._make(self._copy) if self._begun else None
+        except _Cancelled:
+            return None
         finally:
             self._tell(self._copied, over=True)
 
-    def _make(self) -> Bytes | None:
-        views = self._state()
+    def _copy(self, views: Sequence[Any]) -> Bytes:
         starts = [0, *itertools.accumulate(map(len, views))]
-        block = self._pool.take(starts[-1])
+        block = self._pool.take_of_reserve(starts[-1])
         for copied, view in enumerate(dict.fromkeys((*self._turn, *range(len(views)))), 1):
             for start in range(0, len(views[view]), PIECE):
                 if self._turn and view not in self._turn:
                     self._wait_while_paused()
                 if not self._wanted:
-                    return None
+                    raise _Cancelled
                 part = views[view][start : start + PIECE]
                 at = starts[view] + start
                 self._save(part, block[at : at + len(part)])

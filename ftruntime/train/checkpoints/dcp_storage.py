@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,8 @@ from torch.distributed.checkpoint.api import CheckpointException
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints.catalogue import (
     LAYOUT,
+    METADATA,
+    NAME,
     NUMBER,
     PART,
     PREPARED,
@@ -47,13 +50,17 @@ from ftruntime.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Checkpoint, Written
 from ftruntime.train.model.replica_collectives import Held, distinct, first_given
+from ftruntime.train.state.frozen_weights import FrozenWeights, PartialCopy
+from ftruntime.train.state.state_tensor import Part
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.state.training_state import used_bytes
 
+from .frozen_files import FrozenFile, FrozenTensor, SharingWriter
 from .indexes import write_alone, write_index
-from .restore import read_state, whole_index
+from .reader import CheckpointReader
+from .restore import copy_of, read_state, whole_index
 from .shard_search import Stage
-from .state_dicts import Names
+from .state_dicts import Names, keys_of
 from .tensor_files import TensorWriter
 
 EXISTS = "exists"  # status of a checkpoint that needs no writing
@@ -103,6 +110,10 @@ class TorchShelf:
         self._expected: Written | None = None
         self._names = Names(trainee)
         self._pool = trainee.place.pool
+        self._trainee = trainee
+        self._frozen = trainee.frozen_weights = FrozenWeights(trainee.content, trainee.place, self._recall)
+        self._frozen_files: list[FrozenFile] = []
+        self._origins: list[Path] = []
         self._least_bytes = least_bytes(trainee)
         self.group = dist.new_group(backend="gloo") if ranks > 1 else None
         if position == 0 and inspects:
@@ -113,9 +124,37 @@ class TorchShelf:
         """Give rank 0 the content of the next checkpoint's seal, so that it is valid as soon as it exists."""
         self._expected = written
 
-    def write(self, name: str, state: Bytes | None, why: str = "") -> None:
+    def write(self, name: str, state: Bytes | PartialCopy | None, why: str = "") -> None:
         """Write checkpoint ``name``. All ranks of the replica must call it, and if one fails, all raise
         OSError."""
+        if self._frozen.parts and not isinstance(state, PartialCopy | None):
+            state = self._frozen.split(state)
+        self._write(name, state, why)
+        if isinstance(state, PartialCopy):
+            self._frozen.note_stored(state.frozen)
+
+    def write_initial(self) -> None:
+        """Write the present state, which nothing may change meanwhile, as ``write`` does."""
+        trainee = self._trainee
+        self.write(INITIAL, self._frozen.at_rest(trainee.state()) if self._frozen.parts else copy_of(trainee))
+
+    def note_origin(self, path: Path) -> None:
+        """Take in that the job's checkpoint at ``path`` holds the present weights."""
+        self._origins = [path]
+        if not self._frozen.stored:
+            self._frozen.note_stored(self._frozen.fingerprints())
+
+    def _recall(self, part: Part) -> Iterator[Bytes]:
+        own = (path for path in self.folder.glob("step-*") if NAME.fullmatch(path.name))
+        for path in (*self._origins, self.folder / INITIAL, *own):
+            with contextlib.suppress(BadCheckpoint):
+                reader = CheckpointReader(path)
+                near = self._position * reader.ranks // self._ranks
+                block, tensor = self._names.empty(part.path)
+                reader.fill({".".join(keys_of(part, near)): tensor}, near)
+                yield block
+
+    def _write(self, name: str, state: Bytes | PartialCopy | None, why: str) -> None:
         final = self.folder / name
         if self._agree(self._status(final, state, why)) == EXISTS:
             return  # equal names are equal states, whoever wrote them
@@ -148,7 +187,7 @@ class TorchShelf:
             with contextlib.suppress(OSError, ValueError):  # the driver tries again, and reports that
                 seal(path, self._expected, file)
 
-    def _status(self, final: Path, state: Bytes | None, why: str) -> str:
+    def _status(self, final: Path, state: Bytes | PartialCopy | None, why: str) -> str:
         """Return EXISTS if ``final`` exists, the reason why this rank cannot write it, or "" if it can.
 
         It never raises, whatever the disk does, because the other ranks wait for this rank's status (!).
@@ -158,7 +197,7 @@ class TorchShelf:
         except (OSError, BadCheckpoint) as error:
             return str(error)
 
-    def _refusal(self, state: Bytes | None, why: str) -> str:
+    def _refusal(self, state: Bytes | PartialCopy | None, why: str) -> str:
         if state is None:
             return why or NO_COPY
         if self._uploads:
@@ -167,6 +206,8 @@ class TorchShelf:
             return f"{self.folder} is missing on this host: mount its volume, or create the folder"
         self.folder.mkdir(parents=True, exist_ok=True)
         most, needed = len(state) * self._ranks, self._least_bytes
+        shared = (self._frozen.parts[view].tensor for view in self._frozen.stored)
+        needed -= sum(tensor.numel() * tensor.element_size() for tensor in shared)
         # Rotation deletes the drafts of steps, so a save waits for that only if it may need their space.
         self._delete_drafts("*" if shutil.disk_usage(self.folder).free < most else INITIAL)
         free = shutil.disk_usage(self.folder).free
@@ -189,19 +230,28 @@ class TorchShelf:
             raise OSError(status)
         return status
 
-    def _content(self, state: Bytes) -> dict[str, Any]:
+    def _content(self, state: Bytes | PartialCopy) -> dict[str, Any]:
         return content_of(self._names, state, self._position)
 
-    def _contents(self, state: Bytes) -> dict[int, dict[str, Any]]:
+    def _contents(self, state: Bytes | PartialCopy) -> dict[int, dict[str, Any]]:
         """Return the state_dicts that this process writes to a checkpoint, keyed by rank position."""
         return {self._position: self._content(state)}
 
-    def _save(self, folder: Path, state: Bytes, name: str) -> None:
+    def _writer_of(self, folder: Path, state: Bytes | PartialCopy, position: int, index: str) -> TensorWriter:
+        if not isinstance(state, PartialCopy):
+            return TensorWriter(folder, position, index, self._names.tied)
+        frozen = {}
+        for view, fingerprint in state.frozen.items():
+            key = ".".join(keys_of(self._frozen.parts[view], position))
+            frozen[key] = FrozenTensor(fingerprint.checksum, partial(self._frozen.piece, state, view))
+        return SharingWriter(frozen, self._frozen_files, folder, position, index, self._names.tied)
+
+    def _save(self, folder: Path, state: Bytes | PartialCopy, name: str) -> None:
         """Write the files of checkpoint ``name`` into ``folder``."""
         if self._indexes:
-            self._save_alone(folder, self._contents(state), name)
+            self._save_alone(folder, state, name)
             return
-        writer = TensorWriter(folder, self._position)
+        writer = self._writer_of(folder, state, self._position, METADATA)
         try:
             dcp.save(
                 self._content(state),
@@ -214,10 +264,11 @@ class TorchShelf:
             raise OSError(f"rank {rank}: {_line(cause)}" if rank else _line(cause)) from None
         self._agree(write_sums(writer, self._position, name))
 
-    def _save_alone(self, folder: Path, contents: dict[int, dict[str, Any]], name: str) -> None:
-        """Write files and an index for each position in ``contents``. All ranks must call it, because they
+    def _save_alone(self, folder: Path, state: Bytes | PartialCopy, name: str) -> None:
+        """Write files and an index for each position of this process. All ranks must call it, because they
         also collect the layout, which says how each tensor is sharded."""
-        writers = {at: TensorWriter(folder, at, Format().index_of(at)) for at in contents}
+        contents = self._contents(state)
+        writers = {at: self._writer_of(folder, state, at, Format().index_of(at)) for at in contents}
         failure = ""
         written = []
         try:
@@ -288,7 +339,7 @@ def _line(error: BaseException) -> str:
     return str(error).partition("\n")[0] or type(error).__name__
 
 
-def content_of(names: Names, state: Bytes, position: int) -> dict[str, Any]:
+def content_of(names: Names, state: Bytes | PartialCopy, position: int) -> dict[str, Any]:
     """Return the state_dict that the rank at ``position`` contributes to a checkpoint."""
     values = state[-names.values_bytes :]
     extras = {str(position): torch.from_numpy(values[: used_bytes(values)].copy())}

@@ -32,7 +32,7 @@ def write_alone(writer: TensorWriter, content: dict[str, Any], position: int) ->
     """
     planner = DefaultSavePlanner()
     planner.set_up_planner(content)
-    (plan,), index = planner.create_global_plan([planner.create_local_plan()])
+    (plan,), index = planner.create_global_plan([writer.prepare_local_plan(planner.create_local_plan())])
     written = writer.write_data(planner.finish_plan(plan), planner).wait()
     writer.finish(index, [written])
     common = {key: value for key, value in planner.state_dict.items() if not is_of_one_rank(key)}

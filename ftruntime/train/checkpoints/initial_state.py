@@ -39,7 +39,7 @@ from ftruntime.train.model.replica_collectives import at_first_rank
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .dcp_storage import TorchShelf
-from .restore import copy_of, load_tensors
+from .restore import load_tensors
 
 FORMAT: Final = 1
 FAILED: Final = b"failed"
@@ -131,7 +131,7 @@ def adopt_initial_state(
         if not content:
             new = me.position == 0 and not shelf.folder.exists()
             try:
-                shelf.write(INITIAL, copy_of(trainee))
+                shelf.write_initial()
             except OSError:
                 if me.position == 0:
                     turns.give_up()
@@ -175,7 +175,7 @@ def keep_initial_state(trainee: TorchTrainee, shelf: TorchShelf) -> None:
     All ranks of the replica must call it. Raises ConfigError.
     """
     try:
-        shelf.write(INITIAL, copy_of(trainee))
+        shelf.write_initial()
     except OSError as error:
         raise ConfigError(f"the job cannot store its initial state in {shelf.folder}: {error}") from None
 

@@ -10,6 +10,7 @@ import functools
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
@@ -19,6 +20,7 @@ from ftruntime.memory import Bytes
 from ftruntime.train.model.accelerator import host_mesh
 from ftruntime.train.model.bucket_groups import WRAPPERS, local
 from ftruntime.train.model.replica_collectives import distinct
+from ftruntime.train.state.frozen_weights import PartialCopy
 from ftruntime.train.state.state_tensor import PER_RANK, Part
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.state.training_state import unpack_values
@@ -41,9 +43,14 @@ class Names:
         tied = trainee.model.named_parameters(remove_duplicate=False)
         self._aliases = {WRAPPERS.sub("", name): self._names[param] for name, param in tied}
         self._constant = {name: every[name] for name in every.keys() - self._aliases.keys()}
+        self.tied = {
+            f"model.{name}": f"model.{to}"
+            for name, to in self._aliases.items()
+            if name != to and any(part.path == ("model", to) for part in self._parts)
+        }
         self._groups_key = _groups_key(list(self._aliases))
 
-    def parts(self, state: Bytes) -> Iterator[Part]:
+    def parts(self, state: Bytes | PartialCopy) -> Iterator[Part]:
         """Yield each named tensor of the training state, as a view into the byte buffer ``state``."""
         at = 0
         on_host = functools.cache(host_mesh)  # a mesh lists its ranks, so tensors share one
@@ -53,7 +60,13 @@ class Names:
             yield part._replace(tensor=_shaped(state[at : at + size], part.tensor, shard, on_host))
             at += size
 
-    def whole(self, state: Bytes, position: int) -> dict[str, Any]:
+    def empty(self, path: tuple[str, ...]) -> tuple[Bytes, Tensor]:
+        """Allocate the tensor at ``path``, and return its bytes and a view of them."""
+        like = next(part.tensor for part in self._parts if part.path == path)
+        block = np.empty(local(like).nbytes, np.uint8)
+        return block, _shaped(block, like, local(like), host_mesh)
+
+    def whole(self, state: Bytes | PartialCopy, position: int) -> dict[str, Any]:
         """Return complete state_dicts for ``state``: its tensors, the parameter groups, and the model's
         constants and tied names."""
         found = nested(self.parts(state), position)

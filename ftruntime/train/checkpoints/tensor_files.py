@@ -12,7 +12,8 @@ import itertools
 import math
 import pickle
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -23,7 +24,7 @@ import xxhash
 from torch import Tensor
 from torch.distributed.checkpoint import SavePlan, SavePlanner, StorageWriter
 from torch.distributed.checkpoint.filesystem import CURRENT_DCP_VERSION
-from torch.distributed.checkpoint.metadata import Metadata, StorageMeta
+from torch.distributed.checkpoint.metadata import Metadata, MetadataIndex, StorageMeta
 from torch.distributed.checkpoint.planner import WriteItem
 from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
@@ -50,6 +51,7 @@ from ftruntime.train.torch_internals import StorageInfo
 BLOCK_BYTES: Final = 64 << 10
 SUM_BYTES: Final = 8
 GAP_BYTES: Final = 1 << 20  # between two pieces; reading it is cheaper than another request
+FileTask = Callable[[], list[WriteResult]]
 
 
 class Blocks(NamedTuple):
@@ -119,35 +121,55 @@ class _HashedItem:
 
 class TensorWriter(StorageWriter):
     """Writes the files of the rank at ``position`` into ``folder``, on a disk or in an object store. ``sums``
-    collects each file's checksum. The coordinator rank also writes the metadata file ``index``."""
+    collects each file's checksum. The coordinator rank also writes the metadata file ``index``.
 
-    def __init__(self, folder: Path, position: int, index: str = METADATA) -> None:
+    ``tied`` maps further keys of a tensor to its first. The index lists the same bytes under all of them."""
+
+    def __init__(
+        self, folder: Path, position: int, index: str = METADATA, tied: Mapping[str, str] | None = None
+    ) -> None:
+        self._tied = dict(tied or {})
         self._folder = folder
         self._position = position
         self._index = index
         self.sums: dict[str, str] = {}
 
-    def write_data(self, plan: SavePlan, planner: SavePlanner) -> Future[list[WriteResult]]:
-        """Write the items of ``plan`` into this rank's files. They are sorted by size, so that other ranks
-        can read the small, replicated ones with one request."""
-        items = sorted(plan.items, key=_size_bytes)
-        count = min(MAX_STREAMS, 1 + sum(map(_size_bytes, items)) // STREAM_BYTES)
+    def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
+        items = [item for item in plan.items if item.index.fqn not in self._tied]
+        return replace(plan, items=items, storage_data=self._tied)
 
-        def write_file(number: int) -> list[WriteResult]:
-            name = data_of(self._position, number)
-            save = partial(self._save, name, items[number::count], planner)
+    def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
+        self._tied = {key: first for plan in plans for key, first in plan.storage_data.items()}
+        return plans
+
+    def write_data(self, plan: SavePlan, planner: SavePlanner) -> Future[list[WriteResult]]:
+        """Write the items of ``plan`` into this rank's files."""
+
+        def run(task: FileTask) -> list[WriteResult]:
             has_crc = get_crc32_options()
             set_crc32_options(False)  # for this thread only. It is slow, and torch.load does not verify it
             try:
-                return write_stream(self._folder / name, save)
+                return task()
             finally:
                 set_crc32_options(has_crc)
 
-        with thread_pool(count, "ft-write") as threads:
-            files = list(threads.map(write_file, range(count))) if count > 1 else [write_file(0)]
+        tasks = self._files(plan.items, planner)
+        is_large = sum(map(_size_bytes, plan.items)) >= STREAM_BYTES
+        with thread_pool(MAX_STREAMS, "ft-write") as threads:
+            files = list(threads.map(run, tasks) if is_large else map(run, tasks))
         written: Future[list[WriteResult]] = Future()
         written.set_result(list(itertools.chain(*files)))
         return written
+
+    def _files(self, items: list[WriteItem], planner: SavePlanner) -> list[FileTask]:
+        streams = enumerate(in_streams(items))
+        return [partial(self._write_file, data_of(self._position, at), some, planner) for at, some in streams]
+
+    def _write_file(self, name: str, items: list[WriteItem], planner: SavePlanner) -> list[WriteResult]:
+        return write_stream(self._folder / name, partial(self._save, name, items, planner))
+
+    def _resolve(self, item: WriteItem, planner: SavePlanner) -> Any:
+        return planner.resolve_data(item)
 
     def _save(
         self, name: str, items: list[WriteItem], planner: SavePlanner, write: Write
@@ -156,7 +178,7 @@ class TensorWriter(StorageWriter):
         results = []
         offset = 0
         for item in items:
-            data = planner.resolve_data(item)
+            data = self._resolve(item, planner)
             if isinstance(data, Tensor):
                 data = data.detach().cpu()
                 if data.untyped_storage().nbytes() != data.nbytes:  # torch saves the whole storage
@@ -176,6 +198,13 @@ class TensorWriter(StorageWriter):
 
     def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
         metadata.storage_data = {result.index: result.storage_data for result in itertools.chain(*results)}
+        entries: dict[str, Any] = metadata.state_dict_metadata
+        for key, first in self._tied.items():
+            if first in entries and key not in entries:  # another pipeline stage may store it under that key
+                entries[key] = entries[first]
+                for at, chunk in enumerate(entries[first].chunks):
+                    stored = metadata.storage_data[MetadataIndex(first, chunk.offsets)]
+                    metadata.storage_data[MetadataIndex(key, chunk.offsets, at)] = stored
         metadata.storage_meta = StorageMeta(checkpoint_id=str(self._folder))
         metadata.version = CURRENT_DCP_VERSION
         self.add(self._index, pickle.dumps(metadata))
@@ -191,15 +220,17 @@ class TensorWriter(StorageWriter):
 
     def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None: ...
 
-    def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
-        return plan
-
-    def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
-        return plans
-
     @classmethod
     def validate_checkpoint_id(cls, checkpoint_id: Any) -> bool:
         return True
+
+
+def in_streams(items: Iterable[WriteItem]) -> list[list[WriteItem]]:
+    """Deal ``items`` to files that are written in parallel. They are sorted by size, so that other ranks can
+    read the small, replicated ones with one request."""
+    items = sorted(items, key=_size_bytes)
+    count = min(MAX_STREAMS, 1 + sum(map(_size_bytes, items)) // STREAM_BYTES)
+    return [items[number::count] for number in range(count)]
 
 
 def _size_bytes(item: WriteItem) -> int:
@@ -276,7 +307,8 @@ def _continues(pieces: Sequence[Piece], piece: Piece, most_bytes: int, gap_bytes
     last = pieces[-1]
     adjoins = piece.start - gap_bytes <= last.end <= piece.end
     is_in_file = last.entry.relative_path == piece.entry.relative_path
-    return adjoins and is_in_file and piece.end - pieces[0].start <= most_bytes
+    is_new = last.start < piece.start  # two keys of a tied tensor have the same bytes
+    return adjoins and is_new and is_in_file and piece.end - pieces[0].start <= most_bytes
 
 
 def _read_range(buffer: memoryview, folder: Path, pieces: Sequence[Piece]) -> None:

@@ -19,6 +19,7 @@ from ftruntime.train.checkpoints.restore import read_state
 from ftruntime.train.checkpoints.state_dicts import Names
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.model.boxes import Sharding
+from ftruntime.train.state.frozen_weights import PartialCopy
 from ftruntime.train.state.state_tensor import Part
 from ftruntime.train.state.trainee import TorchTrainee
 
@@ -72,7 +73,7 @@ class _PositionNames(Names):
         self._position = position
         self._shardings = [masters.whole.shardings[slot.number] if slot else None for _, slot in own]
 
-    def parts(self, state: Bytes) -> Iterator[Part]:
+    def parts(self, state: Bytes | PartialCopy) -> Iterator[Part]:
         for part, sharding in zip(super().parts(state), self._shardings, strict=True):
             if sharding is not None and sharding.splits and is_sharded(part.tensor):
                 yield part._replace(tensor=_placed(part.tensor, sharding, self._position))
@@ -86,6 +87,7 @@ class JointShelf(TorchShelf):
 
     def __init__(self, folder: Path, trainee: TorchTrainee, masters: Masters, me: Environment) -> None:
         super().__init__(folder, trainee, me.position, me.ranks, f"{me.replica}-{me.life}", inspects=False)
+        self._frozen.parts = {}  # they are numbered for one position
         self._positions = masters.whole.ranks
         self._indexes = indexes_for(self._positions)
         self._names_at = {at: _PositionNames(self._names, trainee, masters, at) for at in masters.positions}
@@ -116,10 +118,10 @@ class JointShelf(TorchShelf):
         self._states = {}
         self._why = ""
 
-    def _contents(self, state: Bytes) -> dict[int, dict[str, Any]]:
+    def _contents(self, state: Bytes | PartialCopy) -> dict[int, dict[str, Any]]:
         return {at: content_of(names, self._states[at], at) for at, names in self._names_at.items()}
 
-    def _content(self, state: Bytes) -> dict[str, Any]:
+    def _content(self, state: Bytes | PartialCopy) -> dict[str, Any]:
         content: dict[str, Any] = {}
         for more in self._contents(state).values():
             _merge(content, more)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import accumulate, pairwise
+from functools import cached_property, partial
 from typing import Any, Final
 
 import torch
@@ -13,6 +13,7 @@ from ftruntime.driver.compute_memory import ComputeMemory, host_copy
 from ftruntime.train.model.accelerator import as_tensor
 from ftruntime.train.model.tensor_memory import bytes_of, local
 
+from .frozen_weights import FrozenWeights
 from .state_tensor import Part
 
 # A round trip, such as eval() and train() of a schedule-free optimizer, may be off by so many roundings.
@@ -20,12 +21,16 @@ ROUNDINGS: Final = 8
 
 
 class FrozenState:
-    """Holds a host-memory copy of the training state's byte buffers (``views``). Raises MemoryError."""
+    """Holds a host-memory ``copy`` of the training state's byte buffers. Raises MemoryError."""
 
-    def __init__(self, views: Sequence[Any], memory: ComputeMemory) -> None:
-        block = host_copy(memory, views)
-        bounds = pairwise(accumulate(map(len, views), initial=0))
-        self.views: list[Any] = [block[start:end].data for start, end in bounds]
+    def __init__(self, views: Sequence[Any], memory: ComputeMemory, weights: FrozenWeights) -> None:
+        self._weights = weights
+        self.copy = weights.copy(views, partial(host_copy, memory), wanted=weights.swapped)
+
+    @cached_property
+    def views(self) -> list[Any]:
+        """All of the state, which a recovering replica needs and a checkpoint does not. Raises OSError."""
+        return [self._weights.piece(self.copy, view).data for view in range(len(self.copy.pieces))]
 
     def restore(self, parts: Sequence[Part], round_trips: bool) -> str:
         """Copy the saved bytes back into the tensors ``parts``. Return the name of the first tensor that had
@@ -36,9 +41,14 @@ class FrozenState:
         changed and then changed back, as schedule-free optimizers do.
         """
         changed = ""
-        for part, view in zip((p for p in parts if local(p.tensor).numel()), self.views, strict=False):
+        parts = [part for part in parts if local(part.tensor).numel()]
+        for view, (part, piece) in enumerate(zip(parts, self.copy.pieces, strict=False)):
             now = bytes_of(part.tensor)
-            then = as_tensor(view).to(now.device)
+            if piece is None:
+                if self._weights.fits(now, self.copy.frozen[view]):
+                    continue
+                self._weights.swapped.add(view)
+            then = as_tensor(self._weights.piece(self.copy, view)).to(now.device)
             if now.shape != then.shape:
                 return changed or part.name
             if not torch.equal(now, then):

@@ -23,6 +23,10 @@ STRIDE: Final = 1021  # odd, so that it meets signs, exponents and mantissas in 
 LEAST: Final = 64  # bytes that are read of a small tensor
 
 
+def stride_of(size_bytes: int) -> int:
+    return min(STRIDE, size_bytes // LEAST | 1)
+
+
 class StateSampler:
     """Samples the tensors of ``state`` that the script has in its hands, and that lie on ``device``."""
 
@@ -50,7 +54,7 @@ class StateSampler:
             shard = local(stored.tensor)
             size = shard.numel() * shard.element_size()
             if size and id(part) in sampled and shard.device == self._device:
-                stride = min(STRIDE, size // LEAST | 1)
+                stride = stride_of(size)
                 self._views.append(bytes_of(shard)[::stride])
                 self._places.append((part.name, slice(start, start + size, stride)))
             start += size

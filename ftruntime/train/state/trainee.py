@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.profiler import record_function
 
+from ftruntime.memory import Bytes
 from ftruntime.observe import say
 from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.errors import ConfigError
@@ -22,6 +23,7 @@ from ftruntime.train.model.unused import UnusedParameters
 from ftruntime.train.update import Update, UpdateHooks, loaded_update, stored_update
 
 from .frozen_state import FrozenState
+from .frozen_weights import FrozenWeights, PartialCopy
 from .hook_values import HookValues
 from .mean_gradients import set_gradients
 from .named_losses import NamedLosses, TrainedBy
@@ -105,6 +107,7 @@ class TorchTrainee:
         )
         self._offload = self._offloaded() if offload else None
         self._order_views()
+        self.frozen_weights = FrozenWeights(self.content, self.place)  # a ``TorchShelf`` replaces it
         self.sample_state = StateSampler(self.content, self.device).take
         self.address = (0, 0)
         self.fixed_replicas = 0
@@ -158,13 +161,23 @@ class TorchTrainee:
             self._offload.settle()
         return self.content.views()
 
+    def stored_bytes(self) -> int:
+        return sum(one.size for one in self.frozen_weights.stored.values())
+
+    def copy_for_save(self, copy_views: Callable[[Sequence[Any]], Bytes], after: Any) -> Bytes | PartialCopy:
+        if (frozen := self._frozen) is not None and frozen.copy.frozen:
+            return frozen.copy
+        if frozen is None and self.frozen_weights.stored:
+            return self.frozen_weights.copy(self.state(), copy_views, after)
+        return copy_views(self.state())
+
     @property
     def is_frozen(self) -> bool:
         return self._frozen is not None
 
     def freeze(self) -> None:
         """Give all later readers a copy of the state, so that the script may change the original."""
-        self._frozen = FrozenState(self.state(), self.place)
+        self._frozen = FrozenState(self.state(), self.place, self.frozen_weights)
 
     def thaw(self) -> str:
         """Restore the state from its frozen copy. Returns the name of what the script left changed, or ""."""

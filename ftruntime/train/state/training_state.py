@@ -62,6 +62,8 @@ class State:
         self._buffers = buffers
         self.param_names = {param: WRAPPERS.sub("", name) for name, param in model.named_parameters()}
         self._params = [part for param, name in self.param_names.items() for part in _parts_of(name, param)]
+        frozen = ((name, param) for param, name in self.param_names.items() if not param.requires_grad)
+        self.frozen_paths = {part.path for pair in frozen for part in _parts_of(*pair)}
         self.optimizer = OptimizerState(optimizers, self.param_names, trained, outside)
         if buffers is not None:
             buffers.restore()  # a hook of the optimizer may have changed them in a trial step
