@@ -53,8 +53,9 @@ from .model.layout import ReplicaLayout
 from .model.replica_collectives import of_first_rank
 from .model.shards import ShardLayout, Shards
 from .modes import Alone, Launched
-from .process import RankProcess, Script
+from .process import RankProcess
 from .runs.phases import Phase
+from .start_up import Script
 from .state.buffers import Buffers
 from .state.objects import Stateful
 from .state.optimizers import Optimizers
@@ -285,7 +286,7 @@ class Job:
     @property
     def step(self) -> int:
         """The number of optimizer updates applied to this rank's training state so far."""
-        end = self._process.phase.end
+        end = self._process.entry.phase.end
         return self.driver.device.state.step if end is None else end.step
 
     @property
@@ -377,7 +378,7 @@ class Job:
             raise
 
     def _is_loop_left(self) -> bool:
-        steps = self._steps and self._steps()
+        steps = None if self._steps is None else self._steps()
         return steps is None or steps.is_left
 
     def after_loop(self) -> None:
@@ -427,7 +428,7 @@ class Job:
         if how is Left.END:
             self._release(has_ended=True)
             self._restore_random_state()  # the script's next draw must not depend on what this life trained
-            self._mode.lead_on(partial(self._process.phase.following, self._process.head))
+            self._mode.lead_on(partial(self._process.entry.phase.following, self._process.head))
             self._failures.finished(self._name, self.step)
             return
         saves = how is Left.ERROR or bool(self.config.save_last)
@@ -477,7 +478,7 @@ class Job:
             )
         if not (self._is_released or self._in_warm_up) and self.me.position == 0:
             if (head := order_stop(self.driver)) is not None:
-                self._process.phase.note_stop(head)
+                self._process.entry.phase.note_stop(head)
 
     @property
     def _in_warm_up(self) -> bool:

@@ -45,7 +45,7 @@ class Launched:
         self.me = counted(environment(), settings["job"])
 
     def key_of(self, process: RankProcess) -> str:
-        return process.key
+        return process.entry.key
 
     def check_turn(self) -> None:
         if self._follows is not self._next_phase.get(_replica_of(self.me)):
@@ -137,7 +137,7 @@ class _Remains:
 
     def note(self, process: RankProcess) -> None:
         driver = process.drivers[0]
-        self._group = process.shelf.group if process.shelf else None
+        self._group = process.entry.shelf.group if process.entry.shelf else None
         self._driver = weakref.ref(driver)
         self._is_large = driver.device.state.size_bytes >= COLLECTED_BYTES
         self._has_ranks = driver.config.ranks_per_replica > 1

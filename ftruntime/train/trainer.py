@@ -25,8 +25,9 @@ from .loop.guards import Guards, StateGuards, refuse_ddp
 from .model.bucket_groups import check_distinct_names, device_of, one_module
 from .model.layout import ReplicaLayout
 from .model.stand_in import trained
-from .process import RankProcess, Script
+from .process import RankProcess
 from .shrink import RecordingProcess, ShrunkProcess
+from .start_up import Script
 from .state.buffers import Buffers
 from .state.named_losses import TrainedBy
 from .state.objects import Stateful

@@ -23,9 +23,9 @@ def serve(module, descriptor):
 
 def sum_as_several_replicas_do():
     """Give the only replica of this process buffers for sums, and a real all-reduce."""
-    from ftruntime.train import process
+    from ftruntime.train import start_up
 
-    process.is_only_replica = lambda me: False
+    start_up.is_only_replica = lambda me: False
 
 
 def run_cases(names):

@@ -24,7 +24,7 @@ from ftruntime.train.loop.loss_graphs import before_backward, has_coarse_nodes
 from ftruntime.train.loop.step import Step
 from ftruntime.train.membership.failure_report import LayoutError
 from ftruntime.train.model.bucket_groups import Group, groups_of
-from ftruntime.train.process import Script
+from ftruntime.train.start_up import Script
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .equivalence import (

@@ -18,7 +18,7 @@ from ftruntime.train.membership.failure_report import LayoutError
 from ftruntime.train.model.boxes import Sharding
 from ftruntime.train.model.bucket_groups import WRAPPERS, Group, local
 from ftruntime.train.model.layout import ReplicaLayout
-from ftruntime.train.process import Script
+from ftruntime.train.start_up import Script
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .padding import Padding

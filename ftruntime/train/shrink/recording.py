@@ -18,7 +18,8 @@ from ftruntime.shrink_rules import ShrinkRules, read_rules, write_rules
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.model.boxes import shardings_of
 from ftruntime.train.model.replica_collectives import gathered
-from ftruntime.train.process import RankProcess, Script
+from ftruntime.train.process import RankProcess
+from ftruntime.train.start_up import Script
 
 from .equivalence import constants, described, digest_of, gradient_shards, named_parameters, probed
 from .masters import unsharded_views
@@ -35,7 +36,7 @@ class RecordingProcess(RankProcess):
     def _before_joining(self, until: int) -> Iterator[Work]:
         warm_up = list(super()._before_joining(until))
         yield from warm_up
-        if self._stateless:  # a layout holds digests of the initial state, and others have recorded it
+        if self.entry.stateless:  # a layout holds digests of the initial state, and others have recorded it
             return
         rules = self._agreed_rules()
         layout = None if rules.refusal else self._whole_layout(until, warm_up)
@@ -86,7 +87,9 @@ class RecordingProcess(RankProcess):
             batch=self._feed.batch,
             batch_ranks=self._layout.batch_ranks,
             parameters=described(self._params),
-            constants=constants(self._script, trainee, self._data_digest, self.config.origin.step, until),
+            constants=constants(
+                self._script, trainee, self.entry.data_digest, self.config.origin.step, until
+            ),
             probe=self._probe(warm_up[0]) if self._dim.name == "tp" else None,
         )
 

@@ -21,7 +21,7 @@ from ftruntime.train.membership.process_group import requested_sizes
 from ftruntime.train.model.boxes import Axis, Sharding, axis_of
 from ftruntime.train.model.layout import Dim, dims_of
 from ftruntime.train.model.stand_in import emulated
-from ftruntime.train.process import Script
+from ftruntime.train.start_up import Script
 from ftruntime.train.state.optimizers import by_parameter
 from ftruntime.train.state.trainee import TorchTrainee
 

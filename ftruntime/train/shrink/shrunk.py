@@ -27,8 +27,10 @@ from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.failure_report import LayoutError
 from ftruntime.train.model.boxes import shardings_of
 from ftruntime.train.model.replica_collectives import gathered
-from ftruntime.train.process import RankProcess, Script
+from ftruntime.train.process import RankProcess
+from ftruntime.train.runs.phases import Phase
 from ftruntime.train.runs.script_program import ScriptProgram
+from ftruntime.train.start_up import Entry, Script, tell_trainee
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .body import ShrunkBody
@@ -109,7 +111,7 @@ class ShrunkProcess(RankProcess):
         speed = me.ranks / whole.ranks * (true / padded)  # matmuls take as long on zeros
         self._shrunk = ShrunkLayout(me.missing, speed, whole.batch * self._layout.batch_ranks)
         self.body = ShrunkBody(trainee, self._script, self._link)
-        self._tell_trainee()
+        tell_trainee(trainee, me, self.config, self._script.ramp)
         self._execution = execution(me, trainee, self.config)
         self.audit |= self._execution.audit
         shelf = JointShelf(
@@ -119,13 +121,14 @@ class ShrunkProcess(RankProcess):
         trainees = {position: PositionTrainee(joint, position) for position in self._positions}
         samples = self._feed.sample(me.position)
         program = ScriptProgram(me, trainee, self._script.buffers, samples, self._feed.maker).own
-        self._description = packed({"config": self.config, "program": program})
+        description = packed({"config": self.config, "program": program})
         self._load_initial_state(trainees, shelf)
         try:
             run = read_run(shelf.folder)
         except BadCheckpoint as error:
             raise LayoutError(str(error)) from None
-        self.key = "" if run is None else run.key
+        phase, key = self._script.phase or Phase(me), "" if run is None else run.key
+        self.entry = Entry(me, phase, self.config, self._execution, shelf, description, key)
         self._prepare_feed()
         self.drivers = [
             Driver(

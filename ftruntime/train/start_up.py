@@ -1,0 +1,366 @@
+"""Leads a rank into its job, and returns what it has found as one record, ``Entry``.
+
+The order is fixed, because each stage needs the one before:
+
+1. The script's arguments give a configuration.
+2. ``Resumption`` finds the job, imposes its settings, and loads a checkpoint if a new run begins.
+3. The data is compared with the job's. The constants of its order become part of the state.
+4. The state, which is now complete, is hashed. That names the run and its folder of checkpoints.
+5. The initial state and the run's description are stored in that folder.
+"""
+
+from __future__ import annotations
+
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from torch import nn
+
+from ftruntime.checkpoints import folder_of
+from ftruntime.checkpoints.runs import INITIAL
+from ftruntime.data.order import Striping
+from ftruntime.driver.device.gradient_blocks import takes_scales
+from ftruntime.failure_record import FailureRecord, write_failure
+from ftruntime.observe import say
+from ftruntime.protocol.config import JobConfig, Origin, check
+from ftruntime.protocol.description import LAYOUT
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.head import Head
+from ftruntime.protocol.plan import beginning
+from ftruntime.seams import Ranges
+
+from .admission.first_data import check_first_data
+from .admission.self_test import SelfTest
+from .arguments import Arguments, check_agrees
+from .checkpoints.dcp_storage import TorchShelf
+from .checkpoints.initial_state import adopt_initial_state, is_stored, keep_initial_state
+from .checkpoints.linking import link_unchanged
+from .configure import job_config
+from .execution import Execution
+from .feeds import Feed
+from .feeds.indexed import IndexedFeed
+from .feeds.ramp import Ramp
+from .feeds.source import SourceFeed
+from .loop.body import Body
+from .loop.forms import LoopForm
+from .membership.environment import Environment
+from .membership.failure_report import MisfitError, final_refusals
+from .membership.restarts import Request
+from .membership.script_inputs import ScriptInputs
+from .membership.standalone import Standalone
+from .model.layout import ReplicaLayout
+from .model.replica_collectives import at_first_rank, largest
+from .runs.phases import Phase
+from .runs.resumption import Resumption
+from .runs.script_program import ScriptProgram, layout_of
+from .runs.script_settings import ScriptSettings
+from .state.buffers import Buffers
+from .state.norms import SquareNorm
+from .state.optimizers import Optimizers
+from .state.trainee import TorchTrainee
+from .update import UpdateHooks
+
+ANY_DATA: Final = "0" * 16  # stands for the digest of data that may differ between processes
+WITHOUT_SEED: Final = (
+    "and no seed, so it differs between replicas and restarts, and exactly-once data cannot be promised. "
+    "Set a seed before that, as with torch.manual_seed(0)"
+)
+
+
+def is_only_replica(me: Environment) -> bool:
+    """Return whether the job has one replica, whose ranks keep their shards because it cannot shrink."""
+    return me.replicas == 1 and me.layouts is None
+
+
+class Script(NamedTuple):
+    """Holds the arguments ``given`` to a Trainer, and what was made of them. ``settings`` are those for the
+    ``JobConfig``."""
+
+    given: Arguments
+    model: nn.Module
+    optimizers: Optimizers
+    layout: ReplicaLayout
+    feed: Feed
+    buffers: Buffers
+    hooks: UpdateHooks
+    settings: dict[str, Any]
+    accumulation: int | None
+    ramp: Ramp | None
+    form: LoopForm
+    standalone: Standalone | None
+    request: Request | None = None
+    phase: Phase | None = None
+
+
+class Entry(NamedTuple):
+    """How a rank has entered its job.
+
+    execution:       None if the job has already finished this Trainer's ``phase``
+    key:             see ``Run.key``
+    stateless:       whether the rank lacks the run's initial state, and gets its first one by catching up
+    saves_initial:   whether the driver still has to save that state
+    restarted_from:  see ``StartUp._restarted_from``
+    skips:           the samples that the job has been told to skip
+    """
+
+    me: Environment
+    phase: Phase
+    config: JobConfig
+    execution: Execution | None = None
+    shelf: TorchShelf | None = None
+    description: bytes = b""
+    key: str = ""
+    data_digest: str = ""
+    stateless: bool = False
+    saves_initial: bool = True
+    branched_at: int = 0
+    restarted_from: Path | None = None
+    found_head: Head | None = None
+    skips: Ranges = ()
+    self_test: SelfTest | None = None
+
+
+class StartUp:
+    """Runs the stages of a rank's start. All ranks of the replica use it together. Raises ConfigError."""
+
+    def __init__(self, me: Environment, script: Script, trainee: TorchTrainee) -> None:
+        self._me = me
+        self._script = script
+        self._layout = script.layout
+        self._feed = script.feed
+        self.trainee = trainee
+        self.phase = script.phase or Phase(me)
+
+    def enter(self, body: Body, execution: type[Execution]) -> Entry:
+        script, trainee = self._script, self.trainee
+        samples = self._samples(script.given.samples_per_step, script.accumulation)
+        self.config = self._configured(samples, execution)
+        me, resumption = self._me, self._resumption
+        if self.phase.end is not None:
+            return Entry(me, self.phase, self.config)
+        data_digest = self.config.initial_digest
+        tell_trainee(trainee, me, self.config, script.ramp)
+        if is_only_replica(me) and takes_scales(trainee.place, self.config):
+            trainee.in_place = body.gradients.has_one_scale = True
+        trainee.norm_of_buckets = SquareNorm(trainee.groups, trainee.place, self._layout)
+        self._execution = execution(me, trainee, self.config)
+        self._execution.watch(body, self._layout, self._feed)
+        shelf = self._name_initial_state(script.settings)
+        if execution.resumes:
+            resumption.record(self.config, {} if self._feed.state is None else self._feed.state.values)
+        if shelf is not None:
+            self.phase.record(shelf.folder)
+        saves_initial = shelf is None or not (resumption.stateless or self._find_stored(shelf))
+        head = resumption.found.head
+        return Entry(
+            me,
+            self.phase,
+            self.config,
+            self._execution,
+            shelf,
+            description=resumption.description,
+            key=resumption.key,
+            data_digest=data_digest,
+            stateless=resumption.stateless,
+            saves_initial=saves_initial,
+            branched_at=resumption.branched_at,
+            restarted_from=self._restarted_from,
+            found_head=head,
+            skips=head.steering.skips if head and resumption.joins else self.config.origin.skips,
+            self_test=self._self_test(shelf, body),
+        )
+
+    def _find_stored(self, shelf: TorchShelf) -> bool:
+        """Return whether a checkpoint holds the initial state. One with frozen weights is written now,
+        because a save in the background would have to copy them."""
+        if self._restarted_from or is_stored(self._me, shelf):
+            shelf.note_origin(self._restarted_from or shelf.folder / INITIAL)
+            return True
+        if self._me.replicas == 1 and largest(bool(self.trainee.frozen_weights.parts)):
+            with suppress(OSError):  # the driver tries again
+                shelf.write_initial()
+                return True
+        return False
+
+    def _self_test(self, shelf: TorchShelf | None, body: Body) -> SelfTest | None:
+        me = self._me
+        if self.config.prove and me.replicas > 1 and self._execution.resumes:
+            if shelf is not None:
+                return SelfTest(me, shelf.folder, self.trainee, body, self._resumption)
+            if me.checkpoints is None and me.replica == me.position == 0:
+                say("FTHSDP_CHECKPOINTS is not set, so replicas join without a test of their warm-up")
+        return None
+
+    @final_refusals()
+    def _samples(self, samples: int | None, accumulation: int | None) -> int:
+        """Return the number of samples that a replica trains in a step."""
+        ranks = self._layout.batch_ranks
+        if accumulation is not None and accumulation < 1:
+            raise ConfigError(f"accumulation is {accumulation}: it must be at least 1")
+        if accumulation is not None and accumulation > 1 and isinstance(self._feed, SourceFeed):
+            raise ConfigError("a source gives one batch for a step: use step.batches(of=), not accumulation=")
+        if samples is None:
+            batch = self._feed.whole_batch if isinstance(self._feed, SourceFeed) else self._feed.batch
+            if not batch:
+                raise ConfigError("the data has no batch size: give a DataLoader, or a source a batch_size")
+            samples = batch * ranks * (accumulation or 1)
+        elif accumulation is not None:
+            self._feed.batch = self._feed.batch or max(1, samples // (ranks * accumulation))
+            if samples != self._feed.batch * ranks * accumulation:
+                raise ConfigError(
+                    f"samples_per_step is {samples}, which is not {accumulation} microbatches of "
+                    f"{self._feed.batch} on {ranks} ranks: change it, or leave accumulation out"
+                )
+        if accumulation is not None:
+            origin = f"accumulation={accumulation}, which makes {samples} samples"
+            check_agrees(self._script.settings, "samples_per_step", samples, origin)
+        self._layout.check_batch(samples)
+        return samples
+
+    def _configured(self, samples: int, execution: type[Execution]) -> JobConfig:
+        """Build the job's configuration, and load a checkpoint if joining or resuming the job requires
+        one."""
+        me = self._me
+        trainee = self.trainee
+        script = self._script
+        if me.checkpoints is None and script.settings.get("save_last"):
+            raise MisfitError("save_last is True, but FTHSDP_CHECKPOINTS is not set: name a shared folder")
+        if me.checkpoints is None and script.settings.get("save_minutes"):
+            raise MisfitError("save_minutes is set, but FTHSDP_CHECKPOINTS is not: name a shared folder")
+        settings: dict[str, Any] = {
+            "samples_per_step": samples,
+            "save_last": None if me.checkpoints is None else True,
+        }
+        # A body that must not run as a warm-up must not run as a proof either.
+        settings |= {"prove": script.given.warm_up} | script.settings
+        with final_refusals():
+            config = job_config(me, trainee, trainee.more_bucket_bytes, settings)
+        config = execution.adapt(trainee, config)
+        more: dict[str, object] = {
+            "max_norm": float(script.given.max_norm or 0),
+            "epochs": script.given.epochs,
+            "the phase": self.phase.number,
+            **self._feed.settings(),
+        }
+        if config.batch == "constant" or config.recompute_every:
+            more["the microbatch"] = self._feed.batch
+        program = None
+        same_data = settings.get("same_data", True)
+        draw = ""
+        if execution.resumes:
+            more[LAYOUT] = layout_of(trainee, self._layout)
+            if "same_data" not in settings and (me.checkpoints or me.replicas > 1):
+                draw = at_first_rank(me.position, lambda: ScriptInputs().unseeded_draw())
+            hashes = self._feed.sample(me.position) if same_data and not draw else {}
+            if draw and isinstance(self._feed, IndexedFeed):
+                hashes = {"the size of the data": str(self._feed.epoch_size)}
+            program = ScriptProgram(me, trainee, script.buffers, hashes, self._feed.maker)
+        chosen = ScriptSettings(trainee, script.hooks.lr, more)
+        if script.standalone is not None:
+            values = chosen.values | {"the batch of a rank": str(samples // self._layout.batch_ranks)}
+            self._me = me = script.standalone.begin(values, program.own if program else None)
+            self.phase = Phase(me)
+        self._resumption = Resumption(me, trainee, chosen, config, program, self.phase)
+        if self.phase.end is not None:
+            return config
+        if draw and self._resumption.earlier_data_digest in (None, ANY_DATA):
+            same_data = False
+            if me.position == 0:
+                say(f"replica {me.replica}: the script draws its data with {draw} {WITHOUT_SEED}")
+        config = self._with_data(program, same_data)
+        if (request := script.request) and request.load and request.export and self._resumption.begins_anew:
+            request.load()
+            step = request.export.step
+            ledger = Striping(config.stream_count, samples).ends(step * samples * me.replicas)
+            config = check(msgspec.structs.replace(config, origin=Origin(step, ledger), streams=len(ledger)))
+        trainee.content.commit()
+        return config
+
+    def _with_data(self, program: ScriptProgram | None, same_data: bool) -> JobConfig:
+        """Return the configuration with what follows from the data, if that is the job's."""
+        me = self._me
+        if self._feed.state is not None:
+            self._feed.state.values.update(self._resumption.inherited_feed)
+            self._feed.state.earlier = self._resumption.earlier_feed
+        # Data that a running job accepts elsewhere may only be wrong on this host.
+        with nullcontext() if self._resumption.job_is_running else final_refusals():
+            config = check(self._feed.configure(self._resumption.config, self._layout.batch_ranks))
+            head = self._resumption.found.head
+            if not same_data and (earlier := self._resumption.earlier_data_digest) != "":
+                config = msgspec.structs.replace(config, initial_digest=earlier or ANY_DATA)
+                if (state := self._feed.state) and "order" in state.values:  # it hashes the content too
+                    state.values["order"] = (state.earlier or {}).get("order", 0)
+            elif program and me.checkpoints and me.replicas > 1 and (head is None or not head.end.step):
+                own = msgspec.structs.replace(program.own, order=config.initial_digest)
+                check_first_data(me, me.checkpoints, (self._resumption.job_id, self.phase.number), own)
+            try:
+                self._resumption.check_data(config.initial_digest)
+            except ConfigError as error:
+                # Without a record it would count as an outage, for which a replica is restarted for ever.
+                write_failure(FailureRecord(0, ConfigError.__name__, f"ConfigError: {error}"))
+                raise
+        return config
+
+    def _name_initial_state(self, settings: dict[str, Any]) -> TorchShelf | None:
+        """Add the digest of the initial state to ``config``, and return the job's checkpoint storage, if
+        any."""
+        me = self._me
+        of_data = self.config.initial_digest
+        if substitute := self._execution.state_digest:
+            self.config = msgspec.structs.replace(self.config, initial_digest=substitute + of_data)
+            return None
+
+        resumption = self._resumption
+
+        def named() -> TorchShelf | None:
+            is_named = resumption.stateless or "initial_digest" in settings
+            self.config = resumption.named(
+                self.config, of_data if is_named else resumption.initial_digest(self.config, of_data)
+            )
+            if me.checkpoints is None:
+                return None
+            return TorchShelf(
+                folder_of(me.checkpoints, beginning(self.config).lineage),
+                self.trainee,
+                me.position,
+                me.ranks,
+                writer=f"{me.replica}-{me.life}",
+                creates=not resumption.folder_must_exist,
+                inspects=not resumption.job_is_running,
+            )
+
+        shelf = named()
+        if shelf is None:
+            return None
+        # Loading another initial state changes the digest, and so the folder: it is then named again.
+        if resumption.joins:
+            return named() if resumption.take_initial_state(self.config) else shelf
+        if resumption.loaded is not None and self._restarted_from is None:
+            link_unchanged(self.trainee, me, resumption.loaded, shelf.folder / INITIAL)
+        adopts = self._script.form.adopts_state
+        if (adopts or me.replicas > 1) and not self._script.standalone:
+            adopted = adopt_initial_state(self.trainee, me, self.config, shelf, self.phase.earlier, adopts)
+            shelf = named() if adopted else shelf
+        if shelf is not None and self.config.origin.ledger and self._restarted_from is None:
+            if not is_stored(me, shelf):
+                keep_initial_state(self.trainee, shelf)
+        return shelf
+
+    @property
+    def _restarted_from(self) -> Path | None:
+        """The checkpoint of its own with which a job without a launcher continues. No other process joins
+        such a run, and the next restart finds that checkpoint again, so it needs no copy."""
+        is_restart = self._script.standalone is not None and self._resumption.continues
+        return self._me.begin_with if is_restart else None
+
+
+def tell_trainee(trainee: TorchTrainee, me: Environment, config: JobConfig, ramp: Ramp | None) -> None:
+    trainee.address = (me.replica, me.position)
+    trainee.samples_per_step = config.samples_per_step
+    if ramp is not None:
+        trainee.samples_at = lambda step: ramp.at(step) * ramp.microbatch
+    # With divisor="replicas", an absent replica counts as if it had sent zeros.
+    counts_absent = config.divisor == "replicas" and config.batch == "elastic"
+    trainee.fixed_replicas = me.replicas if counts_absent else 0
