@@ -46,14 +46,23 @@ def measure(is_wrapped: bool) -> dict[str, float]:
 
         kind = fault_tolerant(kind)
     samples = [{"input_ids": row, "labels": row} for row in torch.randint(50_000, (64, 32))]
-    trainer = kind(model=model, args=args, train_dataset=samples)
+    step_ends_s = []
+    clock = hf.TrainerCallback()
+    clock.on_step_end = lambda *args, **more: step_ends_s.append(time.process_time())
+    trainer = kind(model=model, args=args, train_dataset=samples, callbacks=[clock])
     began_s = time.process_time()
     trainer.train()
     cpu_s = time.process_time() - began_s
     files = {file.stat().st_ino: file.stat().st_size for file in Path().rglob("*") if file.is_file()}
     # Not ru_maxrss, which begins with the memory of the parent.
     peak_bytes = int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]) << 10
-    return {"cpu": cpu_s, "disk": sum(files.values()), "peak": peak_bytes, "frozen": frozen_bytes}
+    return {
+        "cpu": cpu_s,
+        "later": step_ends_s[-1] - step_ends_s[1],
+        "disk": sum(files.values()),
+        "peak": peak_bytes,
+        "frozen": frozen_bytes,
+    }
 
 
 def _in_process(kind: str) -> dict[str, float]:
@@ -69,11 +78,14 @@ def rows() -> list[tuple[str, str, str, str]]:
     def sizes(key: str) -> tuple[str, str]:
         return f"{stock[key] / MIB:,.0f} MiB", f"{own[key] / MIB:,.0f} MiB"
 
-    seconds = f"{stock['cpu']:.1f} s", f"{own['cpu']:.1f} s"
+    def seconds(key: str) -> tuple[str, str, str]:
+        return f"{stock[key]:.1f} s", f"{own[key]:.1f} s", f"{own[key] / stock[key]:.2f} x"
+
     return [
         ("LoRA: disk", *sizes("disk"), f"{own['disk'] / own['frozen']:.2f} x the frozen weights"),
         ("LoRA: peak memory", *sizes("peak"), f"{own['peak'] / stock['peak']:.2f} x"),
-        ("LoRA: CPU time, saving every second step", *seconds, f"{own['cpu'] / stock['cpu']:.2f} x"),
+        ("LoRA: CPU time of 20 steps and 10 saves, with the start", *seconds("cpu")),
+        ("LoRA: CPU time of the last 18 steps and 9 saves", *seconds("later")),
     ]
 
 

@@ -116,6 +116,7 @@ class Alone:
             release()
 
     def close(self, has_ended: bool = False) -> None:
+        """Stop the store, and wait briefly for the threads that the job has started."""
         self._remains.release, self._remains.is_released = None, True
         if self.standalone is None:
             return

@@ -127,7 +127,7 @@ def test_a_break_is_noticed_although_a_progress_bar_holds_the_steps():
         for step in steps:
             step.backward(loss_of(model, *next(iter(step))))
             break
-    assert job.is_main and job.trainee.is_frozen and job.step == 1
+    assert job.is_main and job.driver.is_retired and job.step == 1
     with pytest.raises(ConfigError, match="one loop"):
         next(steps)
 
@@ -151,7 +151,8 @@ def test_a_change_of_a_gradient_that_is_in_its_bucket_already_is_refused(mesh, n
                 change(model[2].weight)
 
 
-def test_a_replica_that_has_left_its_loop_serves_the_state_that_it_had():
+def test_a_replica_that_has_left_its_loop_serves_the_state_that_it_had(monkeypatch):
+    monkeypatch.setattr("ftruntime.train.modes.Alone.left", lambda *args, **more: None)  # as if launched
     model = network()
     job = Trainer(model, two_optimizers(model), loader(), warm_up=False)
     for _ in job.steps(1):
@@ -160,6 +161,7 @@ def test_a_replica_that_has_left_its_loop_serves_the_state_that_it_had():
     model[0].bias.data.zero_()
     assert state_of(job.trainee) == before
     assert job.is_main
+    job._release()
 
 
 class Branches(nn.Module):
