@@ -134,6 +134,7 @@ class StartUp:
         self.phase = script.phase or Phase(me)
 
     def enter(self, body: Body, execution: type[Execution]) -> Entry:
+        """Run all stages, or only the first two if the job has finished this phase."""
         script, trainee = self._script, self.trainee
         samples = self._samples(script.given.samples_per_step, script.accumulation)
         self.config = self._configured(samples, execution)

@@ -197,6 +197,7 @@ class TensorWriter(StorageWriter):
         return results
 
     def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
+        """Write the index, with all keys of tied tensors."""
         metadata.storage_data = {result.index: result.storage_data for result in itertools.chain(*results)}
         entries: dict[str, Any] = metadata.state_dict_metadata
         for key, first in self._tied.items():
