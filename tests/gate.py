@@ -20,23 +20,28 @@ def selects(name, nodeid):
 
 
 def chosen(slow_items, seconds):
-    """Return the gate's share of ``slow_items``. A test without recorded ``seconds`` is not cheap."""
+    """Return the gate's share of ``slow_items``. A test leaves the gate only by an entry in ``seconds``
+    or in ``gate.toml``, so a new one is never forgotten."""
     functions = defaultdict(list)
     for item in slow_items:
         functions[function_of(item.nodeid)].append(item)
     cheap = {
         name
         for name, items in functions.items()
-        if name in seconds and seconds[name] <= min(CHEAP_TEST_S, CHEAP_FUNCTION_S / len(items))
+        if seconds.get(name) is not None and seconds[name] <= min(CHEAP_TEST_S, CHEAP_FUNCTION_S / len(items))
     }
     # A test may look cheap only because a dear one has paid for their fixture.
     dear = {each for name in functions.keys() - cheap for each in _shared_fixtures(functions[name][0])}
-    return [
-        item
-        for item in slow_items
-        if any(selects(name, item.nodeid) for name in NAMED)
-        or (function_of(item.nodeid) in cheap and not dear & _shared_fixtures(item))
-    ]
+
+    def is_chosen(item):
+        if any(selects(name, item.nodeid) for name in TABLE["never"]):
+            return False
+        if any(selects(name, item.nodeid) for name in NAMED):
+            return True
+        function = function_of(item.nodeid)
+        return function not in seconds or (function in cheap and not dear & _shared_fixtures(item))
+
+    return list(filter(is_chosen, slow_items))
 
 
 def _shared_fixtures(item):

@@ -47,19 +47,20 @@ def test_the_cpu_time_of_a_living_child_counts():
         assert used_seconds() - before > 0.2
 
 
-def test_the_gate_takes_named_tests_and_those_that_are_cheap_by_themselves():
+def test_the_gate_takes_named_tests_unrecorded_ones_and_those_that_are_cheap_by_themselves():
     class Job:
         argname, scope = "job", "module"
 
-    taken = [*items("tests/released/test_a.py", 1), *items("cheap", 2)]
-    left = [*items("unrecorded", 1), *items("many", 50), *items("pays", 1, Job), *items("shares", 1, Job)]
+    taken = [*items("tests/released/test_a.py", 1), *items("cheap", 2), *items("unrecorded", 1)]
+    left = [*items("tests/cuda/a", 1), *items("many", 50), *items("pays", 1, Job), *items("shares", 1, Job)]
     seconds = {"cheap::test": 1.0, "many::test": 1.0, "pays::test": 30.0, "shares::test": 0.1}
-    assert gate.chosen([*left, *taken], seconds) == taken
+    assert gate.chosen([*left, *items("untimed", 1), *taken], seconds | {"untimed::test": None}) == taken
 
 
 def test_the_gate_names_one_test_for_each_mutant_of_the_runtime():
     named = sorted(chain(*gate.TABLE["catches"].values()))
     assert named == sorted(mutant.name for mutant in mutants("runtime.toml"))
+    assert not any(gate.selects(name, test) for name in gate.TABLE["never"] for test in gate.TABLE["catches"])
 
 
 def test_every_test_that_the_gate_names_exists():
