@@ -45,7 +45,7 @@ class FrozenJob:
         self.step += 1
         self.model.adapter.weight.data.add_(1)
         self.state._record_change()
-        self.committed = np.concatenate(self.trainee.state())
+        self.committed = np.concatenate([self.trainee.place.fetch(view) for view in self.trainee.state()])
 
     def write(self, copy):
         path = self.shelf.folder / f"step-{self.step}-a"

@@ -18,6 +18,7 @@ from fthsdp import Trainer, replica_mesh
 from ftruntime.train.model.bucket_groups import local
 from ftruntime.train.model.copy_lanes import copy_queue_of
 from ftruntime.train.state.offload import Offload
+from tests.checkpoints.frozen import FrozenJob, adapted, disk_bytes
 from tests.train import scripts
 from tests.train.alone import await_storage
 
@@ -122,6 +123,20 @@ def case_the_save_after_an_exception_has_the_last_committed_step():
         weights, norms = plain_loop(2, MAX_NORM)
         assert_close(train(whole, 2, MAX_NORM), (weights, norms[2:]), rtol=1e-4, atol=1e-5)
         await_storage()
+
+
+def case_frozen_weights_are_stored_once_and_restored_after_a_pause():
+    model = adapted()
+    model.embedding = model.head = torch.nn.Embedding(1000, 256).requires_grad_(False)
+    with tempfile.TemporaryDirectory() as folder:
+        job = FrozenJob(Path(folder, "job"), model.cuda())
+        model.teacher.weight.data.add_(1)
+        job.save()
+        job.trainee.freeze()
+        model.embedding.weight.data.add_(0.3).sub_(0.3)
+        assert not job.trainee.thaw()
+        job.save()
+        assert 1 < disk_bytes(Path(folder)) / job.frozen_bytes < 1.2
 
 
 if __name__ == "__main__":
