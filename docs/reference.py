@@ -21,6 +21,8 @@ ROW = re.compile(r"([a-z_]+(?:, [a-z_]+)*): {2,}(\S.*)")  # "name, name:  text" 
 FIRST = ("Trainer", "Job", "Step", "Update", "replica_mesh", "local_device")  # the others follow by alphabet
 WITH_METHODS = ("Job", "Step")
 FOR_THE_RUNTIME = ("gradient_arrived", "finish")  # methods that scripts do not call
+# The top of commands.md explains the options that have these texts.
+COMMON_HELP = ("One JSON object on standard output, and nothing else.", "No progress.")
 
 
 def plain(text: str) -> str:
@@ -148,15 +150,17 @@ def _command(context: click.Context) -> Iterator[str]:
     """Describe a command as its ``--help`` does, and then the commands below it."""
     command = context.command
     yield f"## {context.command_path}"
-    yield f"```text\n{' '.join([context.command_path, *command.collect_usage_pieces(context)])}\n```"
+    options = [option for option in command.params if isinstance(option, click.Option)]
+    common = [f"[{option.opts[-1]}]" for option in options if option.help in COMMON_HELP]
+    usage = [context.command_path, *common, *command.collect_usage_pieces(context)]
+    yield f"```text\n{' '.join(usage)}\n```"
     for text in filter(None, (command.help, command.epilog)):
         for paragraph in inspect.cleandoc(text).split("\n\n"):
             if "\b\n" in paragraph:  # click's mark for a paragraph that it must not wrap
                 yield "```text\n" + paragraph.partition("\b\n")[2] + "\n```"
             else:
                 yield plain(paragraph)
-    options = [option for option in command.params if isinstance(option, click.Option)]
-    records = filter(None, (option.get_help_record(context) for option in options))
+    records = filter(None, (one.get_help_record(context) for one in options if one.help not in COMMON_HELP))
     if rows := [(f"`{names.removesuffix(' RANGE')}`", _meaning(text)) for names, text in records]:
         yield table(["option", "meaning"], rows)
     yield from _commands_below(context)
