@@ -53,7 +53,7 @@ def test_small_values_take_the_tree_and_only_the_loss_of_a_step_is_all_reduced(j
     of_step = found["step", "ring collectives"]  # on the model's device, so by NCCL on GPUs
     assert found["restart", "ring collectives"] == 2 * of_step <= 5, "the warm-up, and one step"
     assert found["save", "ring collectives"] == of_step
-    assert found["save", "tree agreements"] == 3 and 0 < found["restart", "tree agreements"] <= 24
+    assert found["save", "tree agreements"] == 4 and 0 < found["restart", "tree agreements"] <= 24
 
 
 def test_the_command_joins_the_indexes_so_that_torch_reads_the_whole_model(jobs, tmp_path):
