@@ -145,12 +145,11 @@ class Guards(StateGuards):
         """Search the heap for gradient scalers, averaged models and DDP wrappers that the Trainer was not
         given."""
         kinds = (GradScaler, AveragedModel, DistributedDataParallel)
-        objects = gc.get_objects()
-        types = list(map(type, objects))
-        # Each class is tested once, because that is slow for an abstract base. Some have no hash.
-        classes = dict(zip(map(id, types), types, strict=True))
-        wanted = {key for key, kind in classes.items() if issubclass(kind, kinds)}
-        found = [one for one in objects if id(type(one)) in wanted] if wanted else []
+        classes: list[type] = list(kinds)
+        for kind in classes:
+            classes.extend(kind.__subclasses__())
+        # An instance refers to its class. Testing every object in Python would take ten times as long.
+        found = [one for one in gc.get_referrers(*classes) if issubclass(type(one), kinds)]
         state = self._trainee.content
         for one in found:
             wrapped = getattr(one, "module", None) if isinstance(one, DistributedDataParallel) else None
