@@ -86,6 +86,7 @@ nav:
           - benchmarks/cluster/warm_spare.md
           - benchmarks/comparison/beside_torchrun.md
           - benchmarks/comparison/real_sizes.md
+          - benchmarks/comparison/real_bytes.md
           - benchmarks/comparison/time_to_return.md
           - benchmarks/comparison/vs_torchft.md
           - benchmarks/crashtest/README.md

@@ -63,7 +63,7 @@ def kill(make: Make, patience: float, trials: int) -> Stalls:
             victim = 2 - trial % 3
             survivors = [r for r in range(3) if r != victim]
             began = job.kill(victim)
-            _go_on(job, survivors, 0)
+            go_on(job, survivors, 0)
             seconds, step = stall(job, survivors, began, job.newest(survivors[0])[0])
             found.append(seconds)
     return found, step
@@ -72,7 +72,7 @@ def kill(make: Make, patience: float, trials: int) -> Stalls:
 REST_S = {DEFAULT: 20.0}  # until a replica is started again: torchft needs 5 s and more to go on without it
 
 
-def _go_on(job: Job, replicas: list[int], members: int, steps: int = 8, seconds: float = 150.0) -> None:
+def go_on(job: Job, replicas: list[int], members: int, steps: int = 8, seconds: float = 150.0) -> None:
     """Wait until each of ``replicas`` has committed ``steps`` more steps with ``members`` members (0 for any
     number)."""
     since = {r: len(job.commits(r)) for r in replicas}
@@ -95,7 +95,7 @@ def stop(make: Make, patience: float, trials: int) -> Stalls:
             job.until(lambda job=job: job.newest(0)[2] >= 38, 90.0, "38 steps")
             job.until(lambda job=job: _said(job, 2, "stopping"), 30.0, "the stop")
             began = _said(job, 2, "stopping")[-1][0]
-            _go_on(job, [0, 1], 0)
+            go_on(job, [0, 1], 0)
             seconds, step = stall(job, [0, 1], began, job.newest(0)[0])
             found.append(seconds)
     return found, step
@@ -126,10 +126,10 @@ def fetch(make: Make, patience: float, trials: int, size: int, replicas: int) ->
 def _joins(job: Job, others: list[int]) -> tuple[float, Usual]:
     """Start the last replica after ``others`` have trained a while, and return their stall until it trains
     too."""
-    _go_on(job, others, len(others), 25)
+    go_on(job, others, len(others), 25)
     begin = job.newest(0)[0]
     job.start(len(others))
-    _go_on(job, others, len(others) + 1, seconds=90.0)
+    go_on(job, others, len(others) + 1, seconds=90.0)
     return stall(job, others, begin, job.newest(0)[0])
 
 

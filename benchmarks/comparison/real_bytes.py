@@ -1,0 +1,228 @@
+"""Measures what a start, a step, a resume and a recovery cost with a large state, compared with plain torch.
+
+    python -m benchmarks.comparison.real_bytes --torchft-python PATH --write
+    python -m benchmarks.comparison.real_bytes --only alone --megabytes 60
+
+It needs two idle cores for about six minutes. ``--write`` replaces the tables of the parts that it has run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from benchmarks.comparison import cases
+from benchmarks.pages import machine, markdown, seconds_text, versions, write_measured
+from benchmarks.training import lora_costs
+from tests.conformance.compared_jobs import Ours, Shape, lighthouse
+from tests.processes import Processes
+
+RANK = Path(__file__).resolve().with_name("real_bytes_rank.py")
+PARTS = ("alone", "replicas", "kills", "lora")
+COMPARED = ["state", "what", "fthsdp", "compared with", "ratio", "ratio of CPU time"]
+USUAL_STEPS = 6
+Event = dict[str, Any]
+Cost = dict[str, float]
+Row = Sequence[str]
+
+
+class Run(Processes):
+    """Processes of ``real_bytes_rank.py``, and their events."""
+
+    def events(self, what: str, **fields: object) -> list[Event]:
+        with (self.folder / "events.jsonl").open("a+") as file:
+            file.seek(0)
+            found = [json.loads(line) for line in file if line.endswith("\n")]
+        return [event for event in found if (fields | {"what": what}).items() <= event.items()]
+
+    def to_the_end(self, loop: str, megabytes: int) -> None:
+        """Run one process. It continues from the checkpoint of the one before, if there is any."""
+        for path in self.folder.glob("checkpoints-*/*/step-*"):
+            self.variables["FTHSDP_BEGIN_WITH"] = str(path)
+        self.start(sys.executable, RANK, loop, megabytes)
+        assert self.statuses() == [0], self.diagnosis()
+
+    def first_update(self, replica: int = 0) -> Cost:
+        built = self.events("built", replica=replica)[-1]
+        return between(built, self.events("update", pid=built["pid"])[0])
+
+    def step(self) -> Cost:
+        steps = [between(*pair) for pair in pairwise(self.events("update", replica=0)[-USUAL_STEPS:])]
+        return {key: median(step[key] for step in steps) for key in steps[0]}
+
+    def until_both_train(self, steps: int) -> None:
+        goal = len(self.events("update", replica=1, members=2)) + steps
+        self.runs_until(lambda: len(self.events("update", replica=1, members=2)) >= goal)
+
+
+@contextlib.contextmanager
+def running() -> Iterator[Run]:
+    with tempfile.TemporaryDirectory() as folder, Run(Path(folder), GLOO_SOCKET_IFNAME="lo") as run:
+        yield run
+
+
+def between(first: Event, last: Event) -> Cost:
+    return {key: last[key] - first[key] for key in ("wall", "cpu", "read", "written")}
+
+
+def compared(megabytes: int, what: str, ours: Cost, peer: str, theirs: Cost) -> Row:
+    ratios = [f"{ours[key] / theirs[key]:.2f}" if theirs.get(key) else "" for key in ("wall", "cpu")]
+    times = seconds_text(ours["wall"]), f"{seconds_text(theirs['wall'])}, {peer}"
+    return [f"{megabytes} MB", what, *times, *ratios]
+
+
+def start_and_resume(loop: str, megabytes: int) -> dict[str, Cost]:
+    with running() as run:
+        run.to_the_end(loop, megabytes)
+        found = {"first start": run.first_update(), "step": run.step()}
+        run.to_the_end(loop, megabytes)
+        return found | {"resume": run.first_update()}
+
+
+def alone(megabytes: int, plain: dict[str, Cost]) -> Iterator[Row]:
+    ours = start_and_resume("trainer", megabytes)
+    for what, cost in ours.items():
+        yield compared(megabytes, what, cost, "`dcp.load`" if what == "resume" else "plain loop", plain[what])
+    size = megabytes * 1e6
+    moved = (
+        f"{c['read'] / size:.2f} and {c['written'] / size:.2f}" for c in (ours["resume"], plain["resume"])
+    )
+    yield [f"{megabytes} MB", "states that a resume reads and writes", *moved, "", ""]
+    with running() as run:
+        run.to_the_end("memory", megabytes)
+        run.to_the_end("memory", megabytes)
+        peak = run.events("peak")[-1]["bytes"] / size
+    yield [
+        f"{megabytes} MB",
+        "host memory in a restore, a pause and a save",
+        f"{peak:.2f} states",
+        "",
+        "",
+        "",
+    ]
+
+
+def recovery(megabytes: int, loop: str, python: str = "") -> dict[str, Cost]:
+    """Kill one of two replicas. Return what a step and the recovery cost, and what the survivor loses."""
+    with running() as run:
+        if loop == "torchft":
+            run.patience_s = 90.0
+            server, address = lighthouse(python, 1, 1000)
+            run.processes.append(server)
+            for replica in "01":
+                run.start(python, RANK, loop, megabytes, address, REPLICA=replica)
+        else:
+            run.fthsdp("launch", "--replicas", 2, "--", RANK, loop, megabytes)
+        run.until_both_train(USUAL_STEPS + 1)
+        step = run.step()
+        before = len(run.events("update", replica=0))
+        os.kill(run.events("built", replica=1)[0]["pid"], signal.SIGKILL)
+        if loop == "torchft":
+            run.start(python, RANK, loop, megabytes, address, REPLICA="1")
+        run.runs_until(lambda: len(run.events("built", replica=1)) == 2)
+        run.until_both_train(2)
+        longest = max(
+            b["wall"] - a["wall"] for a, b in pairwise(run.events("update", replica=0)[before - 1 :])
+        )
+        stall = {"wall": max(0.0, longest - step["wall"])}
+        return {"step": step, "recovery": run.first_update(1), "the survivor's stall": stall}
+
+
+def replicas(megabytes: int, plain: dict[str, Cost], torchft: str) -> Iterator[Row]:
+    ours = recovery(megabytes, "sharded")
+    with running() as run:
+        for replica in "01":
+            run.start(sys.executable, RANK, "hsdp", megabytes, REPLICA=replica)
+        assert run.statuses() == [0, 0], run.diagnosis()
+        yield compared(megabytes, "step", ours["step"], "HSDP", run.step())
+    yield compared(megabytes, "recovery", ours["recovery"], "`dcp.load`", plain["resume"])
+    if torchft:
+        ours = recovery(megabytes, "trainer")
+        theirs = {}
+        try:
+            theirs = recovery(megabytes, "torchft", torchft)
+        except AssertionError as output:  # of a wait that has timed out
+            print(output, file=sys.stderr)
+        for name, cost in ours.items():
+            what = f"{name}, without FSDP"
+            lone = [f"{megabytes} MB", what, seconds_text(cost["wall"]), "torchft timed out", "", ""]
+            yield compared(megabytes, what, cost, "torchft", theirs[name]) if theirs else lone
+
+
+def write_durably(megabytes: int) -> None:
+    with tempfile.TemporaryFile() as file:
+        file.writelines([bytes(10**6)] * megabytes)
+        os.fsync(file.fileno())
+
+
+def stalls(count: int, written_megabytes: int = 0) -> list[float]:
+    """Return the survivors' stall after each of ``count`` kills, which fall evenly over a step."""
+    found = []
+    shape = Shape(patience=2.0, rest_s=0.3)
+    for first in range(0, count, shape.replicas):  # a second kill of a replica would double its backoff
+        with Ours(shape, "") as job, ThreadPoolExecutor(1) as disk:
+            for victim in range(min(shape.replicas, count - first)):
+                job.whole(5)
+                writing = disk.submit(write_durably, written_megabytes) if written_megabytes else None
+                time.sleep(shape.compute_s * len(found) / count)
+                killed = job.kill(victim)
+                survivors = [replica for replica in range(shape.replicas) if replica != victim]
+                while writing and not writing.done():
+                    job.turn()
+                cases.go_on(job, survivors, 0, steps=4)
+                found.append(cases.stall(job, survivors, killed, job.newest(survivors[0])[0])[0])
+    return found
+
+
+def kills(count: int) -> Iterator[Row]:
+    for disk, found in (("idle", stalls(count)), ("another process writes 600 MB", stalls(3, 600))):
+        yield [disk, str(len(found)), seconds_text(median(found)), seconds_text(max(found))]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument(
+        "--torchft-python", metavar="PATH", default="", help="an interpreter that has torchft"
+    )
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
+    parser.add_argument("--megabytes", type=int, nargs="+", default=[60, 600], help="multiples of 60")
+    parser.add_argument("--kills", type=int, default=30)
+    parser.add_argument("--write", action="store_true", help="put the tables into real_bytes.md")
+    options = parser.parse_args()
+    sizes, torchft = options.megabytes, options.torchft_python
+    if options.kills < 1 or any(size < 60 or size % 60 for size in sizes):
+        parser.error(f"give at least one kill and multiples of 60 MB, not {options.kills} and {sizes}")
+    where = f"{machine()}. The load average was {os.getloadavg()[0]:.1f} at the start."
+    needs_plain = {"alone", "replicas"} & set(options.only)
+    plain = {size: start_and_resume("plain", size) for size in sizes if needs_plain}
+    for part in options.only:
+        began_s = time.monotonic()
+        if part == "alone":
+            table = markdown(COMPARED, [row for size in sizes for row in alone(size, plain[size])])
+        elif part == "replicas":
+            found = (replicas(size, plain[size], torchft if size == max(sizes) else "") for size in sizes)
+            table = markdown(COMPARED, [row for rows in found for row in rows])
+            table += f"\n\nThe peer is {versions(torchft, 'torchft-nightly')}." if torchft else ""
+        elif part == "kills":
+            table = markdown(["the store's disk", "kills", "median", "worst"], list(kills(options.kills)))
+        else:
+            table = markdown(["what", "stock Trainer", "fthsdp", "ratio"], lora_costs.rows())
+        print(f"{table}\n{part} took {time.monotonic() - began_s:.0f} s\n", flush=True)
+        if options.write:
+            write_measured(Path(__file__).with_suffix(".md"), f"{table}\n\n{where}", f"measured {part}")
+
+
+if __name__ == "__main__":
+    main()
