@@ -40,8 +40,8 @@ def _hide_harness() -> None:
             vars(module).pop("__file__", None)
 
 
-def serve(script: str, around: Callable[[bytes], AbstractContextManager[object]] = nullcontext) -> None:
-    """Simulate histories of ``script`` until the standard input ends, each within ``around(its line)``."""
+def serve(script: str, around: Callable[[], AbstractContextManager[object]] = nullcontext) -> None:
+    """Simulate histories of ``script`` until the standard input ends, each within ``around()``."""
     requests, answers, errors = sys.stdin.buffer, sys.stdout.buffer, sys.stderr
     gc.disable()  # a collection would run the finalizers of one virtual process in another
     if script == "trainer":
@@ -72,7 +72,7 @@ def serve(script: str, around: Callable[[bytes], AbstractContextManager[object]]
         if not (child := fork()):
             faulthandler.dump_traceback_later(LIMIT_S, exit=True, file=errors)
             try:
-                with around(request):
+                with around():
                     outcome = simulate(msgspec.json.decode(request, type=History))
                 answer(outcome)
             except Exception:

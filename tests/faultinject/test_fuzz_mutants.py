@@ -23,10 +23,10 @@ def run(*args):
     return CliRunner().invoke(main, ["mutants", *(str(a) for a in args)])
 
 
-@pytest.mark.parametrize("file", ["table.toml", "runtime.toml", "scale.toml"])
+@pytest.mark.parametrize("file", ["table.toml", "runtime.toml", "scale.toml", "simulator.toml"])
 def test_every_mutant_fits_the_sources_and_can_be_compiled(file):
     table = mutants(file)
-    assert len(table) >= (12 if file == "scale.toml" else 30) and len(
+    assert len(table) >= {"scale.toml": 12, "simulator.toml": 20}.get(file, 30) and len(
         {mutant.name for mutant in table}
     ) == len(table)
     for mutant in table:
