@@ -44,6 +44,8 @@ class Announcer:
         end = f"the job is over at step {head.end.step} ({head.end.lineage[:8]})"
         if self.problem:
             return f"{end}, and this replica {self.problem}"
+        if name := head.stored(head.end.lineage):
+            return f"{end}, and this replica has not been able to get it from checkpoint {name}"
         return (
             f"{end}, and the replicas that had that state have exited without saving it: to train the last "
             "steps again, start all replicas"

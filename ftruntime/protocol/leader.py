@@ -417,11 +417,17 @@ class Leader(Orders):
         ):
             return
         if self.held.lineage == head.end.lineage:
-            if ending.part(head, self._config, members, me, self._awaits_save(head)):
+            is_busy = self._awaits_save(head) or self._awaits_ranks(head)
+            if ending.part(head, self._config, members, me, is_busy):
                 self._finish(out)
         elif not self.way.staged and self.way.pending(head, self.held.lineage) is None:
             if ending.stranded(head, self._config, members, me):
                 out.append(Exit(self.announcer.describe_stranded(head), restart=False))
+
+    def _awaits_ranks(self, head: Head) -> bool:
+        """Whether the job has begun at its last step, and a rank may not yet be connected to hear that."""
+        has_ranks = self._config.revision > 3 and self._config.ranks_per_replica > 1
+        return has_ranks and not self._prepared and head.end.step == head.chain[0].step
 
     def _stop(self, head: Head, out: list[Effect]) -> None:
         """Exit for good, also if restarted, after ``max_skipped`` non-finite steps in a row (design 3.11)."""
