@@ -119,11 +119,16 @@ def _without_shard(logs: Logs, positions: Sequence[int]) -> Iterator[Rank]:
         written.add(f"{entry[6]}/{entry[4]}", True)
     first_step = inf  # that this run has committed; it may have inherited the checkpoints of others
     listed: list[int] = []
+    is_recovering = False
     for entry in logs.heads:
+        if entry[0] == "head":
+            is_recovering = entry[5] == "recovering"
         if entry[0] == "head" and entry[7] and entry[7]["outcome"] == "committed":
             first_step = min(first_step, entry[7]["step_after"])
         elif entry[0] == "listed":
             _, _, steps, by = entry
+            if is_recovering:  # a search has found it after its writer's death; its restored state is judged
+                listed = steps
             for step in (step for step in steps if by and step >= first_step and step not in listed):
                 yield from ((by[0], by[1], at) for at in positions if not written.get(f"{step}/{at}"))
             listed = steps
