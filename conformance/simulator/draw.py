@@ -97,6 +97,8 @@ def _launches(r: Random, script: Script, is_long: bool) -> tuple[Launch, ...]:
         changes: list[Change] = ["comment"] if r.random() < 0.3 else []
         if number and way != "alone" and r.random() < 0.5:
             changes.append(r.choice(("go_back", "skip", "checkpoints_only" if has_trainer else "go_back")))
+            if has_trainer and changes[-1] != "checkpoints_only" and r.random() < 0.4:
+                changes.append("checkpoints_only")
         if number and experiments == 1 and r.random() < 0.3:
             way = r.choice(("launcher", "nodes"))
         if not number or (has_trainer and way != "alone" and r.random() < 0.4):
@@ -201,6 +203,7 @@ def _fields(r: Random, kind: str, launch: Launch, at_leader: bool) -> dict[str, 
         "drain": [{"replica": replica, "sigterm": True} | lasts],
         "disk_slow": [{"seconds": spread(r, 0.01, LONGEST_OUTAGE_S)} | lasts],
         "checkpoint_unreadable": [lasts, {"replica": replica} | lasts],
+        "evaluation": [{"replica": replica} | one for one in (*[lasts] * 4, {"duration": LONGEST_OUTAGE_S})],
         "store_slow": [{"factor": 1e6} | lasts],
         "checkpoint_damaged": [{"position": 0, "damage": how} for how in ("torn", "truncated", "missing")],
         "order": [{"replica": replica, "order": word} for word in ("save", "leave", "go_back", "stop")],

@@ -410,6 +410,8 @@ class Effects:
             torn = file.content[:8] + bytes(byte ^ 1 for byte in file.content[8:])
             disk.put(path, {"torn": File(bytes(torn)), "truncated": File(), "missing": None}[fault.damage])
             self._judge.witness.damaged(newest)
+            if path.endswith(".distcp"):  # nothing says how many raw shards there should be
+                self._judge.check_listing(newest, "DAMAGED")
             self._judge.damaged.append(newest)
 
     # -- the operator --------------------------------------------------------------------------

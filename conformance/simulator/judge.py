@@ -22,13 +22,15 @@ STEPS_LOST: Final = 3  # the launcher's exit status
 # ``fthsdp check`` would need a log of the faults for these. Stalls and restarts are judged here instead.
 TIMED_INVARIANTS: Final = ("blast_radius", "progress", "convergence")
 EXPECTED_ERROR: Final = re.compile(r"\(injected\)|\[Errno (5|28)\]|No module named 'tocrh'")
-STRANDED: Final = re.compile(r"the job is over at .* cannot read checkpoint")
+STRANDED: Final = re.compile(r"the job is over at .* (cannot read|from) checkpoint")
+DRAFT: Final = re.compile(r"/step-(\d+)-[\w-]+\.part-[\d-]+$")
 SAVED: Final = re.compile(r"step (\d+) is saved|the newest saved state is step (\d+)")
 
 
 class Judge:
     """Collects the ``findings`` of one history.
 
+    must_stop_at:   the step after which an operator has told it to stop
     must_begin_at:  the step to which an operator has sent the job while it did not run
     """
 
@@ -42,6 +44,8 @@ class Judge:
         self.damaged: list[Save] = []
         self.foreign_files: list[str] = []
         self.must_begin_at: int | None = None
+        self.stops = 0
+        self.must_stop_at = math.inf
         self._witnesses: dict[int, Witness] = {}
         self._exports: dict[Rank, State] = {}
         self._mains: list[Rank] = []
@@ -62,11 +66,15 @@ class Judge:
             )
         self.witness = self._witnesses[launch.experiment]
         self._exports, self._mains = {}, []
+        self.must_stop_at = math.inf
         disk.on_rename = partial(self.witness.renamed, ranks=launch.ranks)
 
     def submitted(self) -> None:
         self._submitted_s = kernel.now + (LATE_NODES_S if self.cluster.launch.elastic else 0.0)
         self.excuses.failure = self.excuses.is_preempted = False
+        # A launch continues a job that has stopped, and the last commit may not have reached a script.
+        if self.witness.highest_step + 1 >= self.must_stop_at:
+            self.must_stop_at = math.inf
 
     def started(self, rank: Rank) -> None:
         self.witness.started(rank)
@@ -107,6 +115,8 @@ class Judge:
         if self.must_begin_at is not None and witness.newest.step > self.must_begin_at + 1:
             self.report("status", f"tell go-back {self.must_begin_at} has succeeded, but the job trains on")
         self.must_begin_at = None
+        if witness.newest.step > self.must_stop_at:
+            self.report("status", f"tell stop {self.must_stop_at} has succeeded, but the job trains on")
         saved_s = witness.saves[-1].whole_s if witness.saves else 0.0
         started_s = max(rank.started_s for rank in self.cluster.ranks)
         if max(saved_s, started_s, self.excuses.calm_s, self.excuses.healed_s) > self._unsaved_since[0]:
@@ -199,6 +209,10 @@ class Judge:
         every = self.history.settings.get("milestone_every", math.inf)
         if is_calm and not wanted and len(ordinary) > 1 and ordinary[0].step < every <= ordinary[-1].step:
             self.report("rotation", f"there is no milestone, although milestone_every is {every}")
+        if len(ordinary) > kept and ordinary[-1].whole_s > self.excuses.healed_s + 1:
+            for path, _ in disk.walk(run):
+                if (draft := DRAFT.search(path)) and int(draft[1]) < ordinary[-kept - 1].step:
+                    self.report("rotation", f"{path} was left by a save that failed, and is never deleted")
         for path in self.foreign_files:
             if disk.find(path) is None:
                 self.report("rotation", f"{path} was deleted, although the job did not write it")
@@ -236,6 +250,19 @@ class Judge:
         for failure in json.loads(output_of(check, 1).lines[0])["failures"]:
             if not failure.startswith(TIMED_INVARIANTS):
                 self.report("check", failure)
+
+    def check_listing(self, save: Save, word: str) -> None:
+        """Expect ``word`` where ``fthsdp checkpoints --verify`` lists ``save`` as valid, unless the job
+        changes that checkpoint meanwhile."""
+        files = list(disk.walk(save.path))
+        process = self.cluster.command("checkpoints", CHECKPOINTS, "--verify", host=self.cluster.login)
+
+        def listed() -> None:
+            for line in output_of(process, 1).lines if files == list(disk.walk(save.path)) else ():
+                if f" {save.path} " in line and " recorded " in line and word not in line:
+                    self.report("check", f"fthsdp checkpoints should say {word}: {line}")
+
+        process.on_exit.append(listed)
 
     def _run(self, *words: str) -> Process:
         process = self.cluster.command(*words)

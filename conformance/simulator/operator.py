@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from faultinject.vocabulary.job import Order
@@ -37,10 +39,25 @@ class Operator:
         elif fault.order == "leave":
             self._tell("leave", "--replica", fault.replica)
         elif fault.order == "stop":
-            self._judge.excuses.early_end = True
-            self._tell("stop")
+            self._stop()
         else:
             self._go_back()
+
+    def _stop(self) -> None:
+        """Stop the job now, or before its last step. Only the first such command of a job is judged."""
+        judge, step = self._judge, self._cluster.launch.until - 1
+        judge.excuses.early_end = True
+        judge.stops += 1
+        judge.must_stop_at = math.inf
+
+        def accepted() -> None:
+            if judge.stops == 1 and self._witness.highest_step + 1 < step:
+                judge.must_stop_at = step
+
+        if self._cluster.launch.requeues and kernel.random.random() < 0.6:
+            self._tell("stop", step, accepted=accepted)
+        else:
+            self._tell("stop")
 
     def _save(self) -> None:
         witness = self._witness
@@ -70,14 +87,16 @@ class Operator:
             second = self._cluster.command(*self._cluster.launch_command())
             first.on_exit.append(lambda: self._cluster.kill([second]))
 
-    def forget_damaged(self) -> None:
-        """Follow the advice of a rank that cannot read a damaged checkpoint."""
+    def forget_damaged(self, lines: int = 20) -> None:
+        """Follow the advice of a rank that cannot read a damaged checkpoint, in the last ``lines``."""
         for save in self._judge.damaged:
             if any(
-                f"forget {save.step}" in line.text for line in console.lines[-20:] if "rank" in line.writer
+                f"forget {save.step}" in line.text for line in console.lines[-lines:] if "rank" in line.writer
             ):
                 self._judge.excuses.lost_steps = True
-                self._tell("forget", save.step)
+                self._tell(
+                    "forget", save.step, accepted=partial(self._judge.check_listing, save, "withdrawn")
+                )
 
     def prepare(self, change: Change) -> None:
         """Make a change while the job does not run, and wait for it."""

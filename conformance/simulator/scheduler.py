@@ -19,6 +19,7 @@ from .system.kernel import BOOT_S, kernel
 
 LOOK_S: Final = 5.0
 EPILOG_S: Final = 1.0  # between the end of a submission and the kill of what is left
+LEASE_S: Final = 90.0
 MOST_SUBMISSIONS: Final = 12
 PROGRAM: Final = """\
 from conformance.simulator.scripts.{script} import main
@@ -81,6 +82,8 @@ class Scheduler:
             is_last = is_trained or not launch.requeues or "typo" in launch.changes
             if judge.findings:
                 break
+            if status:
+                Operator(judge).forget_damaged(lines=60)
             # Nodes keep their ranks if only the launcher was killed.
             if is_last or launch.way != "nodes" or (status or 0) >= 0:
                 self._clean_up(was_killed=(status or 0) < 0)
@@ -114,6 +117,8 @@ class Scheduler:
         if not was_killed:
             self.judge.check_leftovers()
         excuses.lost_steps |= bool(cluster.living("rank"))
+        if was_killed and not cluster.launch.requeues:
+            excuses.stall(0.0, LEASE_S)  # a launch with fewer replicas cannot know that the others are dead
         excuses.restart(range(cluster.launch.replicas))
         cluster.kill(cluster.living())
         excuses.forget_restarts()

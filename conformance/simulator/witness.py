@@ -80,6 +80,7 @@ class Witness:
             first = plain_loops.first_model(history.samples, experiment)
             self._states = {(0, first[: len(first) // 2].tobytes()): State(first)}
         self.newest = next(iter(self._states.values()))
+        self.highest_step = 0
         self.progress_s = kernel.now
         self.saves: list[Save] = []
         self.ordered: list[int] = []
@@ -131,7 +132,7 @@ class Witness:
             self._report("samples", f"step {state.step} trains {sorted(skipped)}, which were skipped")
         if state.step > self.newest.step:
             console.add(rank.process.name, f"[reaches step {state.step}]")
-            self.newest = state
+            self.newest, self.highest_step = state, max(self.highest_step, state.step)
         self.progress_s = kernel.now
 
     def missing_samples(self, state: State, is_end_of_data: bool) -> list[int]:

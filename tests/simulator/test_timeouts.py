@@ -39,3 +39,18 @@ def test_crashes_do_not_double_the_timeout_of_a_hang_that_follows(simulator, cra
     later = [fault("crash", follows=True, at=0.1, rank=[replica, 0]) for replica in crashed]
     outcome = check(simulator, job(fault("hang", rank=[0, 0]), *later, replicas=1 + len(crashed)))
     assert 60 < longest_stall_s(outcome) < 65
+
+
+def test_a_restart_that_hangs_before_it_joins_is_ended_although_its_replica_has_trained(simulator):
+    hang = fault("hang_at_start", rank=[0, 0], point="compute.launch", step=6)
+    assert times_of(check(simulator, job(hang)), "restart 2: running")
+
+
+def test_kills_that_the_job_gets_past_never_use_up_its_retries(simulator):
+    kills = [fault("crash", rank=[1, 0], point="compute.launch", step=step) for step in range(2, 50, 6)]
+    assert len(times_of(check(simulator, job(*kills, replicas=2, until=52, step_s=8)), "submits")) == 1
+
+
+def test_a_constant_batch_survives_the_loss_of_two_replicas_in_one_step(simulator):
+    kills = fault("crash", rank=[1, 0]), fault("crash", follows=True, at=0.05, rank=[2, 0])
+    assert restarted(check(simulator, job(*kills, replicas=3, settings={"batch": "constant"}))) == {1, 2}

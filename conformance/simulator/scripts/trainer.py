@@ -24,6 +24,7 @@ class Model(torch.nn.Module):
         self.weights = torch.nn.Parameter(
             torch.tensor(first_model(probe.samples, probe.experiment)).chunk(2)[0]
         )
+        self.counts = {"updates": 0}  # state that is no tensor
         self._before: tuple[Weights, list[int]] | None = None
 
     def forward(self, samples: torch.Tensor) -> torch.Tensor:
@@ -42,6 +43,8 @@ class Model(torch.nn.Module):
             [],
         )  # near the end of the data, a step may have none
         self._before = None
+        self.counts["updates"] += 1
+        assert self.counts["updates"] == update.step, "state= is not that of the weights"
         self._probe.updated(update.step, before, samples, self.values())
 
 
@@ -57,6 +60,7 @@ def _trainer(probe: Probe, model: Model) -> Trainer:
         torch.optim.SGD(model.parameters(), RATE, MOMENTUM),
         DataLoader(TensorDataset(torch.arange(probe.samples)), BATCH, shuffle=True),
         epochs=1,
+        state={"counts": model.counts},
         batch=settings.pop("batch", "elastic"),
         save_every=settings.pop("checkpoint_every", 0),
         before_update=model.before_update,
