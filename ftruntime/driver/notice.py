@@ -26,14 +26,20 @@ class Notice:
     It takes the signals over from an earlier one that ``is_idle``, and gives them back when it is closed."""
 
     def __init__(
-        self, loop: Loop, act: Callable[[], object], is_idle: Callable[[], bool] = lambda: False
+        self,
+        loop: Loop,
+        act: Callable[[], object],
+        is_idle: Callable[[], bool] = lambda: False,
+        saves: bool = True,
     ) -> None:
         self._loop = loop
         self._act = act
         self._is_idle = is_idle
+        self._saves = saves
         self._ends = list[socket.socket]()
         self._earlier = earlier = _handling()
         is_free = earlier._is_idle() if earlier else signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+        is_free &= saves or not (earlier and earlier._saves)  # or a probe would cost a job its last save
         if not is_free or threading.current_thread() is not threading.main_thread():
             return
         self._ends = list(socket.socketpair())

@@ -275,7 +275,7 @@ class Driver:
         end."""
         self._until = until
         if self._notice_s:
-            self._notice = Notice(self.loop, self._on_notice, self.is_idle)
+            self._notice = Notice(self.loop, self._on_notice, self.is_idle, self.checkpoint_writer.keeps)
         start_watch.has_joined = self._has_joined.is_set
         self.watchdog.start()
         self._thread.start()

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import re
+import signal
+from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 
 from ftruntime.checkpoints import newest
+from ftruntime.driver.notice import Notice
 from ftruntime.limits import notice_seconds
 from ftruntime.protocol.errors import ConfigError
 from tests.processes import Processes
@@ -57,3 +61,14 @@ def test_an_invalid_notice_time_is_refused(given):
     with pytest.raises(ConfigError, match="FTHSDP_NOTICE_SECONDS is"):
         notice_seconds({"FTHSDP_NOTICE_SECONDS": given})
     assert notice_seconds({}) == 25.0
+
+
+@pytest.mark.parametrize("saves", [False, True])
+def test_only_a_trainer_that_saves_takes_sigterm_from_an_idle_one(saves, request):
+    before = signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    request.addfinalizer(lambda: signal.signal(signal.SIGTERM, before))
+    with (
+        closing(Notice(Mock(), print, lambda: True)) as idle,
+        closing(Notice(Mock(), print, saves=saves)) as new,
+    ):
+        assert signal.getsignal(signal.SIGTERM).__self__ is (new if saves else idle)
