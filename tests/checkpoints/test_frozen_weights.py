@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tracemalloc
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -17,6 +18,7 @@ from ftruntime.checkpoints.catalogue import damage, delete
 from ftruntime.driver.device.rank_state import Uncommitted
 from ftruntime.train.checkpoints import dcp_storage
 from ftruntime.train.checkpoints.reader import CheckpointReader
+from ftruntime.train.state import frozen_state
 
 from .frozen import FrozenJob, adapted, disk_bytes
 
@@ -129,6 +131,16 @@ def test_a_link_and_its_folder_are_synced_before_the_checkpoint_appears(job, mon
     final = job.shelf.folder / "step-1-a"
     monkeypatch.setattr(os, "fsync", lambda fd: final.exists() or synced.add(os.fstat(fd).st_ino))
     assert synced >= {path.stat().st_ino for path in (job.save(), *final.iterdir())}
+
+
+def test_a_pause_that_needs_frozen_weights_from_a_checkpoint_outlasts_an_outage(monkeypatch):
+    monkeypatch.setattr(frozen_state, "RETRY_S", 0.0)
+    weight = torch.zeros(4)
+    weights = Mock(swapped=set(), **{"fits.return_value": False})
+    weights.copy.return_value = Mock(pieces=[None], frozen=[None])
+    weights.piece.side_effect = [OSError("away"), OSError("away"), torch.ones(4).view(torch.uint8).numpy()]
+    frozen_state.FrozenState([], None, weights).restore([Mock(tensor=weight)], False)
+    assert weight.tolist() == [1.0] * 4
 
 
 def test_weights_merged_in_a_pause_reach_no_save_and_no_replica_and_are_restored_bitwise(job):

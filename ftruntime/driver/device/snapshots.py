@@ -70,7 +70,7 @@ class Snapshots:
         def committed() -> Bytes | None:
             try:
                 return make()
-            except Uncommitted as error:
+            except (Uncommitted, OSError) as error:  # in a pause, frozen weights may come from a checkpoint
                 say(f"{error}, so the state for a recovering replica is copied again, between two steps")
             # A job that waits for that replica reaches no later state, of which it would take a snapshot.
             self._state.copy_between_steps(lineage, partial(self._freeze_again, lineage))

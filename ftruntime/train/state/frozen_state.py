@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, Final
 
@@ -10,6 +12,8 @@ import torch
 from torch import Tensor
 
 from ftruntime.driver.compute_memory import ComputeMemory, host_copy
+from ftruntime.memory import Bytes
+from ftruntime.protocol.save_turns import DEADLINE_S, RETRY_S
 from ftruntime.train.model.accelerator import as_tensor
 from ftruntime.train.model.tensor_memory import bytes_of, local
 
@@ -48,7 +52,7 @@ class FrozenState:
                 if self._weights.fits(now, self.copy.frozen[view]):
                     continue
                 self._weights.swapped.add(view)
-            then = as_tensor(self._weights.piece(self.copy, view)).to(now.device)
+            then = as_tensor(self._awaited_piece(view)).to(now.device)
             if now.shape != then.shape:
                 return changed or part.name
             if not torch.equal(now, then):
@@ -58,6 +62,15 @@ class FrozenState:
                     changed = changed or part.name
                 now.copy_(then)
         return changed
+
+    def _awaited_piece(self, view: int) -> Bytes:
+        """Wait out an outage of the storage, which would otherwise end all replicas that pause together."""
+        until_s = time.monotonic() + DEADLINE_S
+        while time.monotonic() < until_s:
+            with suppress(OSError):
+                return self._weights.piece(self.copy, view)
+            time.sleep(RETRY_S)
+        return self._weights.piece(self.copy, view)
 
 
 def _is_rounded(now: Tensor, then: Tensor) -> bool:

@@ -126,7 +126,9 @@ class FrozenWeights:
     def split(self, whole: Bytes) -> PartialCopy:
         """Find the views that checkpoints can share in a ``whole`` copy."""
         sizes = (local(part.tensor).nbytes for part in self._state.stored)
-        pieces = np.split(whole, list(itertools.accumulate(filter(None, sizes))))
+        # What follows the parameters stays one piece: an update may be rebuilding the optimizer's parts.
+        of_parameters = itertools.islice(filter(None, sizes), max(self.parts, default=-1) + 1)
+        pieces = np.split(whole, list(itertools.accumulate(of_parameters)))
         if not self._is_noted:
             return PartialCopy(pieces, {at: Fingerprint.of(pieces[at], OnHost()) for at in self.parts})
         same = {at: one for at, one in self.stored.items() if range_check(pieces[at]) == one.checksum}
