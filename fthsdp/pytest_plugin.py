@@ -14,6 +14,7 @@ The plugin of the conformance suites, ``conformance.plugin``, is loaded only whe
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Generator, Iterator
 from contextlib import closing
 from itertools import pairwise
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
     from .crashtest.fixture import CrashTester
 
+_LOADING: Final = threading.RLock()  # pytest-xdist reads each worker's reports on a thread of its own
 SUITES_PLUGIN: Final = "conformance.plugin"
 OPTIONS_WITH_VALUE: Final = ("--backend", "--conformance-xfails", "--conformance-report")
 OPTIONS: Final = ("--certified", *OPTIONS_WITH_VALUE)
@@ -101,4 +103,5 @@ def _is_suite_base(cls: type) -> bool:
 
 def _load_suites_plugin(config: pytest.Config) -> None:
     """Load the suites' plugin, unless it is loaded already or blocked by ``-p no:conformance.plugin``."""
-    config.pluginmanager.import_plugin(SUITES_PLUGIN)
+    with _LOADING:
+        config.pluginmanager.import_plugin(SUITES_PLUGIN)
