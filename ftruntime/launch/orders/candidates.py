@@ -42,11 +42,11 @@ def failed_at(candidate: Path, has_started_from: bool) -> bool:
             write_note(candidate / SUSPECT, True)
         return False
     if (candidate / SUSPECT).exists() and not (candidate / WITHDRAWN).exists():
-        write_note(candidate / WITHDRAWN, True)
         say(
             f"the job has failed again from {candidate}, which was saved after an error. That state may be "
             "the cause, so the job withdraws it, and tries the checkpoint before it"
         )
+        write_note(candidate / WITHDRAWN, True)  # only now, since a failing replica may be killed at any time
     return (candidate / WITHDRAWN).exists()
 
 
