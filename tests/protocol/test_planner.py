@@ -176,8 +176,10 @@ def test_each_contributor_gets_its_samples_from_the_cursor_on():
 def test_round_timeouts_double_after_each_close_up_to_a_limit(closes):
     seconds = CONFIG.timeouts.close * 2 ** min(closes, MAX_DOUBLINGS)
     assert durations(CONFIG, closes) == Durations(seconds)
-    head = head_of(CONFIG, train_plan(CONFIG, STEP), closes=closes)
-    assert planned((0, 1, 2), head=head).durations == Durations(seconds)
+    plan = planned((0, 1, 2))
+    for count in range(1, closes + 1):
+        plan = planned((0, 1, 2), head=head_of(CONFIG, plan, closes=count))
+    assert plan.durations == Durations(seconds)
 
 
 def test_a_catch_up_rounds_timeout_does_not_grow_with_failed_steps():
