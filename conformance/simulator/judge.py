@@ -84,9 +84,9 @@ class Judge:
         excuses = self.excuses
         is_unsaved = rank in self._exports and excuses.storage_away_s > LAST_SAVE_S
         # A job that has ended does not wait for an operator to give up its damaged last checkpoint.
-        is_unsaved |= bool(self.damaged) and any(
-            STRANDED.search(one) for one in output_of(rank.process).lines
-        )
+        if self.damaged and any(map(STRANDED.search, output_of(rank.process).lines)):
+            excuses.restart([rank.replica])
+            excuses.failure = True
         excuses.failure |= is_unsaved
         excuses.must_save |= is_unsaved
         if rank.process.status and not (excuses.may_fail(rank) or is_unsaved or self._is_given_up()):

@@ -186,7 +186,8 @@ class Witness:
         cut_off = [save for save in self.saves if save.counts and save.step > state.step]
         if not any(step <= state.step for step in self.ordered):
             # A save that has ended since this rank was last heard may have come after the decision.
-            if lost := [save for save in cut_off if save.whole_s < rank.step_at_s and not _is_given_up(save)]:
+            earlier = (save for save in cut_off if save.whole_s < rank.step_at_s)
+            if lost := [save for save in earlier if not _is_given_up(save, self.saves)]:
                 self._report("lost save", f"{went}, although {lost[-1].path} was written whole")
             elif not (cut_off or self.may_lose_steps()):
                 self._report("lost steps", f"{went}, although a replica could keep or save step {rank.step}")
@@ -205,8 +206,10 @@ class Witness:
         return excuses.lost_steps or (excuses.must_save and needed_s > LAST_SAVE_S)
 
 
-def _is_given_up(save: Save) -> bool:
-    """Return whether ``save`` was made after an error, and a warning has said that the job fails from it."""
+def _is_given_up(save: Save, saves: Sequence[Save]) -> bool:
+    """Return whether ``save`` was made after an error, and a later one has replaced it or a warning has
+    said that the job fails from it."""
     name = save.path.rpartition("/")[2]
+    is_replaced = any(one.step > save.step and one.whole_s > save.whole_s for one in saves)
     said = (line.text for line in console.lines if name in line.text)
-    return name.endswith("-candidate") and any("again" in text for text in said)
+    return name.endswith("-candidate") and (is_replaced or any("again" in text for text in said))

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import pickle
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any, Final
 
 import numpy as np
@@ -140,6 +142,14 @@ def _scatter_objects(
     scatter_object_output_list[0] = _gathered(scatter_object_input_list, group)[src][_rank()]
 
 
+def _buffered_save(obj: object, file: Any, save: Callable[..., None] = torch.save, **options: Any) -> None:
+    """Write only after torch's native writer has returned, as pybind11 aborts if two threads wait in it."""
+    writes: list[bytes] = []
+    save(obj, SimpleNamespace(write=lambda data: writes.append(bytes(data)), flush=lambda: None), **options)
+    for data in writes:
+        file.write(memoryview(data))
+
+
 def install() -> None:
     """Replace the collectives. A process with a WORLD_SIZE above 1 has its process group from the start."""
     vars(dist).update(
@@ -157,6 +167,7 @@ def install() -> None:
         scatter_object_list=_scatter_objects,
     )
     vars(distributed_c10d).update(_get_object_coll_device=lambda group=None: "cpu")
+    vars(torch).update(save=_buffered_save)
     vars(c10d_logger).update(_get_msg_dict=lambda *arguments, **named: {})
     # The Trainer's guards replace these while the loop's body runs.
     memory.add(
