@@ -104,6 +104,7 @@ nav:
           - benchmarks/scale/rank_costs.md
           - benchmarks/suites/README.md
           - benchmarks/suites/mutants.md
+          - benchmarks/suites/simulator.md
           - benchmarks/training/checkpoints.md
           - benchmarks/training/slow_saves.md
           - benchmarks/training/differences.md
