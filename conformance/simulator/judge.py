@@ -60,6 +60,7 @@ class Judge:
     # -- while the job runs --------------------------------------------------------------------
 
     def begin_launch(self, launch: Launch) -> None:
+        """Turn to the experiment of ``launch``, and forget what only the last launch had to do."""
         if launch.experiment not in self._witnesses:
             self._witnesses[launch.experiment] = Witness(
                 self.history, launch.experiment, self.excuses, self.report

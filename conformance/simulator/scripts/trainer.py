@@ -38,6 +38,7 @@ class Model(torch.nn.Module):
             self._before = self.values(), np.flatnonzero(self.weights.grad.numpy()[:-1]).tolist()
 
     def after_update(self, update: Update) -> None:
+        """Report the update, and check that ``counts`` has followed the weights through every recovery."""
         before, samples = self._before or (
             self.values(),
             [],
