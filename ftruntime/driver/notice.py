@@ -21,73 +21,69 @@ SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 class Notice:
     """Calls ``act`` on the event loop when a termination signal (``SIGNALS``) arrives, even while the main
     thread is in native code. This lasts until ``close``, and skips signals that already have a handler. It
-    does nothing if the script handles SIGTERM itself, or if it is created outside the main thread.
+    does nothing if the script handles SIGTERM itself, or if it is created outside the main thread."""
 
-    It takes the signals over from an earlier one that ``is_idle``, and gives them back when it is closed."""
+    def __init__(self, loop: Loop, act: Callable[[], object]) -> None:
+        self.tell = lambda: loop.call(act)
+        self.may_exit = threading.Event()  # its driver needs the process no longer
+        self._handler: _Handler | None = None
+        found = signal.getsignal(signal.SIGTERM)
+        is_ours = found is signal.SIG_DFL or isinstance(found, _Handler)
+        if is_ours and threading.current_thread() is threading.main_thread():
+            self._handler = handler = found if isinstance(found, _Handler) else _Handler()
+            handler.notices = [*handler.notices, self]
+            loop.call(lambda: loop.watch(handler.wakeups, READ, handler.woken))
 
-    def __init__(
-        self,
-        loop: Loop,
-        act: Callable[[], object],
-        is_idle: Callable[[], bool] = lambda: False,
-        saves: bool = True,
-    ) -> None:
-        self._loop = loop
-        self._act = act
-        self._is_idle = is_idle
-        self._saves = saves
-        self._ends = list[socket.socket]()
-        self._earlier = earlier = _handling()
-        is_free = earlier._is_idle() if earlier else signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
-        is_free &= saves or not (earlier and earlier._saves)  # or a probe would cost a job its last save
-        if not is_free or threading.current_thread() is not threading.main_thread():
-            return
-        self._ends = list(socket.socketpair())
-        for end in self._ends:
-            end.setblocking(False)
-        unhandled = [number for number in SIGNALS if signal.getsignal(number) is signal.SIG_DFL]
-        self._signals: list[signal.Signals] = earlier._signals if earlier else unhandled
-        before = self._take_signals()
-        self._before: int = earlier._before if earlier else before
-        loop.call(lambda: loop.watch(self._ends[0], READ, self._woken))
-        closed_in_children(self)  # a forked child must die of SIGTERM, or its parent waits for it at exit
-
-    def _take_signals(self) -> int:
-        for number in self._signals:
-            signal.signal(number, self._handle)
-        return signal.set_wakeup_fd(self._ends[1].fileno(), warn_on_full_buffer=False)
-
-    def _handle(self, number: int, frame: object) -> None:
-        """Handle the signal in Python too, in case asyncio has taken over the wakeup descriptor."""
-        _drop_closed_terminal()
-        self._loop.call(self._act)
-
-    def _woken(self, mask: int) -> None:
-        """Read the wakeup descriptor, into which Python writes the number of every signal that it handles."""
-        with contextlib.suppress(BlockingIOError):
-            if set(self._ends[0].recv(4096)).intersection(self._signals):
-                self._act()
+    def wait_for_others(self, seconds: float) -> None:
+        """Block until the process's other drivers have saved too, for at most ``seconds`` each."""
+        self.may_exit.set()
+        for notice in self._handler.notices if self._handler else ():
+            notice.tell()  # it may be younger than the signal
+            notice.may_exit.wait(seconds)
 
     def close(self) -> None:
-        """Restore the default handling of signals. Call this on the main thread, after the loop has ended."""
-        if self._ends and _handling() in (self, None):
-            earlier = self._earlier
-            while earlier is not None and not earlier._ends:
-                earlier = earlier._earlier
-            if earlier is not None:
-                earlier._take_signals()
-            else:
-                for number in self._signals:
-                    signal.signal(number, signal.SIG_DFL)
-                signal.set_wakeup_fd(self._before)
-        for end in self._ends:
-            end.close()
-        self._ends = []
+        """Give the signals back, if this is the last. Call it on the main thread, once the loop has ended."""
+        self.may_exit.set()
+        if (handler := self._handler) is not None:
+            handler.notices = [notice for notice in handler.notices if notice is not self]
+            if not handler.notices:
+                handler.close()
 
 
-def _handling() -> Notice | None:
-    owner = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
-    return owner if isinstance(owner, Notice) else None
+class _Handler:
+    """The process's one handler of ``SIGNALS``, which tells all open ``notices``."""
+
+    def __init__(self) -> None:
+        self.notices: list[Notice] = []  # replaced and never changed, because other threads read it
+        self.wakeups, self._writer = socket.socketpair()
+        self.wakeups.setblocking(False)
+        self._writer.setblocking(False)
+        self._signals = [number for number in SIGNALS if signal.getsignal(number) is signal.SIG_DFL]
+        self._before = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
+        for number in self._signals:
+            signal.signal(number, self)
+        closed_in_children(self)  # a forked child must die of SIGTERM, or its parent waits for it at exit
+
+    def __call__(self, number: int, frame: object) -> None:
+        """Handle the signal in Python too, in case asyncio has taken over the wakeup descriptor."""
+        _drop_closed_terminal()
+        for notice in self.notices:
+            notice.tell()
+
+    def woken(self, mask: int) -> None:
+        """Read the wakeup descriptor, into which Python writes the number of every signal that it handles."""
+        with contextlib.suppress(BlockingIOError):
+            if set(self.wakeups.recv(4096)).intersection(self._signals):
+                for notice in self.notices:
+                    notice.tell()
+
+    def close(self) -> None:
+        if self._signals:
+            signal.set_wakeup_fd(self._before)
+        while self._signals:
+            signal.signal(self._signals.pop(), signal.SIG_DFL)
+        self.wakeups.close()
+        self._writer.close()
 
 
 def _drop_closed_terminal() -> None:

@@ -179,7 +179,6 @@ class Driver:
         )
         self.state_damage: Callable[[], str] = lambda: ""  # why the state is not that of a committed step
         self.after_notice: Callable[[], object] = lambda: None
-        self.is_idle: Callable[[], bool] = lambda: False  # whether another driver may take its signals
         self.is_retired = False  # it is about to be stopped, and no event may end the process any more
         self._create_handlers()
 
@@ -275,7 +274,9 @@ class Driver:
         end."""
         self._until = until
         if self._notice_s:
-            self._notice = Notice(self.loop, self._on_notice, self.is_idle, self.checkpoint_writer.keeps)
+            self._notice = Notice(self.loop, self._on_notice)
+            if self.rank.leader is None or not self.checkpoint_writer.keeps:
+                self._notice.may_exit.set()  # only a leader knows when its job is saved
         start_watch.has_joined = self._has_joined.is_set
         self.watchdog.start()
         self._thread.start()
@@ -440,12 +441,17 @@ class Driver:
         self._leaving = True
         if self.rank.leader is not None:
             if not self.rank.member.me.incarnation:
+                self._let_others_save()
                 self._end(AGAIN)  # it has nothing to save
             inform(f"replica {self.address[0]} got SIGTERM: it leaves, within {self._notice_s:g} s")
             self.journal.drained()
             self.handle(e.Notice())
         self.after_notice()
         self.loop.after(self._notice_s, lambda: self._end(AGAIN))
+
+    def _let_others_save(self) -> None:
+        if self._notice is not None and self.rank.leader is not None:
+            self._notice.wait_for_others(self._notice_s)
 
     def _hung(self, reason: str, stack: str) -> None:
         """End the rank because one of its threads hangs. This runs on the watchdog's thread and cannot rely
@@ -567,6 +573,7 @@ class Driver:
         self.store.give_lease_up(for_good=not effect.restart)
         if self._leaving:
             self._hand_over.flush()
+            self._let_others_save()
         self._end(AGAIN if effect.restart else FOR_GOOD)
 
     def finish(self, effect: f.Finish) -> None:

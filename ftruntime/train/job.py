@@ -363,7 +363,6 @@ class Job:
 
     def _train(self, until: int) -> Iterator[Step]:
         self._mode.begin_loop(self._process, self._exiting)
-        self.driver.is_idle = self._is_loop_left
         try:
             with closing(self._make_guards()) as guards:
                 self._guards = guards
@@ -376,10 +375,6 @@ class Job:
         except BaseException:
             self._leave(Left.ERROR)  # before the script's ``finally`` destroys the process group
             raise
-
-    def _is_loop_left(self) -> bool:
-        steps = None if self._steps is None else self._steps()
-        return steps is None or steps.is_left
 
     def after_loop(self) -> None:
         """Runs at all ranks when the loop has ended without a ``break``. A subclass may override it."""

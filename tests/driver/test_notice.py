@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 import signal
-from contextlib import closing
+import threading
+from contextlib import ExitStack, closing
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -63,12 +65,26 @@ def test_an_invalid_notice_time_is_refused(given):
     assert notice_seconds({}) == 25.0
 
 
-@pytest.mark.parametrize("saves", [False, True])
-def test_only_a_trainer_that_saves_takes_sigterm_from_an_idle_one(saves, request):
+@pytest.fixture
+def loop():
     before = signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    request.addfinalizer(lambda: signal.signal(signal.SIGTERM, before))
-    with (
-        closing(Notice(Mock(), print, lambda: True)) as idle,
-        closing(Notice(Mock(), print, saves=saves)) as new,
-    ):
-        assert signal.getsignal(signal.SIGTERM).__self__ is (new if saves else idle)
+    yield Mock(call=lambda act: act())
+    signal.signal(signal.SIGTERM, before)
+
+
+def test_a_driver_that_has_saved_waits_for_a_slower_one(loop):
+    save = threading.Timer(0.05, lambda: slow.may_exit.set())
+    with closing(Notice(loop, save.start)) as slow, closing(Notice(loop, Mock())) as quick:
+        quick.wait_for_others(60)
+        assert slow.may_exit.is_set() and quick.may_exit.is_set()
+
+
+@pytest.mark.parametrize("closed", range(3))
+def test_sigterm_reaches_all_open_drivers_and_the_last_gives_it_back(loop, closed):
+    told = []
+    with ExitStack() as stack:
+        notices = [stack.enter_context(closing(Notice(loop, partial(told.append, n)))) for n in range(3)]
+        notices[closed].close()
+        signal.getsignal(signal.SIGTERM)(signal.SIGTERM, None)
+        assert told == [n for n in range(3) if n != closed]
+    assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
