@@ -24,6 +24,9 @@ if os.environ["TRITON_INTERPRET"] == "1":  # or a Trainer would take the machine
 # Tests run the reference core, and start no build in the background.
 os.environ.setdefault("FTHSDP_COMPILED", "off")
 
+# nixl reads this when it is loaded, and importorskip("nixl") loads it before the runtime has set it.
+os.environ.setdefault("NIXL_LOG_LEVEL", "FATAL")
+
 # Many processes share few cores, where the idle threads of OpenMP and OpenBLAS would spin.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
