@@ -17,7 +17,9 @@ import msgspec
 from conformance.checker import BadEntry, CorruptLog, Entry, Result, check
 from conformance.checker.guarantees import HELD, NOT_EXERCISED
 from conformance.journals.run_log import streamed_log
+from emulator.rehearsal import summary
 from emulator.results.summary import guarantees_table, invariants_table
+from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import DamagedLog, StoreUnavailable
 
@@ -56,7 +58,7 @@ def check_run(folder: Path, as_json: bool) -> int:
     verdict = judge(folder)
     result = verdict.as_json()
     if of_dry_run := _convergence_of_dry_run(folder):
-        limit_convergence(result, of_dry_run["verdict"], of_dry_run["checked_on"])
+        limit_convergence(result, of_dry_run.verdict, of_dry_run.checked_on)
     try:
         if as_json:
             click.echo(json.dumps(result))
@@ -68,14 +70,32 @@ def check_run(folder: Path, as_json: bool) -> int:
     return OK if verdict.result.ok else WRONG
 
 
-def _convergence_of_dry_run(folder: Path) -> dict[str, str]:
+class _Guarantee(msgspec.Struct):
+    verdict: str
+    checked_on: str
+
+
+class _Check(msgspec.Struct):
+    guarantees: dict[str, _Guarantee] = {}
+
+
+class _Summary(msgspec.Struct):
+    check: _Check | None = None
+
+
+def _convergence_of_dry_run(folder: Path) -> _Guarantee | None:
     """Return what a dry run in ``folder`` has said about convergence, if there was one. Raises UserError."""
-    file = folder / "rehearsal.json"
+    file = folder / summary.FILE
     try:
-        checked = json.loads(file.read_bytes()).get("check") if file.exists() else None
-    except (OSError, ValueError) as error:
+        content = file.read_bytes()
+        if why := refusal_of_json(content, summary.FORMAT):
+            raise UserError(f"{file}: {why}")
+        checked = msgspec.json.decode(content, type=_Summary).check
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, msgspec.DecodeError) as error:
         raise UserError(f"{file} cannot be read: {error}") from None
-    return dict((checked or {}).get("guarantees", {}).get(CONVERGENCE, {}))
+    return checked.guarantees.get(CONVERGENCE) if checked else None
 
 
 def limit_convergence(result: dict[str, Any], verdict: str, checked_on: str) -> None:

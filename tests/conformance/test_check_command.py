@@ -112,6 +112,22 @@ def test_one_entry_that_is_missing_within_a_journal_is_named(stored, tmp_path, k
     assert "unknown: the log has gaps" in printed and "held" not in printed
 
 
+@pytest.mark.parametrize(
+    ("content", "status", "text"),
+    [
+        ('{"format": 2, "check": []}', 2, "rehearsal.json: format 2 is newer than 1"),
+        ('{"format": 1, "check": [1]}', 2, "rehearsal.json cannot be read"),
+        ('{"format": 1, "ch', 2, "rehearsal.json cannot be read"),
+        ('{"check": null}', 0, "held"),
+    ],
+)
+def test_the_summary_of_a_dry_run_is_read_only_in_a_known_format(stored, tmp_path, content, status, text):
+    shutil.copytree(stored, tmp_path / "run")
+    (tmp_path / "run/rehearsal.json").write_text(content)
+    result = CliRunner().invoke(main, ["check", str(tmp_path / "run")])
+    assert result.exit_code == status and text in result.output
+
+
 def test_journal_that_is_cut_anywhere_or_shared_has_no_hole(stored):
     logs = read_logs(stored)
     entries = sorted((entry for journal in logs.ranks for entry in journal), key=lambda entry: entry[1])
