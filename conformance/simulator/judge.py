@@ -110,14 +110,18 @@ class Judge:
                 "stall", f"the job is still at step {self.witness.newest.step} after {idle_s:.0f} calm s"
             )
 
-    def check_saving(self) -> None:
-        """Report a healthy job that trains on for two intervals, and the time of two saves, without one."""
-        witness, settings = self.witness, self.history.settings
+    def check_orders(self) -> None:
+        """Report a job that trains on after ``tell go-back`` or ``tell stop`` has succeeded."""
+        witness = self.witness
         if self.must_begin_at is not None and witness.newest.step > self.must_begin_at + 1:
             self.report("status", f"tell go-back {self.must_begin_at} has succeeded, but the job trains on")
         self.must_begin_at = None
         if witness.newest.step > self.must_stop_at:
             self.report("status", f"tell stop {self.must_stop_at} has succeeded, but the job trains on")
+
+    def check_saving(self) -> None:
+        """Report a healthy job that trains on for two intervals, and the time of two saves, without one."""
+        witness, settings = self.witness, self.history.settings
         saved_s = witness.saves[-1].whole_s if witness.saves else 0.0
         started_s = max(rank.started_s for rank in self.cluster.ranks)
         if max(saved_s, started_s, self.excuses.calm_s, self.excuses.healed_s) > self._unsaved_since[0]:

@@ -60,6 +60,7 @@ class Probe:
 
     def updated(self, step: int, before: Weights, samples: Sequence[int], after: Weights) -> None:
         self._judge.witness.updated(self.rank, step, before, samples, after)
+        self._judge.check_orders()
         self._judge.check_saving()
 
     def export(self, step: int, weights: Weights, is_main: bool) -> None:
