@@ -76,10 +76,16 @@ def _save(model: Any, job: Job, name: str) -> None:
 def ours(job: Job, replica: int, position: int, port: int) -> None:
     """One rank under the runtime. It writes down which samples it got."""
     os.environ |= {
-        "FTHSDP_REPLICA": str(replica), "FTHSDP_REPLICAS": str(job.replicas), "FTHSDP_STORE": job.store,
-        "FTHSDP_TOKEN": job.token, "FTHSDP_INTERFACE": "127.0.0.1", "RANK": str(position),
-        "WORLD_SIZE": str(job.ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port),
-    }  # fmt: skip
+        "FTHSDP_REPLICA": str(replica),
+        "FTHSDP_REPLICAS": str(job.replicas),
+        "FTHSDP_STORE": job.store,
+        "FTHSDP_TOKEN": job.token,
+        "FTHSDP_INTERFACE": "127.0.0.1",
+        "RANK": str(position),
+        "WORLD_SIZE": str(job.ranks),
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(port),
+    }
     model = _model(job)
     from train_lm import Documents, loss_of
 
@@ -89,9 +95,12 @@ def ours(job: Job, replica: int, position: int, port: int) -> None:
     _shard(model, replica_mesh())
     patient = Timeouts(chunk=20.0, round=60.0, close=80.0, lease=70.0, start_grace=200.0)
     trainer = Trainer(
-        model, _optimizer(model), Documents(), samples_per_step=job.samples * job.ranks,
+        model,
+        _optimizer(model),
+        Documents(),
+        samples_per_step=job.samples * job.ranks,
         config={"timeouts": patient, "divisor": "contributors"},
-    )  # fmt: skip
+    )
     trained = []
     for step in trainer.steps(until=job.steps):
         if not step.warm_up:
