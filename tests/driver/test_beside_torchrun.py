@@ -8,16 +8,13 @@ import os
 import re
 import shutil
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from ftruntime.wire import Loop
-from tests.processes import FTHSDP, free_port_pair
+from tests.processes import FTHSDP, Processes, free_port_pair
 from tests.stores.served import ROOT, TOKEN
-from tests.wire.pair import turn_until
 
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 DIFFERENT = (
@@ -59,44 +56,30 @@ def without_random_names(text):
 
 def outcome(launcher, folder, port, does, *lines):
     shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir()
+    job = Processes(folder, FTHSDP_TOKEN=TOKEN, TMPDIR=str(folder), DOES=does)
     shutil.copy(Path(__file__).with_name("seeing_rank.py"), folder / "train.py")
-    shared = {
-        **os.environ,
-        "PYTHONPATH": str(ROOT),
-        "FTHSDP_TOKEN": TOKEN,
-        "TMPDIR": str(folder),
-        "DOES": does,
-    }
-    shared.pop("OMP_NUM_THREADS", None)
-    shared["PATH"] = f"{Path(sys.executable).parent}:{shared['PATH']}"
-    with contextlib.ExitStack() as stack:
-        streams = {
-            name: stack.enter_context((folder / f"{name}.log").open("a")) for name in ("stdout", "stderr")
-        }
+    del job.variables["OMP_NUM_THREADS"]
+    job.variables["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    with job, (folder / "stdout.log").open("a") as stdout, contextlib.ExitStack() as stack:
         stack.callback((folder / "ended").touch)
-        hosts = []
         for line in lines:
             words = re.sub(r"\bPORT", str(port), line).split()
             own = dict(word.split("=") for word in words if word.startswith("PET_"))
-            hosts.append(
-                subprocess.Popen([*launcher, *words[len(own) :]], cwd=folder, env=shared | own, **streams)
-            )
-            stack.callback(hosts[-1].terminate)
+            job.start(*launcher, *words[len(own) :], stdout=stdout, **own)
         if does.startswith("SIG"):
-            turn_until(Loop(), lambda: len(list(folder.glob("seen-*"))) == 2 or hosts[0].poll(), 120)
-            for host in hosts:
+            job.runs_until(lambda: len(list(folder.glob("seen-*"))) == 2)
+            for host in job.processes:
                 host.send_signal(signal.Signals[does])
-        found = {"statuses": [host.wait(120) for host in hosts]}
+        found = {"statuses": job.statuses()}
     if does == "uploads":
-        turn_until(Loop(), (folder / "uploaded").exists, 30)
+        job.until((folder / "uploaded").exists)
     free = () if "master" in lines[0].lower() else ("MASTER_ADDR", "MASTER_PORT")
     for file in folder.glob("seen-*"):
         seen = json.loads(without_random_names(file.read_text()))
         found |= {
             (file.name, key): value for key, value in seen.items() if not key.startswith(DIFFERENT + free)
         }
-    for file in (*folder.glob("*.log"), *folder.glob("logs/**/*.log")):
+    for file in (folder / "stdout.log", folder / "output.txt", *folder.glob("logs/**/*.log")):
         said = re.findall(r"(?m)^\S*said .*", file.read_text())
         found[without_random_names(str(file.relative_to(folder)))] = sorted(said)
     return found
@@ -134,9 +117,9 @@ def test_both_launchers_follow_python_exec_and_local_addr_and_fill_a_schedulers_
     python, error = tmp_path / "wrapper", tmp_path / "error.json"
     python.write_text(f'#!/bin/sh\nWRAPPED=yes exec {sys.executable} "$@"')
     python.chmod(0o700)
-    variables = {"PYTHONPATH": str(ROOT), "PYTHON_EXEC": str(python), "TORCHELASTIC_ERROR_FILE": str(error)}
     for launcher in TORCHRUN, [*FTHSDP, "launch"]:
-        line = [*launcher, "--standalone", "--local-addr=127.0.0.2", "train.py"]
-        assert subprocess.run(line, cwd=tmp_path, env=os.environ | variables, timeout=240).returncode == 1
+        with Processes(tmp_path, PYTHON_EXEC=str(python), TORCHELASTIC_ERROR_FILE=str(error)) as job:
+            job.start(*launcher, "--standalone", "--local-addr=127.0.0.2", "train.py")
+            assert job.statuses() == [1], job.output
         assert json.loads(error.read_text())["message"]["message"] == "ValueError: ('yes', '127.0.0.2')"
         error.unlink()

@@ -17,13 +17,12 @@ from ftruntime.launch.ranks import descendants
 from ftruntime.launch.ranks.families import Families
 from ftruntime.launch.ranks.signals import Insistence
 from ftruntime.launch.rules.join_deadline import JoinDeadlines
-from ftruntime.wire import Loop
-from tests.stores.served import ROOT
-from tests.wire.pair import turn_until
+from tests.processes import Processes
 
 from .launched import SCRIPT, Launched
 from .schedulers import assert_saved
 
+LAUNCH = [sys.executable, "-m", "ftruntime.launch", "--replicas=1"]
 # Every life needs a lock that its descendants inherit, as they inherit a GPU.
 LEAVES_A_DAEMON = """
 import fcntl, os, signal, time
@@ -43,13 +42,15 @@ while not os.path.exists("daemons") or len(open("daemons").readlines()) <= int(o
 """
 
 
-def launch(folder, script, *options, stdout=None, **variables):
-    (folder / "train.py").write_text(script)
-    command = [sys.executable, "-m", "ftruntime.launch", "--replicas=1", *options, "--", "train.py"]
-    variables = {**os.environ, "PYTHONPATH": str(ROOT), **variables}
-    return subprocess.Popen(
-        command, cwd=folder, env=variables, stdout=stdout, stderr=subprocess.PIPE, text=True
-    )
+@pytest.fixture
+def job(tmp_path):
+    with Processes(tmp_path) as job:
+        yield job
+
+
+def launch(job, script, *options, **more):
+    (job.folder / "train.py").write_text(script)
+    return job.start(*LAUNCH, *options, "--", "train.py", **more)
 
 
 def daemons_alive(folder):
@@ -58,40 +59,40 @@ def daemons_alive(folder):
 
 
 @pytest.mark.slow
-def test_a_daemon_of_a_killed_rank_is_gone_before_the_next_life_and_after_the_job(tmp_path):
+def test_a_daemon_of_a_killed_rank_is_gone_before_the_next_life_and_after_the_job(job):
     dies = "if os.environ['FTHSDP_LIFE'] == '0':\n    os.kill(os.getpid(), signal.SIGKILL)\n"
-    job = launch(tmp_path, LEAVES_A_DAEMON + dies, "--tries=2")
-    assert "replica 0, restart 1: done" in job.communicate(timeout=120)[1]
-    assert daemons_alive(tmp_path) == []
+    job.exit_status(launch(job, LEAVES_A_DAEMON + dies, "--tries=2"))
+    assert "replica 0, restart 1: done" in job.output
+    assert daemons_alive(job.folder) == []
 
 
 @pytest.mark.slow
-def test_a_daemon_of_a_rank_ends_when_the_launcher_is_killed(tmp_path):
-    with launch(tmp_path, LEAVES_A_DAEMON + "open('ready', 'w')\ntime.sleep(600)\n") as job:
-        turn_until(Loop(), (tmp_path / "ready").exists, 60)
-        assert daemons_alive(tmp_path)
-        job.kill()
-        turn_until(Loop(), lambda: not daemons_alive(tmp_path), 30)
+def test_a_daemon_of_a_rank_ends_when_the_launcher_is_killed(job):
+    launcher = launch(job, LEAVES_A_DAEMON + "open('ready', 'w')\ntime.sleep(600)\n")
+    job.runs_until((job.folder / "ready").exists)
+    assert daemons_alive(job.folder)
+    launcher.kill()
+    job.until(lambda: not daemons_alive(job.folder))
 
 
 @pytest.mark.slow
 @pytest.mark.real_time
-def test_a_life_that_idles_before_it_joins_is_ended_and_one_whose_child_computes_is_not(tmp_path):
+def test_a_life_that_idles_before_it_joins_is_ended_and_one_whose_child_computes_is_not(job):
     script = """
 import os, subprocess, sys, time
 if os.environ["FTHSDP_LIFE"] == "0":
     time.sleep(600)
 subprocess.run([sys.executable, "-c", f"import time\\nwhile time.time() < {time.time() + 3.5}: pass"])
 """
-    said = launch(tmp_path, script, FTHSDP_HANG_SECONDS="1").communicate(timeout=120)[1]
-    assert "restart 1: in backoff, it has not joined the job, and has been idle for 1 s" in said
-    assert "restart 1: done" in said
+    job.exit_status(launch(job, script, FTHSDP_HANG_SECONDS="1"))
+    assert "restart 1: in backoff, it has not joined the job, and has been idle for 1 s" in job.output
+    assert "restart 1: done" in job.output
 
 
 @pytest.mark.slow
-def test_the_launcher_says_that_it_ignores_a_store_in_its_environment(tmp_path):
-    said = launch(tmp_path, "pass", FTHSDP_STORE="127.0.0.1:1").communicate(timeout=120)[1]
-    assert "FTHSDP_STORE is ignored" in said and "restart 0: done" in said
+def test_the_launcher_says_that_it_ignores_a_store_in_its_environment(job):
+    job.exit_status(launch(job, "pass", FTHSDP_STORE="127.0.0.1:1"))
+    assert "FTHSDP_STORE is ignored" in job.output and "restart 0: done" in job.output
 
 
 @pytest.mark.parametrize(("cpu_s", "computes"), [([2.0] * 8, False), ([0.0] * 7 + [10.0], True)])
@@ -134,18 +135,17 @@ for step in job.steps(10**6):
 
 
 @pytest.mark.slow
-def test_a_job_is_saved_when_its_terminal_closes_and_a_scheduler_warns_all_its_processes(tmp_path):
+def test_a_job_is_saved_when_its_terminal_closes_and_a_scheduler_warns_all_its_processes(job):
     master, terminal = pty.openpty()
-    job = launch(tmp_path, PRINTS, stdout=terminal)
+    launcher = launch(job, PRINTS, stdout=terminal)
     os.close(terminal)
-    turn_until(Loop(), (tmp_path / "trains").exists, 120)
+    job.runs_until((job.folder / "trains").exists)
     os.close(master)
-    for process in (psutil.Process(job.pid), *psutil.Process(job.pid).children()):
+    for process in (psutil.Process(launcher.pid), *psutil.Process(launcher.pid).children()):
         process.send_signal(signal.SIGUSR1)
     for number in (signal.SIGHUP, signal.SIGTERM):
-        job.send_signal(number)
-    said = job.communicate(timeout=120)[1]
-    assert job.returncode == 1 and "the job has stopped, and step 3 is saved" in said, said
+        launcher.send_signal(number)
+    assert job.statuses() == [1] and "the job has stopped, and step 3 is saved" in job.output, job.output
 
 
 @pytest.mark.slow
@@ -160,8 +160,7 @@ def test_a_job_on_nodes_is_saved_when_all_its_processes_get_sigterm_twice_as_slu
         job.until((tmp_path / "trains").exists)
         rank = job.rank(0, 0)
         rank.suspend()  # so that it cannot save between the two signals
-        parents = [psutil.Process(process.pid) for process in job.processes]
-        processes = [one for parent in parents for one in (parent, *parent.children(recursive=True))]
+        processes = job.descendants()
         for _ in range(2):
             for process in processes:
                 with contextlib.suppress(psutil.NoSuchProcess):

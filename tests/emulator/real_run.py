@@ -5,18 +5,18 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
+from subprocess import PIPE
 from typing import Any
 
 import psutil
 
 from conformance.checker import LogReader
+from tests.processes import Processes
 
-LIMIT_S = 300.0  # for anything to happen: a loaded machine is slow
 SPEED = 20  # a step takes a second, and nobody is given up within one: also on a busy machine
 JOB = ["--replicas", "4", "--ranks-per-replica", "2", "--workers", "3", "--speed", str(SPEED)]
 # Their bounds are times, in which a process must have started. On a busy machine it takes longer; tests wait
@@ -25,43 +25,26 @@ TIMED = {"progress", "convergence"}
 CLI = "from emulator.cli import main; main()"
 
 
-class RealRun:
-    """``fthsdp emulate --clock wall`` in ``folder``; a context that leaves nothing behind.
+class RealRun(Processes):
+    """``fthsdp emulate --clock wall`` in ``folder/run``; a context that leaves nothing behind.
 
     namespace:     of the network, in which all of its processes run
-    environment:   variables that its processes have besides
     seen:          pids of all workers that were ever seen
     last_workers:  those that were there when the run was looked at last
     """
 
-    def __init__(
-        self,
-        folder: Path,
-        steps: int,
-        *options: str,
-        namespace: str = "",
-        environment: dict[str, str] | None = None,
-    ) -> None:
-        self.folder = folder
+    def __init__(self, folder: Path, steps: int, *options: str, namespace: str = "", **variables) -> None:
+        super().__init__(folder, **variables)
         self.seen: set[int] = set()
         self.last_workers: dict[int, dict[str, Any]] = {}
         command = [sys.executable, "-c", CLI, "emulate", "--clock", "wall", "--json", "-q", *JOB, *options]
         if namespace:
             command = ["ip", "netns", "exec", namespace, *command]
-        self.process = subprocess.Popen(
-            [*command, "--steps", str(steps), "--run-dir", str(folder)],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-            env={**os.environ, **(environment or {})},
-        )
+        self.process = self.start(*command, "--steps", steps, "--run-dir", folder / "run", stdout=PIPE)
 
-    def __enter__(self) -> RealRun:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.process.kill()
-        self.process.communicate()
+    def close(self) -> None:
+        super().close()
+        self.process.stdout.close()
         for pid in self.seen:
             if psutil.pid_exists(pid):
                 os.kill(pid, signal.SIGKILL)
@@ -71,7 +54,7 @@ class RealRun:
     def workers(self) -> dict[int, dict[str, Any]]:
         """By number; none while none is there."""
         try:
-            found = json.loads((self.folder / "workers.json").read_text())
+            found = json.loads((self.folder / "run/workers.json").read_text())
         except FileNotFoundError:
             return {}
         self.seen |= {worker["pid"] for worker in found}
@@ -80,7 +63,7 @@ class RealRun:
 
     def entries(self) -> list[list[Any]]:
         """Of the event log so far."""
-        log = self.folder / "events.log"
+        log = self.folder / "run/events.log"
         return list(LogReader(log)) if log.exists() else []
 
     def count(self, kind: str, matches: Callable[[list[Any]], bool] = lambda entry: True) -> int:
@@ -92,21 +75,17 @@ class RealRun:
 
     # -- what happens --------------------------------------------------------------------------------------
 
-    def until(self, true: Callable[[], bool]) -> None:
-        limit = time.monotonic() + LIMIT_S
-        while not true():
-            assert self.process.poll() is None, self.process.communicate()
-            assert time.monotonic() < limit, "it did not come to that"
-            self.workers()
-            time.sleep(0.1)
+    def sleep(self, seconds: float) -> None:
+        self.workers()
+        time.sleep(0.1)  # each look reads the whole log
 
     def signal(self, worker: int, number: int) -> None:
         os.kill(self.workers()[worker]["pid"], number)
 
     def end(self) -> dict[str, Any]:
         """The summary of a run in which all invariants held, and of which no process is left."""
-        out, err = self.process.communicate(timeout=LIMIT_S)
-        assert self.process.returncode == 0, (out, err)
+        out, _ = self.process.communicate(timeout=self.patience_s)
+        assert self.process.returncode == 0, (out, self.output)
         assert self.left() == []
         found: dict[str, Any] = json.loads(out)
         assert found["complete"]
@@ -118,10 +97,10 @@ class RealRun:
         How many steps a run needs to see what it is to see is a question of how fast workers start here. And
         on a busy machine the hub may note more faults than a test makes: a worker that gets no processor."""
         steps = self.steps + more
-        self.until(lambda: self.steps >= steps)
+        self.runs_until(lambda: self.steps >= steps)
         self.process.send_signal(signal.SIGINT)
-        out, err = self.process.communicate(timeout=LIMIT_S)
-        assert self.process.returncode == 130, (out, err)
+        out, _ = self.process.communicate(timeout=self.patience_s)
+        assert self.process.returncode == 130, (out, self.output)
         assert self.left() == []
         found: dict[str, Any] = json.loads(out)
         violated = {name for name, each in found["invariants"].items() if each["violated"]}

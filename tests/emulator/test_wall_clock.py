@@ -6,7 +6,6 @@ import os
 import re
 import signal
 import socket
-import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,7 +17,7 @@ from emulator.realtime.crew import HostCrew
 from emulator.results.run_folder import RunDir
 from fthsdp.cli import main
 
-from .real_run import LIMIT_S, RealRun
+from .real_run import RealRun
 
 LEASE_S = 90.0
 MANY = 5_000  # steps: more than any of these runs makes
@@ -35,7 +34,7 @@ def test_ctrl_c_is_deferred_until_the_current_turn_is_done() -> None:
 
 @pytest.mark.slow
 def test_a_real_time_run_without_faults_passes_the_checks(tmp_path: Path) -> None:
-    with RealRun(tmp_path / "run", 5) as run:
+    with RealRun(tmp_path, 5) as run:
         found = run.end()
     assert found["steps_committed"] == 5
     assert found["faults_injected"] == 0
@@ -46,27 +45,25 @@ def test_a_real_time_run_without_faults_passes_the_checks(tmp_path: Path) -> Non
 @pytest.mark.slow
 def test_workers_exit_if_their_run_was_killed_while_they_started(tmp_path: Path) -> None:
     """They were still being started when it was killed, and waited for it for ever."""
-    with RealRun(tmp_path / "run", MANY) as run:
-        run.until(lambda: len(run.workers()) == 3)
+    with RealRun(tmp_path, MANY) as run:
+        run.runs_until(lambda: len(run.workers()) == 3)
         run.process.kill()
-        limit = time.monotonic() + LIMIT_S
-        while run.left():
-            assert time.monotonic() < limit, "they are still there"
+        run.until(lambda: not run.left())
 
 
 @pytest.mark.slow
 @pytest.mark.real_time
 def test_a_worker_stopped_past_its_lease_comes_back_as_a_zombie(tmp_path: Path) -> None:
-    with RealRun(tmp_path / "run", MANY) as run:
-        run.until(lambda: run.steps >= 3)
+    with RealRun(tmp_path, MANY) as run:
+        run.runs_until(lambda: run.steps >= 3)
         stopped = set(run.workers()[2]["replicas"])
         run.signal(2, signal.SIGSTOP)
-        run.until(lambda: run.count("fault") >= len(stopped))
+        run.runs_until(lambda: run.count("fault") >= len(stopped))
         since = run.entries()[-1][1]
-        run.until(lambda: run.entries()[-1][1] > since + 2 * LEASE_S)
+        run.runs_until(lambda: run.entries()[-1][1] > since + 2 * LEASE_S)
         assert run.count("exit") == 0, "nobody can know that its processes are gone"
         run.signal(2, signal.SIGCONT)
-        run.until(lambda: run.count("installed", lambda entry: entry[2] in stopped) > 0)
+        run.runs_until(lambda: run.count("installed", lambda entry: entry[2] in stopped) > 0)
         found = run.stop()
     assert found["faults_by_kind"]["pause"] >= len(stopped)
     assert {entry[2] for entry in run.entries() if entry[0] == "exit"} == stopped
@@ -75,13 +72,13 @@ def test_a_worker_stopped_past_its_lease_comes_back_as_a_zombie(tmp_path: Path) 
 @pytest.mark.slow
 def test_workers_that_are_killed_are_started_again_and_catch_up(tmp_path: Path) -> None:
     """The second one dies while the first catches up."""
-    with RealRun(tmp_path / "run", MANY) as run:
-        run.until(lambda: run.steps >= 3)
+    with RealRun(tmp_path, MANY) as run:
+        run.runs_until(lambda: run.steps >= 3)
         killed = [run.workers()[number]["replicas"] for number in (2, 3)]
         run.signal(2, signal.SIGKILL)
-        run.until(lambda: run.count("register") > 4)
+        run.runs_until(lambda: run.count("register") > 4)
         run.signal(3, signal.SIGKILL)
-        run.until(lambda: run.count("installed", lambda entry: entry[2] in (1, 2)) >= 4)
+        run.runs_until(lambda: run.count("installed", lambda entry: entry[2] in (1, 2)) >= 4)
         assert [run.workers()[number]["replicas"] for number in (4, 5)] == killed
         found = run.stop()
     assert found["faults_by_kind"]["crash"] == 4
@@ -92,11 +89,11 @@ def test_workers_that_are_killed_are_started_again_and_catch_up(tmp_path: Path) 
 
 @pytest.mark.slow
 def test_a_run_survives_the_killing_of_all_workers_at_once(tmp_path: Path) -> None:
-    with RealRun(tmp_path / "run", MANY) as run:
-        run.until(lambda: run.steps >= 2)
+    with RealRun(tmp_path, MANY) as run:
+        run.runs_until(lambda: run.steps >= 2)
         for worker in (1, 2, 3):
             run.signal(worker, signal.SIGKILL)
-        run.until(lambda: any(entry[0] == "head" and entry[9] for entry in run.entries()))
+        run.runs_until(lambda: any(entry[0] == "head" and entry[9] for entry in run.entries()))
         found = run.stop()
     assert found["faults_by_kind"]["crash"] == 8
     assert found["rolled_back_steps"] >= 2, "nobody had a state to go on from but the initial one"
@@ -112,8 +109,8 @@ def test_a_replay_of_real_time_is_refused_in_one_line(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_killed_hub_leaves_no_process_behind(tmp_path: Path) -> None:
-    with RealRun(tmp_path / "run", MANY) as run:
-        run.until(lambda: run.steps >= 2)
+    with RealRun(tmp_path, MANY) as run:
+        run.runs_until(lambda: run.steps >= 2)
         run.process.kill()
         assert run.left() == []
 
@@ -124,10 +121,9 @@ def test_a_port_in_use_gives_a_one_line_error(tmp_path: Path) -> None:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = str(taken.getsockname()[1])
-        with RealRun(tmp_path / "run", 5, "--port", port) as run:
-            _, err = run.process.communicate(timeout=LIMIT_S)
-    assert run.process.returncode == 2
-    assert f"port 127.0.0.1:{port} cannot be had" in err and "Traceback" not in err
+        with RealRun(tmp_path, 5, "--port", port) as run:
+            assert run.statuses() == [2]
+    assert f"port 127.0.0.1:{port} cannot be had" in run.output and "Traceback" not in run.output
 
 
 def test_more_workers_than_replicas_give_a_one_line_error(tmp_path: Path) -> None:
@@ -158,12 +154,11 @@ def test_a_worker_that_fails_before_the_rendezvous_gives_a_one_line_error(tmp_pa
         "    resource.setrlimit(resource.RLIMIT_NOFILE, (24, 24))\n"
     )
     path = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])
-    with RealRun(tmp_path / "run", 5, environment={"PYTHONPATH": path}) as run:
-        _, err = run.process.communicate(timeout=LIMIT_S)
+    with RealRun(tmp_path, 5, PYTHONPATH=path) as run:
+        assert run.statuses() == [2]
         assert run.left() == []
-    assert run.process.returncode == 2
     assert re.fullmatch(
         r"fthsdp emulate: worker [123] failed \(too many open files for the limit of 24: "
         r"raise it \(ulimit -n 1024\), or lower --workers\) .*\n",
-        err,
-    ), err
+        run.output,
+    ), run.output

@@ -80,42 +80,42 @@ def network() -> Iterator[Network]:
 @pytest.mark.real_time
 def test_a_worker_that_is_cut_off_is_left_out_and_catches_up(tmp_path: Path, network: Network) -> None:
     """Its packets are dropped for longer than its lease, and pass again."""
-    with RealRun(tmp_path / "run", MANY, namespace=network.name) as run:
-        run.until(lambda: run.steps >= 3)
+    with RealRun(tmp_path, MANY, namespace=network.name) as run:
+        run.runs_until(lambda: run.steps >= 3)
         worker = run.workers()[2]
         cut = set(worker["replicas"])
         network.fail(network.ports(worker["pid"]), "drop")
         since, steps = run.entries()[-1][1], run.steps
-        run.until(lambda: run.steps >= steps + 3)
-        run.until(lambda: run.entries()[-1][1] > since + 2 * LEASE_S)
+        run.runs_until(lambda: run.steps >= steps + 3)
+        run.runs_until(lambda: run.entries()[-1][1] > since + 2 * LEASE_S)
         network.heal()
-        run.until(lambda: run.count("installed", lambda entry: entry[2] in cut and entry[1] > since) > 0)
+        run.runs_until(lambda: run.count("installed", lambda entry: entry[2] in cut and entry[1] > since) > 0)
         found = run.stop()
     assert found["faults_by_kind"]["partition"] == 1
 
 
 def test_a_worker_whose_connections_are_reset_is_replaced(tmp_path: Path, network: Network) -> None:
     """With the hub's among them it can do nothing any more."""
-    with RealRun(tmp_path / "run", MANY, namespace=network.name) as run:
-        run.until(lambda: run.steps >= 3)
+    with RealRun(tmp_path, MANY, namespace=network.name) as run:
+        run.runs_until(lambda: run.steps >= 3)
         worker = run.workers()[2]
         lost = set(worker["replicas"])
         network.fail(network.ports(worker["pid"]), "reject with tcp reset")
-        run.until(lambda: 4 in run.workers())
+        run.runs_until(lambda: 4 in run.workers())
         network.heal()
-        run.until(lambda: run.count("installed", lambda entry: entry[2] in lost) > 0)
+        run.runs_until(lambda: run.count("installed", lambda entry: entry[2] in lost) > 0)
         found = run.stop()
     assert found["faults_by_kind"]["crash"] == 2 * len(lost), "two ranks of each"
 
 
 def test_two_live_workers_connect_again_when_the_network_reset_them(tmp_path: Path, network: Network) -> None:
-    with RealRun(tmp_path / "run", MANY, namespace=network.name) as run:
-        run.until(lambda: run.steps >= 3)
+    with RealRun(tmp_path, MANY, namespace=network.name) as run:
+        run.runs_until(lambda: run.steps >= 3)
         pids = [run.workers()[number]["pid"] for number in (2, 3)]
         before = network.between(*pids)
         assert before, "they have a connection"
         network.fail(before, "reject with tcp reset")
-        run.until(lambda: network.between(*pids) and not network.between(*pids) & before)
+        run.runs_until(lambda: network.between(*pids) and not network.between(*pids) & before)
         network.heal()
         time.sleep(2 * LEASE_S / SPEED)
         run.stop(more=5)
