@@ -2,6 +2,7 @@
 
 import hashlib
 import shutil
+import weakref
 
 import numpy as np
 import psutil
@@ -17,6 +18,8 @@ from ftruntime.driver.ring_bytes import square_norm
 from ftruntime.train import configure
 from ftruntime.train.checkpoints import linking
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
+from ftruntime.train.state import optimizer_trial
+from ftruntime.train.state.optimizers import Optimizers
 from ftruntime.train.state.trainee import TorchTrainee
 from tests.processes import Processes
 
@@ -114,6 +117,89 @@ def test_a_step_writes_a_gradient_once_into_its_bucket_and_once_back():
             for x in step:
                 step.backward(model(x).square().mean())
     assert passes == ["mul", "div"]
+
+
+class Allocations(TorchDispatchMode):
+    """Counts the matrices that ``function`` makes, and the most of them that are alive at once."""
+
+    def __init__(self, function):
+        super().__init__()
+        self.function = function
+        self.made = []
+        self.most = 0
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        result = function(*args, **(kwargs or {}))
+        if function.overloadpacket is self.function and result.shape == (8, 8):
+            self.made.append(weakref.ref(result.untyped_storage()))
+            self.most = max(self.most, sum(one() is not None for one in self.made))
+        return result
+
+
+def six_layers(kind=torch.optim.AdamW, has_state=False, has_hook=False, **options):
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(*(torch.nn.Linear(8, 8, bias=False) for _ in range(6)))
+    groups = [{"params": model[first::2].parameters()} for first in (1, 0)]
+    optimizer = kind(groups, lr=0.1, weight_decay=0.1, **options)
+    model[:2](torch.ones(8)).sum().backward()
+    if has_state:
+        optimizer.step()
+
+    def set_moments(update):
+        moments = {name: torch.ones(8, 8) for name in ("exp_avg", "exp_avg_sq")}
+        optimizer.state[model[0].weight] = {"step": torch.tensor(5.0), **moments}
+
+    hook = set_moments if has_hook else None
+    return Trainer(model, optimizer, DataLoader(torch.randn(32, 8), 2), before_update=hook), model
+
+
+def test_the_trial_step_copies_one_part_of_the_parameters_at_a_time(monkeypatch):
+    monkeypatch.setattr(optimizer_trial, "PART_BYTES", 2 * 256)
+    with Allocations(torch.ops.aten.clone) as clones:
+        job, model = six_layers()
+    train(job, model, 1)
+    assert (len(clones.made), clones.most) == (6, 2)
+
+
+def test_a_first_start_allocates_the_moments_once():
+    with Allocations(torch.ops.aten.zeros_like) as zeros:
+        train(*six_layers(), 2)
+    assert len(zeros.made) == 2 * 6 + 1, "and one gradient for the trial step"
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"fused": True},
+        {"foreach": True, "amsgrad": True},
+        {"kind": torch.optim.Adam, "has_state": True},
+        {"has_hook": True},
+    ],
+    ids=["fused", "amsgrad", "with a state", "a hook makes the state"],
+)
+def test_reusing_memory_changes_no_byte_of_any_state(monkeypatch, options):
+    def states():
+        job, model = six_layers(**options)
+        for step in job.steps(3):
+            yield b"".join(job.trainee.state())
+            for x in step:
+                step.backward(model[: 3 + step.number](x).square().mean())  # some begin late, one never
+        yield b"".join(job.trainee.state())
+
+    monkeypatch.setattr(optimizer_trial, "PART_BYTES", 256)
+    found = list(states())
+    monkeypatch.setattr(Optimizers, "is_adam_on_cpu", False)
+    assert found == list(states())
+
+
+def test_only_the_gradient_at_the_top_of_the_heap_outlives_its_step():
+    job, model = six_layers()
+    earlier = {}
+    for step in job.steps(3):
+        assert [address for address, one in earlier.items() if one() is not None] == sorted(earlier)[-1:]
+        for x in step:
+            step.backward(model(x).square().mean())
+        earlier = {p.grad.data_ptr(): weakref.ref(p.grad.untyped_storage()) for p in model.parameters()}
 
 
 def test_the_norm_has_the_bits_of_earlier_releases():

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from itertools import groupby
+from typing import Final
 
 import torch
 import torch.distributed as dist
@@ -35,6 +36,8 @@ from ftruntime.train.state.named_losses import Loss, NamedLosses
 
 from .loss_scale import Number, add_scaled, copy_scaled, is_one, mean_weight, not_zero
 from .submitted import SubmittedGradients
+
+HEAP_BYTES: Final = 32 << 20  # glibc gives a larger block a mapping of its own
 
 
 class Gradients(SubmittedGradients):
@@ -71,6 +74,7 @@ class Gradients(SubmittedGradients):
         self._loss: Loss | None = None  # the named loss whose pass is running
         self._last = True
         self._first_step = True
+        self._top_of_heap: Tensor | None = None
         self._seen_local: Callable[[Tensor, Tensor], None] | None = None
         self._reductions = Counter[int]()  # of each bucket, in the last backward pass
         self._expected = Counter[int]()
@@ -316,6 +320,18 @@ class Gradients(SubmittedGradients):
         super().complete(work)
         self._first_step = False
         self._being_read = {}
+        if self._place.on_cpu:
+            self._top_of_heap = self._highest_gradient()
+
+    def _highest_gradient(self) -> Tensor | None:
+        """Return the gradient with the highest address in the heap, to be held during the next step.
+
+        glibc returns the free top of its heap to the system, so each step would fault all gradients in anew.
+        In a plain loop the optimizer's state lies above them, but here that is allocated first.
+        """
+        shards = (elements_of(param.grad) for _, param, _ in self._params if param.grad is not None)
+        in_heap = (s for s in shards if type(s) is Tensor and s.untyped_storage().nbytes() < HEAP_BYTES)
+        return max(in_heap, key=Tensor.data_ptr, default=None)
 
     def so_far(self) -> list[tuple[Tensor, Tensor, Number]] | None:
         """Return the gradients that this rank has accumulated in the step, as (parameter, flat gradient,

@@ -237,18 +237,29 @@ class OptimizerState:
             )
         return resets
 
-    def release_placeholders(self, being_copied: bool) -> None:
+    def release_placeholders(self, being_copied: bool, is_plain_step: bool) -> None:
         """Free the placeholder tensors for optimizer state that the next step will create, so that the device
-        never holds both. If the state is ``being_copied``, they stay until ``commit``."""
+        never holds both. If the state is ``being_copied``, they stay until ``commit``. Adam on a CPU
+        gets them as its initial state instead, if ``is_plain_step`` says that no framework steps it."""
         if len(self._used) == len(self._slots) or self._on_host:
             return
         for number, slot in enumerate(self._slots):
             new = slot.cell.parameter >= 0 and slot.cell not in self._outlines
             if new and self._cells.params[slot.cell.parameter].grad is not None:
                 self._released.add(number)
-                if not being_copied:
-                    slot.tensor = None
-                    self.parts = []
+        if being_copied or not self._released:
+            return
+        reused: set[Cell] = set()
+        if is_plain_step and self._optimizers.is_adam_on_cpu:  # but not what the script or a hook has made
+            reused = self._usual.keys() - self._initial.keys() - {cell for cell, _ in self._cells.items()}
+        for number in sorted(self._released):
+            slot = self._slots[number]
+            if slot.cell in reused:
+                local(self._tensor(number)).zero_()  # a checkpoint may have filled it
+                self._cells.write({slot.cell: self._usual[slot.cell]}, {}, self._tensor)
+            else:
+                slot.tensor = None
+                self.parts = []
 
     def move_to_host(self, to_host: Callable[[Tensor], Tensor]) -> dict[Tensor, dict[str, Tensor]]:
         """Replace each tensor that is on its parameter's device with ``to_host(tensor)``. Returns the new

@@ -30,6 +30,7 @@ from .plain_values import PLAIN
 from .seeds import random_state_kept, seed_all
 
 MORE_STEPS: Final = 8  # for optimizers outside torch; Lookahead makes its slow weights in the sixth
+PART_BYTES: Final = 16 << 20
 
 
 class Slot:
@@ -91,6 +92,7 @@ class Trial:
         self._outlines: dict[Cell, list[Outline]] = {}
         self._fills: dict[int, Tensor | float] = {}
         self._spare: dict[int, Tensor] = {}  # tensors of the trial step that can serve as placeholders
+        self._in_parts = optimizers.is_adam_on_cpu
         self._remember()
         device = local(updated[0]).device if updated else torch.device("cpu")
         with random_state_kept(device), _without_hooks(optimizers):
@@ -120,9 +122,9 @@ class Trial:
         self._constants = list(outliner.constants)
         existing = self._constants[self._first_constant :]
         self._unchanged = [value for value in existing if isinstance(value, Tensor)]
+        copied = self._unchanged if self._in_parts else [*self._updated, *self._unchanged]
         self._copies = {
-            tensor: [local(inner).clone() for _, inner in inner_tensors(tensor)]
-            for tensor in (*self._updated, *self._unchanged)
+            tensor: [local(inner).clone() for _, inner in inner_tensors(tensor)] for tensor in copied
         }
         self._versions = {tensor: tensor._version for tensor in self._unchanged}
         self._helpers = [(value, _summary(value)) for value in existing if _is_helper(value)]
@@ -139,7 +141,36 @@ class Trial:
         self._unchanged = [tensor for tensor in self._unchanged if id(tensor) not in ids]
 
     def _step(self, gradient: Callable[[Tensor], Tensor], seen: Callable[[int, Tensor], object]) -> None:
+        if self._in_parts:
+            self._step_in_parts(gradient)
+        else:
+            self._step_tensors(self._updated, gradient)
+        self._make_variable({id(tensor) for tensor in self._unchanged if self._has_changed(tensor)})
+        self._check_helpers()
+        self.last = self._read(seen)
+        for cell, outline in self.last.items():
+            self._outlines.setdefault(cell, []).append(outline)
+
+    def _step_in_parts(self, gradient: Callable[[Tensor], Tensor]) -> None:
+        """Step and restore a few parameters at a time, which needs no copy of all. They keep the optimizer's
+        order, because that numbers the slots, and stored states refer to those numbers (!)."""
+        updated = set(self._updated)
         for tensor in self._updated:
+            tensor.grad = None  # the script may have left one
+        parts: dict[int, list[Tensor]] = {}
+        size = 0
+        for group in self._optimizers.param_groups:
+            for tensor in filter(updated.__contains__, group["params"]):
+                parts.setdefault(size // PART_BYTES, []).append(tensor)
+                size += tensor.numel() * tensor.element_size()
+        for part in parts.values():
+            copies = [local(tensor).clone() for tensor in part]
+            self._step_tensors(part, gradient)
+            for tensor in reversed(part):
+                local(tensor).copy_(copies.pop())
+
+    def _step_tensors(self, tensors: Sequence[Tensor], gradient: Callable[[Tensor], Tensor]) -> None:
+        for tensor in tensors:
             tensor.grad = gradient(tensor)
         try:
             self._optimizers.step()
@@ -149,13 +180,8 @@ class Trial:
                 f"{self._optimizers.name} cannot take a trial step on dense gradients ({reason}): make it "
                 "ready to step before the Trainer is made, or use another optimizer"
             ) from error
-        for tensor in self._updated:
+        for tensor in tensors:
             tensor.grad = None
-        self._make_variable({id(tensor) for tensor in self._unchanged if self._has_changed(tensor)})
-        self._check_helpers()
-        self.last = self._read(seen)
-        for cell, outline in self.last.items():
-            self._outlines.setdefault(cell, []).append(outline)
 
     def _has_changed(self, tensor: Tensor) -> bool:
         pairs = zip(inner_tensors(tensor), self._copies[tensor], strict=True)

@@ -13,6 +13,7 @@ from torch import Tensor, nn, optim
 from torch.distributed.tensor import DTensor
 
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.model.tensor_memory import local
 
 Options: TypeAlias = dict[str, Any]
 NUMBER: Final = (int, float, type(None))
@@ -53,6 +54,15 @@ class Optimizers:
     def single(self) -> optim.Optimizer | None:
         """The optimizer if there is only one, and otherwise None."""
         return self.all[0] if self.all == self.given[:1] else None
+
+    @property
+    def is_adam_on_cpu(self) -> bool:
+        """Whether this is torch's unaltered Adam or AdamW, whose state begins as zeros, in host memory.
+        Fresh pages are slow there, whereas an accelerator's allocator reuses memory by itself."""
+        if (one := self.single) is None or type(one) not in (optim.Adam, optim.AdamW):
+            return False
+        shards = (local(param) for group in one.param_groups for param in group["params"])
+        return by_parameter(one) and all(type(shard) is Tensor and shard.is_cpu for shard in shards)
 
     @property
     def param_groups(self) -> list[Options]:

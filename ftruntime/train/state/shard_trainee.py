@@ -28,6 +28,7 @@ class ShardTrainee(TorchTrainee):
                 raise ConfigError(f"{name} is {callback!r}: it must be a function")
         super().__init__(*args, **kwargs)
         self._apply = apply
+        self._is_plain_step = apply is None
         self._refresh = refresh
 
     def installed(self) -> None:

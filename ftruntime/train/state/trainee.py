@@ -66,6 +66,7 @@ class TorchTrainee:
     dtype = "float32"
     in_place = False
     scale: Tensor | float = 1.0
+    _is_plain_step = True
 
     def __init__(
         self,
@@ -333,7 +334,8 @@ class TorchTrainee:
             update = self._describe(plan, totals, update.grad_norm)  # it may have set the rate
         if not update.skipped:
             self._check_outside()
-            self.content.optimizer.release_placeholders(being_copied=free is not _nothing_is_copied)
+            being_copied = free is not _nothing_is_copied
+            self.content.optimizer.release_placeholders(being_copied, self._is_plain_step)
             self._step(step, plan.lr_factor)
         for scheduler in self.schedulers:
             scheduler.step()
