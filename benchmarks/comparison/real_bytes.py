@@ -3,7 +3,7 @@
     python -m benchmarks.comparison.real_bytes --torchft-python PATH --write
     python -m benchmarks.comparison.real_bytes --only alone --megabytes 60
 
-It needs two idle cores for about six minutes. ``--write`` replaces the tables of the parts that it has run.
+It needs two idle cores for about ten minutes. ``--write`` replaces the tables of the parts that it has run.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Run(Processes):
 
     def step(self) -> Cost:
         steps = [between(*pair) for pair in pairwise(self.events("update", replica=0)[-USUAL_STEPS:])]
-        return {key: median(step[key] for step in steps) for key in steps[0]}
+        return medians(steps)
 
     def until_both_train(self, steps: int) -> None:
         goal = len(self.events("update", replica=1, members=2)) + steps
@@ -77,6 +77,10 @@ def between(first: Event, last: Event) -> Cost:
     return {key: last[key] - first[key] for key in ("wall", "cpu", "read", "written")}
 
 
+def medians(costs: Sequence[Cost]) -> Cost:
+    return {key: median(cost[key] for cost in costs) for key in costs[0]}
+
+
 def compared(megabytes: int, what: str, ours: Cost, peer: str, theirs: Cost) -> Row:
     ratios = [f"{ours[key] / theirs[key]:.2f}" if theirs.get(key) else "" for key in ("wall", "cpu")]
     times = seconds_text(ours["wall"]), f"{seconds_text(theirs['wall'])}, {peer}"
@@ -91,8 +95,17 @@ def start_and_resume(loop: str, megabytes: int) -> dict[str, Cost]:
         return found | {"resume": run.first_update()}
 
 
-def alone(megabytes: int, plain: dict[str, Cost]) -> Iterator[Row]:
-    ours = start_and_resume("trainer", megabytes)
+def in_turns(loops: Sequence[str], megabytes: int, runs: int) -> dict[str, dict[str, Cost]]:
+    """Return the median costs of each loop. They take turns, so that a slow minute hits all of them."""
+    turns = [{loop: start_and_resume(loop, megabytes) for loop in loops} for _ in range(runs)]
+    return {
+        loop: {what: medians([turn[loop][what] for turn in turns]) for what in turns[0][loop]}
+        for loop in loops
+    }
+
+
+def alone(megabytes: int, costs: dict[str, dict[str, Cost]]) -> Iterator[Row]:
+    ours, plain = costs["trainer"], costs["plain"]
     for what, cost in ours.items():
         yield compared(megabytes, what, cost, "`dcp.load`" if what == "resume" else "plain loop", plain[what])
     size = megabytes * 1e6
@@ -198,21 +211,27 @@ def main() -> None:
     )
     parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument("--megabytes", type=int, nargs="+", default=[60, 600], help="multiples of 60")
+    parser.add_argument("--runs", type=int, default=3, help="of one process's start and resume")
     parser.add_argument("--kills", type=int, default=30)
     parser.add_argument("--write", action="store_true", help="put the tables into real_bytes.md")
     options = parser.parse_args()
     sizes, torchft = options.megabytes, options.torchft_python
     if options.kills < 1 or any(size < 60 or size % 60 for size in sizes):
         parser.error(f"give at least one kill and multiples of 60 MB, not {options.kills} and {sizes}")
+    if options.runs < 1:
+        parser.error(f"give at least one run, not {options.runs}")
     where = f"{machine()}. The load average was {os.getloadavg()[0]:.1f} at the start."
     needs_plain = {"alone", "replicas"} & set(options.only)
-    plain = {size: start_and_resume("plain", size) for size in sizes if needs_plain}
+    loops = ["plain", "trainer"] if "alone" in options.only else ["plain"]
+    costs = {size: in_turns(loops, size, options.runs) for size in sizes if needs_plain}
     for part in options.only:
         began_s = time.monotonic()
         if part == "alone":
-            table = markdown(COMPARED, [row for size in sizes for row in alone(size, plain[size])])
+            table = markdown(COMPARED, [row for size in sizes for row in alone(size, costs[size])])
         elif part == "replicas":
-            found = (replicas(size, plain[size], torchft if size == max(sizes) else "") for size in sizes)
+            found = (
+                replicas(size, costs[size]["plain"], torchft if size == max(sizes) else "") for size in sizes
+            )
             table = markdown(COMPARED, [row for rows in found for row in rows])
             table += f"\n\nThe peer is {versions(torchft, 'torchft-nightly')}." if torchft else ""
         elif part == "kills":
