@@ -24,7 +24,7 @@ class Notice:
     does nothing if the script handles SIGTERM itself, or if it is created outside the main thread."""
 
     def __init__(self, loop: Loop, act: Callable[[], object]) -> None:
-        self.tell = lambda: loop.call(act)
+        self.tell: Callable[[], None] = lambda: loop.call(act)
         self.may_exit = threading.Event()  # its driver needs the process no longer
         self._handler: _Handler | None = None
         found = signal.getsignal(signal.SIGTERM)
