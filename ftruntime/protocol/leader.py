@@ -478,10 +478,7 @@ class Leader(Orders):
         self.down.append(self.saving.begin(self._next_order, self._head(), self.held, after_error))
 
     def _awaits_save(self, head: Head) -> bool:
-        # Without a lease it has no turn, but it may be the only holder, so it waits for its renewal (!).
-        may_save = self.saving.is_last_save and not self.saving.turns.has_given_up
-        is_lapsed = not self.session.client.leased(self.session.me)
-        return (may_save and is_lapsed) or self.saving.is_pending(head, self.session)
+        return self.saving.is_pending(head, self.session)
 
     def _unsaved(self) -> int:
         return int(self.session.done and not self.leaving.must_end)

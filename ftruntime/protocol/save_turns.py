@@ -120,6 +120,10 @@ class SaveTurns:
             return []
         skips_silent = need.reason is not Reason.ROUTINE and Wait.ANSWERS not in self._waits
         holders = holders_of(head, members)
+        # Only this leader's own status is known without a lease. Its state may be the only copy (!).
+        ready = (member for member, one in statuses.items() if one.need == need and member not in holders)
+        lapsed = tuple(member for member in ready if member not in members.leased)
+        holders += lapsed
         ranked = []
         for place, member in enumerate(holders):
             status = statuses.get(member, IDLE)
@@ -128,7 +132,7 @@ class SaveTurns:
             is_able = member in statuses or members.live(head, member)
             if is_able and not tried.has_given_up and not (record and record.unsaved):
                 is_occupied = status.writing is not None and not status.is_whole
-                is_doubtful = is_occupied or (skips_silent and tried is IDLE)
+                is_doubtful = is_occupied or member in lapsed or (skips_silent and tried is IDLE)
                 turn = (place - need.turn) % len(holders)
                 ranked.append((is_doubtful, not members.stays(member), tried.failures, turn, member))
         return [member for *_, member in sorted(ranked)]

@@ -128,6 +128,16 @@ def test_the_turn_passes_on_from_a_writer_that(reason, fate):
     assert len(set(leaders.writers) - {0}) == 1 and (0 in leaders.writers) == (fate == "hangs")
 
 
+@pytest.mark.parametrize("reason", LAST_SAVES)
+def test_the_only_holder_saves_although_its_lease_has_lapsed(reason):
+    leaders = Leaders(reason)
+    leaders.chairs = leaders.chairs[2:]
+    for replica in (2, 1, 0):
+        leaders.chairs[0].lease(life(replica), False)
+    leaders.wait(3)
+    assert leaders.writers == [2] and not leaders.gone
+
+
 @every_reason
 def test_a_save_counts_although_its_turn_has_passed_on(reason):
     leaders = Leaders(reason)
