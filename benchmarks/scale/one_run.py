@@ -27,10 +27,12 @@ from emulator.rehearsal.faults import SCHEDULE
 
 SCRIPT = Path(__file__).parents[2] / "examples/at_scale.py"
 SAMPLE_S = 3.0
+SAMPLING_SHARE = 0.02  # of a core, at most
 
 
 class Run(NamedTuple):
-    """The figures of one run. Memory is the highest sampled sum of proportional set sizes."""
+    """The figures of one run. Memory is the highest sampled sum of proportional set sizes.
+    ``kernel_bytes`` is the highest growth of the kernel's own objects, such as sockets."""
 
     status: int
     faults: str
@@ -40,6 +42,7 @@ class Run(NamedTuple):
     peak_bytes: int
     light_cpu_s: float
     light_bytes: int
+    kernel_bytes: int
 
 
 def kinds_in(folder: Path) -> str:
@@ -61,7 +64,8 @@ def measure(out: Path, ranks: int, faults: int, seed: int) -> Run:
 def measured(command: list[str], folder: Path) -> Run:
     """Run ``command``, a dry run whose results go into ``folder``."""
     before = os.times()
-    peak_bytes = light_bytes = 0
+    peak_bytes = light_bytes = kernel_bytes = 0
+    slab_bytes = psutil.virtual_memory().slab
     light_cpu_s: dict[psutil.Process, float] = {}
     with (
         folder.with_suffix(".txt").open("wb") as log,
@@ -69,7 +73,7 @@ def measured(command: list[str], folder: Path) -> Run:
     ):
         top = psutil.Process(run.pid)
         while run.poll() is None:
-            sizes = {}
+            sizes, began_s = {}, time.process_time()
             for process in (top, *top.children(recursive=True)):
                 with contextlib.suppress(psutil.Error):
                     sizes[process] = process.memory_full_info().pss
@@ -77,8 +81,9 @@ def measured(command: list[str], folder: Path) -> Run:
                         light_cpu_s[process] = sum(process.cpu_times()[:2])
             peak_bytes = max(peak_bytes, sum(sizes.values()))
             light_bytes = max(light_bytes, sum(sizes.get(process, 0) for process in light_cpu_s))
+            kernel_bytes = max(kernel_bytes, psutil.virtual_memory().slab - slab_bytes)
             with contextlib.suppress(subprocess.TimeoutExpired):
-                run.wait(SAMPLE_S)
+                run.wait(max(SAMPLE_S, (time.process_time() - began_s) / SAMPLING_SHARE))
     _, _, user_s, system_s, wall_s = (b - a for a, b in zip(before, os.times(), strict=True))
     summary = folder / "rehearsal.json"  # a job that is refused for its size has none
     check = summary.exists() and json.loads(summary.read_text())["check"]
@@ -92,6 +97,7 @@ def measured(command: list[str], folder: Path) -> Run:
         peak_bytes,
         sum(light_cpu_s.values()),
         light_bytes,
+        kernel_bytes,
     )
     print(f"{folder.name}: {found}", flush=True)
     return found

@@ -23,7 +23,7 @@ from .one_run import SCRIPT, measured
 
 PAPER_RANKS = 98_304
 HEADER = (
-    "| replicas x ranks | pp x tp | status | commits | time | CPU time | memory | such hosts for 98,304 |"
+    "| replicas x ranks | pp x tp | status | commits | time | CPU time | memory | in the kernel | hosts |"
 )
 
 
@@ -59,13 +59,14 @@ def main() -> int:
         parser.error(f"give at least 3 replicas, and multiples of {options.pp * options.tp} ranks")
     out = Path(tempfile.mkdtemp(prefix="paper-shape-"))
     print(f"the runs are in {out}", flush=True)
-    rows = [HEADER, "|---" * 8 + "|"]
+    rows = [HEADER, "|---" * 9 + "|"]
     for ranks in options.ranks:
         run = measured(command_for(out / str(ranks), ranks, options), out / str(ranks))
         hosts = "" if run.status else math.ceil(PAPER_RANKS / (options.replicas * ranks))
         rows.append(
             f"| {options.replicas} x {ranks:,} | {options.pp} x {options.tp} | {run.status} | {run.steps} | "
-            f"{run.wall_s:.0f} s | {run.cpu_s:.0f} s | {run.peak_bytes / 2**30:.1f} GiB | {hosts} |"
+            f"{run.wall_s:.0f} s | {run.cpu_s:.0f} s | {run.peak_bytes / 2**30:.1f} GiB | "
+            f"{run.kernel_bytes / 2**30:.1f} GiB | {hosts} |"
         )
         if run.status:
             print((out / f"{ranks}.txt").read_text())

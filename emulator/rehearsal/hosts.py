@@ -29,7 +29,8 @@ from .settings import LIGHT_PER_PROCESS, Rehearsal, faults_and_ranks
 FILE: Final = "rehearsed-hosts.json"
 SUFFIX: Final = "-rehearsal"  # of the job's folder
 RANK_MIB: Final = 78  # private memory of a small rank (benchmarks/scale/rank_costs.md)
-LIGHT_MIB: Final = 0.3  # of a light rank (benchmarks/scale/one_run.md)
+LIGHT_MIB: Final = 0.2  # of a light rank (benchmarks/scale/one_run.md)
+PEER_MIB: Final = 0.05  # of its four sockets to each other replica, with the kernel's share
 NODE_MIB: Final = 400  # of a node, with the libraries that its ranks share
 
 
@@ -142,13 +143,14 @@ def described(folder: Path, gpus: str) -> Hosts:
     return hosts
 
 
-def check_memory(ranks: int, nodes: int = 1, light: int = 0) -> None:
+def check_memory(ranks: int, nodes: int = 1, light: int = 0, replicas: int = 2) -> None:
     """Raise ConfigError, with the estimate, if so many ranks and nodes cannot fit into this machine."""
-    needed_gib = (ranks * RANK_MIB + nodes * NODE_MIB + light * LIGHT_MIB) / 1024
+    light_mib = LIGHT_MIB + (replicas - 1) * PEER_MIB
+    needed_gib = (ranks * RANK_MIB + nodes * NODE_MIB + light * light_mib) / 1024
     free_gib = psutil.virtual_memory().available / 2**30
     if needed_gib > free_gib:
         raise ConfigError(
             f"{ranks + light:,} ranks need about {needed_gib:.1f} GiB ({RANK_MIB} MiB with the script, "
-            f"{LIGHT_MIB} MiB without, and {NODE_MIB} MiB for a node), and {free_gib:.1f} GiB are free: "
+            f"{light_mib:.2f} MiB without, and {NODE_MIB} MiB for a node), and {free_gib:.1f} GiB are free: "
             "use more hosts, fewer ranks, or fthsdp run --fold"
         )

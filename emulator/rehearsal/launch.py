@@ -33,7 +33,7 @@ from ..gpu.models import parse_gpus
 from .children import Children
 from .faults import SCHEDULE, struck_file
 from .hosts import check_memory
-from .light_ranks import CHECKPOINTS
+from .light_ranks import CHECKPOINTS, ignore_connections
 from .memory_fit import without_limit
 from .origin import ForkedOrigin
 from .report import Finding, RankFailure, Unfold, own_rank, read_reports, report, take_reports
@@ -113,7 +113,7 @@ class Launch:
                 f"{MAX_PROCESSES} processes in all, or run fewer ranks"
             )
         if new.nodes:
-            check_memory(new.processes, new.nodes, new.shape.ranks - new.processes)
+            check_memory(new.processes, new.nodes, new.shape.ranks - new.processes, new.replicas)
         if new.faults:
             dump(Schedule(job=new.shape, faults=new.faults), new.folder / SCHEDULE)
         options = " ".join(f"--unfold {rank}" for rank in new.real_ranks[1:])
@@ -202,6 +202,7 @@ def _run_on_nodes(rehearsal: Rehearsal, options: Options) -> int:
     def node(number: int) -> int:
         while not (rehearsal.folder / CONNECT).exists():  # the launcher listens by then
             time.sleep(POLL_S)
+        ignore_connections()
         return run_node(
             Endpoint(LOOPBACK, port), token, options.job, "", rehearsal.command, host=f"node-{number}"
         )

@@ -29,8 +29,10 @@ from faultinject.live.effects import CLOCK_KINDS, NETWORK_KINDS
 from ftruntime.data.sampler import batch_starts
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.handlers import wait_reports
+from ftruntime.driver.peers import link
 from ftruntime.driver.process import AGAIN
 from ftruntime.driver.worker import Fed, Item, Worker, carry_out
+from ftruntime.launch.ranks import traffic
 from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.launch.ranks.processes import raise_file_limit
 from ftruntime.log.rank_files import rank_name, top_folder
@@ -105,6 +107,12 @@ class LightProcesses:
             os._exit(status if status > 0 else AGAIN)
 
 
+def ignore_connections() -> None:
+    """Make this node judge only by CPU time and files whether a starting rank works. To count the bytes on
+    TCP connections it lists all of the host's, and with those of light ranks it would miss its heartbeats."""
+    vars(traffic)["_connections"] = lambda family: iter(())
+
+
 def _process_count(config: JobConfig, positions: Sequence[int]) -> int:
     """Return how many processes the ranks at ``positions`` need, given the limit of open files."""
     parents = sum(position * config.fan_out < config.ranks_per_replica for position in positions)
@@ -171,6 +179,8 @@ class LightHost:
 
     def __init__(self, rehearsal: Rehearsal, parent: Settings, positions: Sequence[int], node: int) -> None:
         vars(wait_reports)["TICK_S"] = rehearsal.heartbeat_s
+        # Every rank dials each absent replica twice in this interval, which can take all of the CPU time.
+        vars(link)["REST_S"] = rehearsal.heartbeat_s
         self._loop = Loop()
         self._rehearsal = rehearsal
         self._node = node
@@ -246,7 +256,7 @@ class LightHost:
 def main() -> None:
     """Run the light ranks that the parent describes on standard input, until the job is over."""
     raise_file_limit()
-    vars(connection)["BUFFER"] = 2048  # it grows when it must
+    vars(connection)["BUFFER"] = 512  # it grows when it must
     vars(os)["fsync"] = lambda descriptor: None  # each would block all ranks, and no fault cuts the power
     gc.set_threshold(50_000, 50, 100)
     pipe = Connection(0)

@@ -10,6 +10,7 @@ from pathlib import Path
 from .children import Children
 from .hosts import Hosts, described
 from .launch import rank_environment, report_failure
+from .light_ranks import ignore_connections
 from .origin import ForkedOrigin
 from .scheduler import Main, keep_node
 
@@ -35,6 +36,8 @@ def run_mock_node(gpus: str, command: tuple[str, ...], node: Main) -> int:
                 link.unlink()
                 link.symlink_to(folder)
                 children.describe(rehearsal)
+            if rehearsal.nodes:
+                ignore_connections()
             return rank_environment(rehearsal, environment) if rehearsal.folded else environment
 
         def main() -> int:

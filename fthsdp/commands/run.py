@@ -226,7 +226,7 @@ def _real_ranks(o: dict[str, Any], shape: JobShape, nodes: int, needed: tuple[in
         remedy = "use fewer replicas, or let faults hit fewer positions" if are_few else "give --fold"
         raise ConfigError(f"{processes:,} processes are too many, at most {MAX_PROCESSES} run: {remedy}")
     if nodes:
-        check_memory(processes, nodes, shape.ranks - processes)
+        check_memory(processes, nodes, shape.ranks - processes, shape.replicas)
     return tuple(real)
 
 

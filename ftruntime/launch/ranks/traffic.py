@@ -36,7 +36,7 @@ def _counters(pid: int, connections: dict[str, int]) -> Iterator[tuple[str, int]
     with contextlib.suppress(OSError), open(f"/proc/{pid}/io", "rb") as file:
         yield "files", sum(map(int, file.read().split()[1::2]))
     with contextlib.suppress(OSError):
-        for descriptor in os.listdir(f"/proc/{pid}/fd"):
+        for descriptor in os.listdir(f"/proc/{pid}/fd") if connections else ():
             with contextlib.suppress(OSError, KeyError):
                 name = os.readlink(f"/proc/{pid}/fd/{descriptor}")
                 yield name, connections[name]
