@@ -254,10 +254,11 @@ def problems(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool) -> I
 
     Only the findings of the first rank that had any are listed, since the other ranks mostly repeat them.
     """
-    yield from (f"STALLED: {report.why}" for report in reports if isinstance(report, Stall))
+    stalls = [f"STALLED: {report.why}" for report in reports if isinstance(report, Stall)]
+    yield from stalls
     for request in [report for report in reports if isinstance(report, Unfold)][:1]:
         yield f"the script must run at more ranks: give {' '.join(f'--unfold {n}' for n in request.ranks)}"
-    if failed and EXTENDED in reports:
+    if failed and EXTENDED in reports and not stalls:
         yield (
             "the job failed after the run had added steps beyond the script's last, which a schedule such as "
             "OneCycleLR refuses: if that is the error, train five more steps after the last fault"
