@@ -21,7 +21,6 @@ import tempfile
 import time
 from pathlib import Path
 
-from benchmarks.pages import write_measured
 from fthsdp.selftest.mutants.table import ROOT, Mutant, bent_sources, mutants
 
 PACKAGES = ("conformance", "emulator", "faultinject", "fthsdp", "ftruntime")
@@ -78,19 +77,14 @@ def main() -> None:
     parser.add_argument("--script", default="at_scale.py", help="in examples, with its arguments")
     parser.add_argument("--minutes", type=float, default=10, help="after which a bug gets no further run")
     parser.add_argument("--slowdown", type=float, default=1, help="the factor on all timeouts")
-    parser.add_argument("--write", action="store_true", help="put the table into planted_bugs.md")
     options = parser.parse_args()
     chosen = [name.partition(":") for name in options.names or TABLE]
     if unknown := [name for name, _, _ in chosen if name not in TABLE]:
         parser.error(f"there is no bug {unknown[0]}: choose among {', '.join(TABLE)}")
     out = Path(tempfile.mkdtemp(prefix="planted-bugs-"))
     print(f"the runs are in {out}\n{HEADER}", flush=True)
-    rows = []
     for name, _, seed in chosen:
-        rows.append(hunt(TABLE[name], int(seed or 0), out, options))
-        print(rows[-1], flush=True)
-    if options.write:
-        write_measured(Path(__file__).with_suffix(".md"), "\n".join([HEADER, *rows]))
+        print(hunt(TABLE[name], int(seed or 0), out, options), flush=True)
 
 
 if __name__ == "__main__":
