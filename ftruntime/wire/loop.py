@@ -95,9 +95,10 @@ class Loop:
         """Call ``act(mask)`` whenever ``sock`` (or another descriptor) is ready for any of ``mask``; called
         again, it changes the mask."""
         self._rewatched = True
-        try:
+        # By number, because a failed look-up of a socket describes it, with two system calls.
+        if (sock if isinstance(sock, int) else sock.fileno()) in self._selector.get_map():
             self._selector.modify(sock, mask, act)
-        except KeyError:
+        else:
             self._selector.register(sock, mask, act)
 
     def forget(self, sock: socket.socket | int) -> None:
@@ -162,9 +163,10 @@ class Loop:
             self._put_off(passed - worked)
 
     def _put_off(self, seconds: float) -> None:
-        for _, _, timer in self._timers:
+        pending = [(order, timer) for _, order, timer in self._timers if timer.act is not None]
+        for _, timer in pending:
             timer.due += seconds
-        self._timers = [(timer.due, order, timer) for _, order, timer in self._timers]  # still a heap
+        self._timers = sorted((timer.due, order, timer) for order, timer in pending)  # which is a heap
         self.on_pause()
 
     def _fire(self) -> None:

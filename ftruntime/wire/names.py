@@ -12,6 +12,7 @@ from ftruntime.threads import RankThread
 from .loop import Loop
 
 
+@functools.lru_cache(1024)
 def is_numeric(host: str) -> bool:
     try:
         ipaddress.ip_address(host.partition("%")[0])
