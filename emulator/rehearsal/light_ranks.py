@@ -12,6 +12,7 @@ import gc
 import ipaddress
 import os
 import resource
+import socket
 import subprocess
 import sys
 import threading
@@ -50,6 +51,7 @@ PROCESS_RANKS: Final = 512
 CHECKPOINTS: Final = "light-checkpoints"  # in the job's folder
 DETECTION_S: Final = 2.0  # for the protocol to notice that a child has ended, before its parent exits anyway
 FINISH_S: Final = 60.0
+LONGEST_KEEPALIVE_S: Final = 32_767  # that Linux allows
 POLL_S: Final = 0.02
 MESSAGE_KINDS: Final = (*NETWORK_KINDS, "slow", "donor_lost", "donor_slow", "corrupt_range")
 
@@ -257,6 +259,9 @@ def main() -> None:
     """Run the light ranks that the parent describes on standard input, until the job is over."""
     raise_file_limit()
     vars(connection)["BUFFER"] = 512  # it grows when it must
+    # The kernel sends probes in bursts. Those of half a million sockets overflow its queue, and it then
+    # closes healthy connections. The ranks with the script still notice a host that vanishes.
+    connection.KEEPALIVE[socket.TCP_KEEPIDLE] = LONGEST_KEEPALIVE_S
     vars(os)["fsync"] = lambda descriptor: None  # each would block all ranks, and no fault cuts the power
     gc.set_threshold(50_000, 50, 100)
     pipe = Connection(0)
