@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import mmap
+import operator
 import os
 import sys
 import threading
@@ -24,6 +25,8 @@ import numpy.typing as npt
 Bytes = npt.NDArray[np.uint8]
 Block: TypeAlias = bytearray | mmap.mmap | Bytes
 MADV_WIPEONFORK = 18  # of Linux; Python has no name for it
+MADV_POPULATE_WRITE = 23  # since Linux 5.14
+FAULTED_BYTES = 4 << 20  # in one call, during which no other thread can map memory
 MAPPED = 1 << 20  # bytes from which a block is mapped
 CGROUPS = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
@@ -83,14 +86,18 @@ class Pool:
         self.trim()
         self.trim()
 
-    def reserve(self, size: int) -> None:
-        """Keep a free block of ``size`` bytes whose pages are faulted in. Raises MemoryError."""
+    def reserve(self, size: int, run: Callable[[Callable[[], bool]], object] = operator.call) -> None:
+        """Keep a free block of ``size`` bytes. ``run`` gets the task that faults its pages in, and may pass
+        it to another thread. Raises MemoryError."""
         with self._lock:
             if len(self._free.get(size, ())) > self._reserved_sizes.count(size):  # as after a restore
                 self._reserved_sizes.append(size)
                 return
         block = self._fresh(size)
-        np.frombuffer(block, np.uint8)[:: mmap.PAGESIZE] = 0
+        if isinstance(block, mmap.mmap) and _fault_in(block, mmap.PAGESIZE):
+            run(lambda: _fault_in(block, size))
+        else:
+            np.frombuffer(block, np.uint8)[:: mmap.PAGESIZE] = 0
         with self._lock:
             self._reserved_sizes.append(size)
             self.free += size
@@ -174,6 +181,18 @@ def _fresh(size: int) -> Block:
     """Allocate a block of ``size`` bytes. A large one is mapped, so that the thread that writes it faults its
     pages in. A bytearray would instead be zeroed under the GIL, for most of a second per gigabyte (!)."""
     return bytearray(size) if size < MAPPED else mapped(size)
+
+
+def _fault_in(block: mmap.mmap, size: int) -> bool:
+    """Fault in the first ``size`` bytes of ``block``, and return whether the kernel could. This changes no
+    byte, so the block may be in use already (!)."""
+    madvise = ctypes.CDLL(None).madvise  # that of ``mmap`` holds the GIL
+    madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
+    address = np.frombuffer(block, np.uint8).ctypes.data
+    return not any(
+        madvise(address + start, min(FAULTED_BYTES, size - start), MADV_POPULATE_WRITE)
+        for start in range(0, size, FAULTED_BYTES)
+    )
 
 
 def mapped(size: int) -> mmap.mmap:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 import gc
+import mmap
 import sys
 import threading
 import weakref
@@ -94,3 +96,16 @@ def test_trimming_frees_the_peak_of_a_catch_up_but_keeps_the_reserve_and_what_st
         gradient_and_sum = [pool.take(64), pool.take(64)]
         del gradient_and_sum
     assert pool.free == 1000 + 2 * 64 and len(allocated) == 21
+
+
+@pytest.mark.parametrize("advice", [memory.MADV_POPULATE_WRITE, -1], ids=["new kernel", "old kernel"])
+def test_the_reserve_becomes_resident_and_keeps_what_is_written_meanwhile(advice, monkeypatch):
+    monkeypatch.setattr(memory, "MADV_POPULATE_WRITE", advice)
+    size, pool, tasks = 3 * memory.FAULTED_BYTES + 5, memory.Pool(), []
+    pool.reserve(size, tasks.append)
+    block = pool.take_free(size)
+    block[: 1 << 20] = 7
+    assert all(task() for task in tasks)
+    resident = np.zeros(-(-size // mmap.PAGESIZE), np.uint8)
+    assert not ctypes.CDLL(None).mincore(block.ctypes, ctypes.c_size_t(size), resident.ctypes)
+    assert (resident & 1).all() and (block[: 1 << 20] == 7).all()

@@ -53,10 +53,10 @@ class Snapshots:
 
     def reserve(self, has_peers: bool = True) -> None:
         """Preallocate host memory for one snapshot at startup, so that no later copy waits for page
-        faults. Without peers, that is only what a save copies."""
+        faults. Those happen beside the warm-up. Without peers, only what a save copies is allocated."""
         in_part = self._state.saved_in_part
         size = self.state_bytes - (0 if has_peers or in_part is None else in_part.stored_bytes())
-        _if_there_is_memory(lambda: self._state.memory.pool.reserve(size))
+        _if_there_is_memory(lambda: self._state.memory.pool.reserve(size, self._threads.copying))
 
     # -- states that leave -----------------------------------------------------------------------
 
