@@ -30,7 +30,10 @@ class Notice:
         found = signal.getsignal(signal.SIGTERM)
         is_ours = found is signal.SIG_DFL or isinstance(found, _Handler)
         if is_ours and threading.current_thread() is threading.main_thread():
-            self._handler = handler = found if isinstance(found, _Handler) else _Handler()
+            # The script may have reset SIGTERM alone, and a process must not get a second handler.
+            existing = (one for one in map(signal.getsignal, SIGNALS) if isinstance(one, _Handler))
+            self._handler = handler = next(existing, None) or _Handler()
+            signal.signal(signal.SIGTERM, handler)
             handler.notices = [*handler.notices, self]
             loop.call(lambda: loop.watch(handler.wakeups, READ, handler.woken))
 
@@ -81,7 +84,8 @@ class _Handler:
         if self._signals:
             signal.set_wakeup_fd(self._before)
         while self._signals:
-            signal.signal(self._signals.pop(), signal.SIG_DFL)
+            if signal.getsignal(number := self._signals.pop()) is self:
+                signal.signal(number, signal.SIG_DFL)
         self.wakeups.close()
         self._writer.close()
 

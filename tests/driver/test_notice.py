@@ -88,3 +88,13 @@ def test_sigterm_reaches_all_open_drivers_and_the_last_gives_it_back(loop, close
         signal.getsignal(signal.SIGTERM)(signal.SIGTERM, None)
         assert told == [n for n in range(3) if n != closed]
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+
+
+def test_closing_leaves_the_signal_to_a_later_driver_or_to_the_script(loop):
+    act, own = Mock(), Mock()
+    earlier = Notice(loop, Mock())
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    with closing(Notice(loop, act)):
+        earlier.close()
+        signal.signal(signal.SIGTERM, own)(signal.SIGTERM, None)
+    assert act.call_count == 1 and signal.getsignal(signal.SIGTERM) is own
