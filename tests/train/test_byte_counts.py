@@ -161,6 +161,15 @@ def test_the_trial_step_copies_one_part_of_the_parameters_at_a_time(monkeypatch)
     assert (len(clones.made), clones.most) == (6, 2)
 
 
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.SGD])
+def test_the_trial_step_leaves_a_frozen_weight_that_has_a_gradient(kind):
+    model = torch.nn.Linear(8, 8)
+    model(torch.ones(8)).sum().backward()
+    before = model.bias.requires_grad_(False).clone()
+    train(Trainer(model, kind(model.parameters(), lr=0.1), DataLoader(torch.randn(32, 8), 2)), model, 1)
+    assert torch.equal(model.bias, before)
+
+
 def test_a_first_start_allocates_the_moments_once():
     with Allocations(torch.ops.aten.zeros_like) as zeros:
         train(*six_layers(), 2)

@@ -93,6 +93,9 @@ class Trial:
         self._fills: dict[int, Tensor | float] = {}
         self._spare: dict[int, Tensor] = {}  # tensors of the trial step that can serve as placeholders
         self._in_parts = optimizers.is_adam_on_cpu
+        for group in optimizers.param_groups:
+            for tensor in group.get("params", ()):
+                tensor.grad = None  # the script may have left one, which would step even a frozen weight (!)
         self._remember()
         device = local(updated[0]).device if updated else torch.device("cpu")
         with random_state_kept(device), _without_hooks(optimizers):
@@ -155,8 +158,6 @@ class Trial:
         """Step and restore a few parameters at a time, which needs no copy of all. They keep the optimizer's
         order, because that numbers the slots, and stored states refer to those numbers (!)."""
         updated = set(self._updated)
-        for tensor in self._updated:
-            tensor.grad = None  # the script may have left one
         parts: dict[int, list[Tensor]] = {}
         size = 0
         for group in self._optimizers.param_groups:
