@@ -9,8 +9,7 @@ import pytest
 
 from emulator.realtime import envelopes as w
 from emulator.realtime.worker_side import HubAddress, WorkerSide
-
-from .real_run import LIMIT_S
+from tests.processes import Processes
 
 
 @pytest.fixture
@@ -29,7 +28,7 @@ def workers():
 
 
 def turn_until(done, *sides):
-    limit = time.monotonic() + LIMIT_S
+    limit = time.monotonic() + Processes.patience_s
     while not done():
         assert time.monotonic() < limit
         for side in sides:
