@@ -21,19 +21,20 @@ SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 class Notice:
     """Calls ``act`` on the event loop when a termination signal (``SIGNALS``) arrives, even while the main
     thread is in native code. This lasts until ``close``, and skips signals that already have a handler. It
-    does nothing if the script handles SIGTERM itself, or if it is created outside the main thread."""
+    does nothing if the script handled SIGTERM before any driver did, or outside the main thread."""
 
     def __init__(self, loop: Loop, act: Callable[[], object]) -> None:
         self.tell: Callable[[], None] = lambda: loop.call(act)
         self.may_exit = threading.Event()  # its driver needs the process no longer
         self._handler: _Handler | None = None
-        found = signal.getsignal(signal.SIGTERM)
-        is_ours = found is signal.SIG_DFL or isinstance(found, _Handler)
-        if is_ours and threading.current_thread() is threading.main_thread():
-            # The script may have reset SIGTERM alone, and a process must not get a second handler.
-            existing = (one for one in map(signal.getsignal, SIGNALS) if isinstance(one, _Handler))
-            self._handler = handler = next(existing, None) or _Handler()
-            signal.signal(signal.SIGTERM, handler)
+        # The script may have replaced SIGTERM alone, and a process must not get a second handler.
+        handlers = (one for one in map(signal.getsignal, SIGNALS) if isinstance(one, _Handler))
+        existing = next((one for one in handlers if one.signals), None)
+        if (existing or _is_free(signal.SIGTERM)) and threading.current_thread() is threading.main_thread():
+            self._handler = handler = existing or _Handler()
+            if _is_free(signal.SIGTERM):
+                signal.signal(signal.SIGTERM, handler)
+            handler.woken(READ)  # a signal that the script has handled since the last job is no notice
             handler.notices = [*handler.notices, self]
             loop.call(lambda: loop.watch(handler.wakeups, READ, handler.woken))
 
@@ -49,7 +50,8 @@ class Notice:
         self.may_exit.set()
         if (handler := self._handler) is not None:
             handler.notices = [notice for notice in handler.notices if notice is not self]
-            if not handler.notices:
+            # A script that has replaced the handler may still call it, or put it back.
+            if not handler.notices and _is_free(signal.SIGTERM):
                 handler.close()
 
 
@@ -61,14 +63,17 @@ class _Handler:
         self.wakeups, self._writer = socket.socketpair()
         self.wakeups.setblocking(False)
         self._writer.setblocking(False)
-        self._signals = [number for number in SIGNALS if signal.getsignal(number) is signal.SIG_DFL]
+        self.signals = [number for number in SIGNALS if _is_free(number)]
         self._before = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
-        for number in self._signals:
+        for number in self.signals:
             signal.signal(number, self)
         closed_in_children(self)  # a forked child must die of SIGTERM, or its parent waits for it at exit
 
     def __call__(self, number: int, frame: object) -> None:
         """Handle the signal in Python too, in case asyncio has taken over the wakeup descriptor."""
+        if not self.notices:  # it stands for the default that it has replaced
+            signal.signal(number, signal.SIG_DFL)
+            os.kill(os.getpid(), number)
         _drop_closed_terminal()
         for notice in self.notices:
             notice.tell()
@@ -76,18 +81,24 @@ class _Handler:
     def woken(self, mask: int) -> None:
         """Read the wakeup descriptor, into which Python writes the number of every signal that it handles."""
         with contextlib.suppress(BlockingIOError):
-            if set(self.wakeups.recv(4096)).intersection(self._signals):
+            if set(self.wakeups.recv(4096)).intersection(self.signals):
                 for notice in self.notices:
                     notice.tell()
 
     def close(self) -> None:
-        if self._signals:
+        self.notices = []
+        if self.signals:
             signal.set_wakeup_fd(self._before)
-        while self._signals:
-            if signal.getsignal(number := self._signals.pop()) is self:
+        while self.signals:
+            if signal.getsignal(number := self.signals.pop()) is self:
                 signal.signal(number, signal.SIG_DFL)
         self.wakeups.close()
         self._writer.close()
+
+
+def _is_free(number: int) -> bool:
+    found = signal.getsignal(number)
+    return found is signal.SIG_DFL or isinstance(found, _Handler)
 
 
 def _drop_closed_terminal() -> None:

@@ -70,7 +70,7 @@ from .peers.links import Links, RangeOffer
 from .peers.operator import OPERATOR, attend
 from .peers.relay import TREE
 from .watchdog import Watchdog
-from .worker import Awaited, Trainee, Worker
+from .worker import Awaited, Trainee, Worker, is_in_order
 
 AGAIN: Final = 75  # exit status: this life is over, start the replica anew
 REPORT_S: Final = 3.0  # for the control thread to report a hang before the process exits without it
@@ -273,7 +273,8 @@ class Driver:
         """Start the control thread and return at once. ``until`` is the job's last step, or 0 if it has no
         end."""
         self._until = until
-        if self._notice_s:
+        # A job inside another's update must run on after SIGTERM, or that update would never be saved.
+        if self._notice_s and not is_in_order.get():
             self._notice = Notice(self.loop, self._on_notice)
             if self.rank.leader is None or not self.checkpoint_writer.keeps:
                 self._notice.may_exit.set()  # only a leader knows when its job is saved

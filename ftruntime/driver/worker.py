@@ -10,6 +10,7 @@ import enum
 import queue
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextvars import ContextVar
 from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from ftruntime.protocol.ids import Lineage, Round, Step
@@ -231,6 +232,7 @@ class Order(NamedTuple):
 
 
 Item: TypeAlias = Work | Order | None
+is_in_order = ContextVar("is_in_order", default=False)  # as a script's hook of an update is
 
 
 def carry_out(orders: Sequence[Order]) -> None:
@@ -239,8 +241,12 @@ def carry_out(orders: Sequence[Order]) -> None:
     for order in orders:
         for copy in order.after:
             copy.result()
-    for order in orders:
-        order.act()
+    before = is_in_order.set(True)
+    try:
+        for order in orders:
+            order.act()
+    finally:
+        is_in_order.reset(before)
     for order in orders:
         order.done()
 

@@ -7,7 +7,7 @@ import signal
 import threading
 from contextlib import ExitStack, closing
 from functools import partial
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -69,6 +69,8 @@ def test_an_invalid_notice_time_is_refused(given):
 def loop():
     before = signal.signal(signal.SIGTERM, signal.SIG_DFL)
     yield Mock(call=lambda act: act())
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    Notice(Mock(), Mock()).close()  # releases the other signals, if a test has kept SIGTERM
     signal.signal(signal.SIGTERM, before)
 
 
@@ -98,3 +100,16 @@ def test_closing_leaves_the_signal_to_a_later_driver_or_to_the_script(loop):
         earlier.close()
         signal.signal(signal.SIGTERM, own)(signal.SIGTERM, None)
     assert act.call_count == 1 and signal.getsignal(signal.SIGTERM) is own
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_handler_that_the_script_puts_back_is_the_default_until_the_next_driver(loop, is_replaced):
+    with closing(Notice(loop, Mock())):
+        ours = signal.signal(signal.SIGTERM, Mock()) if is_replaced else signal.getsignal(signal.SIGTERM)
+    signal.signal(signal.SIGTERM, ours)
+    with patch("os.kill") as kill:
+        ours(signal.SIGTERM, None)
+    assert kill.call_count == 1 and signal.signal(signal.SIGTERM, ours) is signal.SIG_DFL
+    with closing(Notice(loop, act := Mock())):
+        signal.getsignal(signal.SIGTERM)(signal.SIGTERM, None)
+        assert act.call_count == 1 and loop.watch.call_args.args[0].fileno() >= 0

@@ -29,6 +29,12 @@ def test_twenty_trials_leave_what_one_leaves_and_the_next_is_saved_at_sigterm(tm
     assert (saved.count(2), saved.count(3)) == (5, 1) and max(saved) >= 7, "SIGTERM saves the held job too"
 
 
+@pytest.mark.parametrize("ways", [["probe-in-hook"], ["restored-handler", "chained-handler", "sigterm"]])
+def test_sigterm_saves_despite_a_job_in_a_hook_or_an_earlier_trials_handler(ways, tmp_path):
+    assert len(remains_after(ways, tmp_path)) == len(ways) - 1
+    assert len(list(tmp_path.rglob("step-*/recorded.json"))) == len(ways) + ("probe-in-hook" in ways)
+
+
 def test_several_ranks_release_a_left_loop_when_they_make_the_next_trainer(tmp_path):
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
     first, *left, last = remains_after(["end", "break", "error", "unsaved", "end"], tmp_path, *torchrun)

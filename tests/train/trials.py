@@ -17,6 +17,7 @@ from fthsdp import ConfigError, Trainer
 
 weights = []
 held = []
+replaced = []
 
 
 def trial(way):
@@ -25,6 +26,9 @@ def trial(way):
             raise ZeroDivisionError
         if (update.step, way) == (3, "interrupted-update"):
             signal.raise_signal(signal.SIGINT)
+        if (update.step, way) == (2, "probe-in-hook"):
+            with torch.enable_grad():
+                trial("probe")
 
     torch.manual_seed(len(weights))
     model = torch.nn.Linear(8, 1)
@@ -38,7 +42,7 @@ def trial(way):
         accumulation=0 if way == "refused" else 1,
         after_update=after_update,
     )
-    steps = job.steps(until=10**6 if way == "sigterm" else 4)
+    steps = job.steps(until={"sigterm": 10**6, "probe-in-hook": 10**6, "probe": 50}.get(way, 4))
     if way == "held":
         held.append(steps)
     for step in steps:
@@ -46,10 +50,14 @@ def trial(way):
             raise ZeroDivisionError
         if step.number == 2 and way in ("break", "unsaved", "not-last", "held"):
             break
-        if (step.number, way) in ((2, "ctrl-c"), (7, "sigterm")):
+        if (step.number, way) in ((2, "ctrl-c"), (7, "sigterm"), (1, "probe")):
             signal.raise_signal(signal.SIGINT if way == "ctrl-c" else signal.SIGTERM)
+        if step.number == 2 and way in ("chained-handler", "restored-handler"):
+            replaced.append(signal.signal(signal.SIGTERM, lambda *given: replaced[-1](*given)))
         for (x,) in step:
             step.backward(model(x).square().mean())
+    if way == "restored-handler":
+        signal.signal(signal.SIGTERM, replaced[-1])
     if way == "break":
         assert job.is_main == (job.me.position == 0) and job.step == 2
 
