@@ -13,6 +13,7 @@ import signal
 import socket
 import sys
 import tempfile
+import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -83,6 +84,7 @@ class Process:
         with far:
             self._process = server.fork(request, self._errors.fileno(), far.fileno())
         self._connection = Connection(near.detach())
+        self._reaping = threading.Lock()
 
     def start(self, work: bytes) -> None:
         """Send the child a call that ``packed`` has pickled. Get its outcome with ``result``."""
@@ -125,8 +127,9 @@ class Process:
 
     def kill(self) -> None:
         """Kill the process with SIGKILL, so that it cannot flush anything."""
-        self.send_signal(signal.SIGKILL)
-        self._process.wait(START_S)
+        with self._reaping:  # a thread that awaits a result sees the death, and calls this too
+            self.send_signal(signal.SIGKILL)
+            self._process.wait(START_S)
 
     def close(self) -> None:
         """Kill the process and close its descriptors."""
