@@ -87,7 +87,7 @@ class TestKeepsWhatIsOnRecordAlone(Base):
 
     class shelf(PlainShelf):
         def settle(self, recorded, kept):
-            for path in self._folder.iterdir():
+            for path in self.folder.iterdir():
                 if path.name not in {checkpoint.name for checkpoint in recorded}:
                     shutil.rmtree(path)
 
@@ -127,6 +127,6 @@ class TestSortsStepsAsText(Base):
 
     class shelf(PlainShelf):
         def settle(self, recorded, kept):
-            for path in self._folder.iterdir() if len(recorded) >= kept else ():
+            for path in self.folder.iterdir() if len(recorded) >= kept else ():
                 if path.name < recorded[0].name:
                     shutil.rmtree(path)

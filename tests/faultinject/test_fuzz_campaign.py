@@ -175,7 +175,7 @@ def test_the_json_output_equals_the_written_report(tmp_path):
     result = fuzz("--schedules", 3, "--seed", 5, "--json", "--out", tmp_path / "mine")
     assert result.exit_code == 0, result.output
     found = json.loads(result.stdout)
-    assert found["schedules"] == 3 and len(found["invariants"]) == 12 and found["virtual_years"] > 0
+    assert found["schedules"] == 3 and len(found["invariants"]) == 13 and found["virtual_years"] > 0
     assert found.pop("out") == str(tmp_path / "mine")
     assert found == json.loads((tmp_path / "mine/report.json").read_text())
     again = fuzz("--schedules", 3, "--seed", 5, "--out", tmp_path / "mine")

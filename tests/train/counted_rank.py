@@ -12,6 +12,7 @@ import os
 import pickle
 import signal
 import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -34,6 +35,7 @@ SAVED_STEP = 3
 FOLDER = Path(sys.argv[1])
 RUN = str(FOLDER / "run")
 counts = Counter[str]()
+has_saved = threading.Event()
 
 
 def after(owner: Any, name: str, count: Callable[..., object]) -> None:
@@ -70,6 +72,9 @@ def begin_counting() -> None:
     after(dist, "all_gather_object", count_objects)
     after(dist, "broadcast_object_list", count_objects)
     after(replica_collectives, "_merged", lambda *_: add("tree agreements"))
+    after(
+        dcp_storage.TorchShelf, "write", lambda _, __, name, *___: name.startswith("step") and has_saved.set()
+    )
     for ring in ("all_reduce", "all_gather_object"):
         after(dist, ring, count_ring)
 
@@ -96,8 +101,7 @@ def note(phase: str) -> None:
 
 
 def die_once_saved() -> None:
-    while not any(Path(RUN).glob("checkpoints/*/step-*/recorded.json") if dist.get_rank() == 0 else [True]):
-        time.sleep(0.1)
+    has_saved.wait()  # the seal appears earlier, before the ranks' last agreement
     dist.all_reduce(torch.zeros(1))
     note("save")
     dist.all_reduce(torch.zeros(1))
