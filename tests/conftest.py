@@ -13,7 +13,7 @@ from hypothesis.internal.conjecture import providers
 
 from conformance.options import OPTIONS, given
 from tests import gate
-from tests.order import RECORD, CpuRecorder, dealt, recorded
+from tests.order import CpuRecorder, dealt, recorded
 
 # Before anything imports Triton, as torch may: its own library is made for the interpreter, or it is not.
 # TRITON_INTERPRET=0 is for tests that need a GPU.
@@ -117,11 +117,6 @@ def pytest_sessionfinish(session):
 def pytest_terminal_summary(terminalreporter):
     if terminalreporter.stats.get("skipped") and not terminalreporter.hasopt("s"):
         terminalreporter.write_line("Skipped tests need a GPU, a server or a capability; -rs says which.")
-    if "gate" in terminalreporter.config.option.markexpr and (count := [*recorded().values()].count(None)):
-        terminalreporter.write_line(
-            f"{count} slow test functions are left out, because their time in {RECORD.name} is null; "
-            "pytest -m slow --record-cpu measures them."
-        )
 
 
 def pytest_unconfigure():

@@ -10,8 +10,8 @@ from tests.order import function_of
 
 TABLE = tomllib.loads(Path(__file__).with_name("gate.toml").read_text(encoding="utf-8"))
 NAMED = (*TABLE["always"], *TABLE["catches"])
-CHEAP_TEST_S = 2.0  # of CPU time
-CHEAP_FUNCTION_S = 10.0  # with all of its parameters
+CHEAP_TEST_S = 1.0  # of CPU time
+CHEAP_FUNCTION_S = 5.0  # with all of its parameters
 
 
 def selects(name, nodeid):
@@ -28,7 +28,7 @@ def chosen(slow_items, seconds):
     cheap = {
         name
         for name, items in functions.items()
-        if seconds.get(name) is not None and seconds[name] <= min(CHEAP_TEST_S, CHEAP_FUNCTION_S / len(items))
+        if name in seconds and seconds[name] <= min(CHEAP_TEST_S, CHEAP_FUNCTION_S / len(items))
     }
     # A test may look cheap only because a dear one has paid for their fixture.
     dear = {each for name in functions.keys() - cheap for each in _shared_fixtures(functions[name][0])}

@@ -26,7 +26,7 @@ def function_of(nodeid):
 
 
 def recorded():
-    """Return the mean CPU seconds of a test by its function. None stands for one that is yet to be timed."""
+    """Return the mean CPU seconds of a test by its function."""
     return json.loads(RECORD.read_text(encoding="utf-8"))
 
 
@@ -79,7 +79,7 @@ def dealt(items, workers, seconds):
     """Return ``items`` such that each of ``workers`` equal blocks begins with its share of the long files."""
 
     def cost(file):
-        return sum(seconds.get(function_of(item.nodeid)) or 0.0 for item in file)
+        return sum(seconds.get(function_of(item.nodeid), 0.0) for item in file)
 
     files = [list(group) for _, group in groupby(items, key=lambda item: item.path)]
     long = sorted((file for file in files if cost(file) >= LONG_S * len(file)), key=cost, reverse=True)

@@ -54,7 +54,7 @@ def test_the_gate_takes_named_tests_unrecorded_ones_and_those_that_are_cheap_by_
     taken = [*items("tests/released/test_a.py", 1), *items("cheap", 2), *items("unrecorded", 1)]
     left = [*items("tests/cuda/a", 1), *items("many", 50), *items("pays", 1, Job), *items("shares", 1, Job)]
     seconds = {"cheap::test": 1.0, "many::test": 1.0, "pays::test": 30.0, "shares::test": 0.1}
-    assert gate.chosen([*left, *items("untimed", 1), *taken], seconds | {"untimed::test": None}) == taken
+    assert gate.chosen([*left, *taken], seconds) == taken
 
 
 def test_the_gate_names_one_test_for_each_mutant_of_the_runtime():

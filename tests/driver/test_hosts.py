@@ -285,7 +285,7 @@ def test_replicas_wait_to_lie_in_one_domain_and_say_when_they_cannot(tmp_path, m
 
     monkeypatch.setattr(node_pool, "SETTLE_TICKS", 10**6)
     monkeypatch.setattr(node_pool, "SILENT_TICKS", 10**6)
-    with running(Buildings, tmp_path, monkeypatch, "acbdef") as site:
+    with running(Buildings, tmp_path, monkeypatch, "acbdfe") as site:  # the west is never the larger
         site.fail("a", DEAD_GPU)
         site.expect("ffbb", "ccdd")
         assert "spans" not in capsys.readouterr().err
