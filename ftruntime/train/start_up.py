@@ -149,9 +149,10 @@ class StartUp:
         self._execution = execution(me, trainee, self.config)
         self._execution.watch(body, self._layout, self._feed)
         shelf = self._name_initial_state(script.settings)
-        if execution.resumes:
-            resumption.record(self.config, {} if self._feed.state is None else self._feed.state.values)
+        feed = {} if self._feed.state is None else self._feed.state.values
+        unstored_run = resumption.record(self.config, feed) if execution.resumes else None
         if shelf is not None:
+            shelf.unstored_run = unstored_run
             self.phase.record(shelf.folder)
         saves_initial = shelf is None or not (resumption.stateless or self._find_stored(shelf))
         head = resumption.found.head

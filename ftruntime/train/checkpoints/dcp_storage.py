@@ -44,7 +44,7 @@ from ftruntime.checkpoints.catalogue import (
 )
 from ftruntime.checkpoints.object_path import ObjectPath
 from ftruntime.checkpoints.rotation import seal, seal_all, settle
-from ftruntime.checkpoints.runs import INITIAL
+from ftruntime.checkpoints.runs import INITIAL, Run, write_run
 from ftruntime.checkpoints.shelf import NO_COPY
 from ftruntime.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
@@ -101,6 +101,7 @@ class TorchShelf:
         inspects: bool = True,
     ) -> None:
         self.folder = folder
+        self.unstored_run: tuple[str, Run] | None = None  # settings that ``folder`` may lack, by digest
         self._uploads = isinstance(folder, ObjectPath)
         self._position = position
         self._ranks = ranks
@@ -174,6 +175,10 @@ class TorchShelf:
     def _publish(self, draft: Path, final: Path) -> str:
         """Seal and publish ``draft``, and return the error's text, or ""."""
         try:
+            # Without them the seal names no job, and any other job would continue this checkpoint (!).
+            if self.unstored_run and not any(self.folder.glob("settings-*.json")):
+                write_run(self.folder, *self.unstored_run)
+            self.unstored_run = None
             if not self._uploads:
                 self._seal(draft, final.name, PREPARED)
             publish(draft, final)

@@ -612,9 +612,10 @@ class Resumption:
                 prefix = f"{self.job_id}-{number}:"
         return prefix
 
-    def record(self, config: JobConfig, feed: dict[str, int]) -> None:
+    def record(self, config: JobConfig, feed: dict[str, int]) -> tuple[str, Run] | None:
         """Save the job's settings beside its checkpoints, including ``feed``, the constants that fix the
-        sample order. Raises MisfitError if ``config`` does not match the job being joined."""
+        sample order. Return their digest and them if the storage may still lack them. Raises MisfitError if
+        ``config`` does not match the job being joined."""
         me = self._me
         run = self._previous
         if self.joins and run is not None and me.position == 0:
@@ -647,17 +648,23 @@ class Resumption:
         )
         self.description = packed(described)
         keeps = self._found.running and self._found.run is not None and self._found.run.script is not None
-        if me.position or me.checkpoints is None or (keeps and self.stateless and me.life):
-            return
+        if me.position or me.checkpoints is None:
+            return None
         head = self._found.head
-        digest = head.job if head is not None and head.job in config.digests() else config.digest()
+        stored = self._found.run if keeps and self._found.run else described
+        digest = head.job if head and head.job in stored.config.digests() else stored.config.digest()
+        unstored: tuple[str, Run] | None = (digest, stored)
+        if keeps and self.stateless and me.life:
+            return unstored
         try:
             if not keeps and (not self.folder_must_exist or self._folder(config).exists()):
                 write_run(self._folder(config), digest, described)
+                unstored = None
             if program is not None:
                 note_weights(self._folder(config), me.replica, program)
         except OSError as error:
-            say(f"replica {me.replica} cannot store the job's settings beside its checkpoints: {error}")
+            say(f"replica {me.replica} cannot store the job's settings before its first save: {error}")
+        return unstored
 
 
 def _older_model_digest(trainee: TorchTrainee) -> str:
