@@ -149,7 +149,7 @@ class Effects:
             present = [save for save in self._judge.witness.saves if save.exists]
             disk.lose_journal()
             for save in present:
-                save.counts &= save.exists
+                save.counts &= save.exists and not save.awaits_seal
 
     def hang(self, fault: processes.Hang) -> None:
         self._fails([fault.rank[0]])

@@ -81,11 +81,17 @@ class Operator:
         return process
 
     def submit_again(self) -> None:
-        """Repeat the launch of a job that runs. Its patience ends before it could follow the first."""
+        """Repeat the launch of a job that runs. It is killed when the first exits."""
         first = self._cluster.main[0]
         if self._cluster.living("store"):
             second = self._cluster.command(*self._cluster.launch_command())
-            first.on_exit.append(lambda: self._cluster.kill([second]))
+            first.on_exit.append(partial(self._cancel, second))
+
+    def _cancel(self, launcher: Process) -> None:
+        # The first launcher frees the folder shortly before it exits, so this one may have begun.
+        if children := [one for one in self._cluster.living() if one.parent is launcher]:
+            self._judge.excuses.restart(range(self._cluster.launch.replicas))
+        self._cluster.kill([launcher, *children])
 
     def forget_damaged(self, lines: int = 20) -> None:
         """Follow the advice of a rank that cannot read a damaged checkpoint, in the last ``lines``."""

@@ -58,6 +58,13 @@ class Save:
     def exists(self) -> bool:
         return sum(path.endswith((".shard", ".distcp")) for path, _ in disk.walk(self.path)) >= self.ranks
 
+    @property
+    def awaits_seal(self) -> bool:
+        """Whether these are raw shards without a seal, so new that their writer may not have synced one."""
+        has_shards = disk.find(f"{self.path}/rank-00000.shard") is not None
+        is_sealed = disk.find(f"{self.path}/recorded.json") is not None
+        return has_shards and not is_sealed and kernel.now < self.whole_s + SEAL_S
+
 
 class Witness:
     """Judges the states and the rollbacks of one experiment.

@@ -1,4 +1,4 @@
-"""Each file of ``histories/`` is a reduced history that broke the runtime. Its name says what must hold."""
+"""Each file of ``histories/`` once broke the runtime or misled the judge. Its name says what must hold."""
 
 from pathlib import Path
 
