@@ -331,6 +331,7 @@ class StartUp:
                 writer=f"{me.replica}-{me.life}",
                 creates=not resumption.folder_must_exist,
                 inspects=not resumption.job_is_running,
+                must_seal=self._script.standalone is not None,
             )
 
         shelf = named()

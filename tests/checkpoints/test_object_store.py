@@ -13,6 +13,7 @@ import tempfile
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -22,12 +23,14 @@ from click.testing import CliRunner
 from emulator.workers.ports import free_port
 from fthsdp.commands.checkpoints import checkpoints
 from ftruntime.checkpoints import BadCheckpoint, deadline, newest, object_path, request_counts
-from ftruntime.checkpoints.catalogue import POINTER, damage, data_of, delete, files_of
+from ftruntime.checkpoints.catalogue import POINTER, damage, data_of, delete, files_of, read_seal
 from ftruntime.checkpoints.inventory import choose_checkpoints, inventory
 from ftruntime.checkpoints.object_path import location
 from ftruntime.checkpoints.request_counts import admission_requests, restore_requests, save_requests
+from ftruntime.checkpoints.runs import Run
+from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.head import Checkpoint
+from ftruntime.protocol.head import Checkpoint, Written
 from ftruntime.train.checkpoints import dcp_storage, tensor_files
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 from ftruntime.train.state.trainee import TorchTrainee
@@ -86,6 +89,23 @@ def storage(place, replica=0):
 
 def listing(*names):
     return [Checkpoint(name, int(name.split("-")[1]), "lineage", (1,)) for name in names]
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.parametrize("failing", ["seal", "write_run"])
+def test_a_save_fails_until_it_has_a_seal_that_names_its_job(place, tmp_path, is_remote, failing):
+    trainee, folder = trained(), (place if is_remote else tmp_path) / "job"
+    store = TorchShelf(folder, trainee, 0, 1, "0-0", must_seal=True)
+    store.unstored_run = JobConfig().digest(), Run(JobConfig(), job_id="mine")
+    store.expect(Written(*listing(name := "step-1-0123abcd")))
+    with (
+        patch.object(dcp_storage, failing, side_effect=OSError("full")),
+        pytest.raises(OSError, match="full"),
+    ):
+        store.write(name, flat(trainee))
+    store.write(name, state := flat(trainee))
+    assert read_seal(newest(folder)).job == "mine"
+    assert np.array_equal(store.read(name, len(state)), state)
 
 
 def test_checkpoints_are_read_back_rotated_and_milestones_stay(place):

@@ -87,6 +87,7 @@ class TorchShelf:
                volume may be unmounted, and the job would then list checkpoints that only this host has (!)
     inspects:  whether to refuse a folder with checkpoints of a newer format. A process that joins a running
                job can skip this check
+    must_seal: whether a save fails without its seal, because no store outlives the job and lists it
     """
 
     def __init__(
@@ -99,6 +100,7 @@ class TorchShelf:
         *,
         creates: bool = True,
         inspects: bool = True,
+        must_seal: bool = False,
     ) -> None:
         self.folder = folder
         self.unstored_run: tuple[str, Run] | None = None  # settings that ``folder`` may lack, by digest
@@ -107,6 +109,7 @@ class TorchShelf:
         self._ranks = ranks
         self._writer = writer
         self._creates = creates
+        self._must_seal = must_seal
         self._indexes = indexes_for(ranks)
         self._expected: Written | None = None
         self._names = Names(trainee)
@@ -184,13 +187,19 @@ class TorchShelf:
             publish(draft, final)
             self._seal(final, final.name, RECORDED)
         except (OSError, BadCheckpoint) as error:
+            if not self._uploads:  # a published upload keeps its files in the draft
+                with contextlib.suppress(OSError):
+                    delete(draft)
             return str(error)
         return ""
 
     def _seal(self, path: Path, name: str, file: str) -> None:
         if self._expected is not None and self._expected.checkpoint.name == name:
-            with contextlib.suppress(OSError, ValueError):  # the driver tries again, and reports that
+            try:
                 seal(path, self._expected, file)
+            except (OSError, ValueError) as error:
+                if self._must_seal:  # otherwise the driver tries again, and reports that
+                    raise OSError(str(error)) from None
 
     def _status(self, final: Path, state: Bytes | PartialCopy | None, why: str) -> str:
         """Return EXISTS if ``final`` exists, the reason why this rank cannot write it, or "" if it can.
@@ -198,7 +207,10 @@ class TorchShelf:
         It never raises, whatever the disk does, because the other ranks wait for this rank's status (!).
         """
         try:
-            return EXISTS if self._position == 0 and is_published(final) else self._refusal(state, why)
+            if self._position or not is_published(final):
+                return self._refusal(state, why)
+            self._seal(final, final.name, RECORDED)  # an earlier try may have failed only at this
+            return EXISTS
         except (OSError, BadCheckpoint) as error:
             return str(error)
 
