@@ -388,9 +388,14 @@ class Resumption:
                 "job and start all replicas with the new settings"
             )
         if decision.start is Start.NEW_RUN:
-            self._continue_from(
-                self._folder(run.config) / decision.checkpoint, decision.origin, run, own=True
-            )
+            path = self._folder(run.config) / decision.checkpoint
+            try:
+                self._continue_from(path, decision.origin, run, own=True)
+            except BadCheckpoint as error:
+                remedy = "if it is damaged, restore it"
+                if path.name != INITIAL:
+                    remedy += f", or give it up with `fthsdp tell FOLDER forget {decision.origin.step}`"
+                raise BadCheckpoint(f"{error}; {remedy}") from None
             return
         if decision.start is Start.FOLLOW:
             self._follow(run)
