@@ -28,7 +28,7 @@ from .system.network import network as wires
 
 HARMLESS_S: Final = 2.0  # a shorter silence reaches no timeout
 CLOSE_S: Final = 120.0  # timeouts.close, rollback_grace and linger
-HANG_S: Final = 700.0  # FTHSDP_HANG_SECONDS, and the interval at which it is checked
+HANG_S: Final = 840.0  # FTHSDP_HANG_SECONDS, and two of the intervals at which a start is checked
 NOTICE_S: Final = 30.0  # until a scheduler kills a node
 REBOOT_S: Final = 8.0
 START_S: Final = 0.1, 1.0  # between the starts of a replica's ranks, on one host and on several
@@ -94,6 +94,12 @@ class Effects:
         self._excuses.must_save = True
         self._excuses.failure |= self._launch.way == "alone" or self._failures >= RETRIES
         self._excuses.stall(0.0, 2.0**self._failures)  # the backoff
+        if any(rank.hangs and rank.replica not in replicas for rank in self._cluster.living_ranks()):
+            self._excuses.stall(0.0, 0.0 if self._has_quorum() else HANG_S)
+
+    def _has_quorum(self) -> bool:
+        """Without a quorum of healthy replicas, a hang cannot be told from a long step."""
+        return bool(len(self._healthy()) >= self._judge.history.settings.get("min_replicas", 1))
 
     def _loses(self, replicas: Collection[int], lasts_s: float = 0.0) -> None:
         """Note that the state of ``replicas`` may be gone. Steps may be lost if no other has the newest."""
@@ -153,11 +159,9 @@ class Effects:
 
     def hang(self, fault: processes.Hang) -> None:
         self._fails([fault.rank[0]])
-        # Without a quorum of others, a hang cannot be told from a long step.
-        has_quorum = len(self._healthy()) >= self._judge.history.settings.get("min_replicas", 1)
         for rank in self._ranks(fault):
             rank.hangs = True
-            self._excuses.stall(0.0, CLOSE_S if rank.has_trained and has_quorum else HANG_S)
+            self._excuses.stall(0.0, CLOSE_S if rank.has_trained and self._has_quorum() else HANG_S)
 
     def hang_at_start(self, fault: processes.HangAtStart) -> None:
         """Kill a rank, and let its successor hang before it joins the job."""

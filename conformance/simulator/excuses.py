@@ -24,6 +24,7 @@ class Excuses:
     failure:         the present submission may end with a status other than 0
     is_preempted:    that is only because it has got SIGTERM
     early_end:       it may end with 0 before its last step
+    second_end:      it was sent back while it ended, so a replica may have exported the earlier model
     lost_steps:      it may roll back to its newest checkpoint
     storage_away_s:  for how long saves have been failing or delayed, in all
     must_save:       some fault has left it to a last save to keep the steps
@@ -35,6 +36,7 @@ class Excuses:
     failure: bool = False
     is_preempted: bool = False
     early_end: bool = False
+    second_end: bool = False
     lost_steps: bool = False
     storage_away_s: float = 0.0
     must_save: bool = False

@@ -22,7 +22,8 @@ STEPS_LOST: Final = 3  # the launcher's exit status
 # ``fthsdp check`` would need a log of the faults for these. Stalls and restarts are judged here instead.
 TIMED_INVARIANTS: Final = ("blast_radius", "progress", "convergence")
 EXPECTED_ERROR: Final = re.compile(r"\(injected\)|\[Errno (5|28)\]|No module named 'tocrh'")
-STRANDED: Final = re.compile(r"the job is over at .* (cannot read|from) checkpoint")
+LINGER_S: Final = 120.0  # timeouts.linger
+STRANDED: Final = re.compile(r"the job is over at .* (cannot read|from) checkpoint|cannot continue.* forget ")
 DRAFT: Final = re.compile(r"/step-(\d+)-[\w-]+\.part-[\d-]+$")
 SAVED: Final = re.compile(r"step (\d+) is saved|the newest saved state is step (\d+)")
 
@@ -68,6 +69,7 @@ class Judge:
         self.witness = self._witnesses[launch.experiment]
         self._exports, self._mains = {}, []
         self.must_stop_at = math.inf
+        self.excuses.second_end = False
         disk.on_rename = partial(self.witness.renamed, ranks=launch.ranks)
 
     def submitted(self) -> None:
@@ -84,7 +86,7 @@ class Judge:
     def _exited(self, rank: Rank) -> None:
         excuses = self.excuses
         is_unsaved = rank in self._exports and excuses.storage_away_s > LAST_SAVE_S
-        # A job that has ended does not wait for an operator to give up its damaged last checkpoint.
+        # The ranks of an ended or resized job do not wait for an operator to give up a damaged checkpoint.
         if self.damaged and any(map(STRANDED.search, output_of(rank.process).lines)):
             excuses.restart([rank.replica])
             excuses.failure = True
@@ -100,6 +102,12 @@ class Judge:
     def exported(self, rank: Rank, state: State, is_main: bool) -> None:
         self._exports[rank] = state
         self._mains += [rank] if is_main else []
+
+    def sent_back(self) -> None:
+        """Note ``tell go-back``. A replica that has left its loop does not return, but is waited for."""
+        if self.witness.highest_step >= self.cluster.launch.until:
+            self.excuses.second_end = True
+            self.excuses.stall(0.0, LINGER_S)
 
     def check_progress(self) -> None:
         """Report a job that neither trains nor ends, although its faults are over."""
@@ -182,7 +190,8 @@ class Judge:
         if missing := witness.missing_samples(state, is_end_of_data=is_short):
             self.report("samples", f"the status is 0 at step {state.step}, but {missing} were never trained")
         last = {(rank.replica, rank.position): one.batches for rank, one in self._exports.items()}
-        if len(set(last.values())) > 1 and not self.excuses.lost_steps:
+        models = {state.batches, witness.newest.batches} if self.excuses.second_end else set(last.values())
+        if len(models) > 1 and not self.excuses.lost_steps:
             self.report("weights", "the ranks have exported different models")
         is_saved = any(save.step == state.step and save.exists for save in witness.saves)
         # It is the Trainer that turns a failed last save into an exit status.

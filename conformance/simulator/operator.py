@@ -41,7 +41,7 @@ class Operator:
         elif fault.order == "stop":
             self._stop()
         else:
-            self._go_back()
+            self._go_back().on_exit.append(self._judge.sent_back)
 
     def _stop(self) -> None:
         """Stop the job now, or before its last step. Only the first such command of a job is judged."""

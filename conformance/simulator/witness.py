@@ -194,9 +194,12 @@ class Witness:
         if not any(step <= state.step for step in self.ordered):
             # A save that has ended since this rank was last heard may have come after the decision.
             earlier = (save for save in cut_off if save.whole_s < rank.step_at_s)
+            since_s = self.rollbacks[-1][0] if self.rollbacks else 0.0
+            last = (save for save in self.saves if save.step == rank.step and save.whole_s > since_s)
+            is_withdrawn = any(_is_given_up(save, self.saves) for save in last)
             if lost := [save for save in earlier if not _is_given_up(save, self.saves)]:
                 self._report("lost save", f"{went}, although {lost[-1].path} was written whole")
-            elif not (cut_off or self.may_lose_steps()):
+            elif not (cut_off or is_withdrawn or self.may_lose_steps()):
                 self._report("lost steps", f"{went}, although a replica could keep or save step {rank.step}")
         self.take_back(state.step)
         for save in cut_off:
