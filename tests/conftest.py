@@ -3,6 +3,7 @@ interpreted."""
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
 import signal
@@ -112,6 +113,9 @@ def pytest_sessionfinish(session):
     recorder = config.pluginmanager.get_plugin("conformance-recorder")
     if recorder and _is_whole_suite(config) and not any(given(config, name) for name in OPTIONS):
         config.pluginmanager.unregister(recorder)
+    gc.unfreeze()  # pytest reports the errors of finalizers, also in the garbage of earlier files
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter):
@@ -120,5 +124,8 @@ def pytest_terminal_summary(terminalreporter):
 
 
 def pytest_unconfigure():
-    """At the end libraries look whether anything of theirs is left."""
-    gc.unfreeze()
+    """At the exit, libraries look whether anything of theirs is left.
+
+    The heap stays frozen until then: pytest still collects twice, and xdist interrupts a worker after 5 s.
+    """
+    atexit.register(gc.unfreeze)
