@@ -18,6 +18,7 @@ from faultinject.vocabulary import devices, job, network, operation, processes, 
 from faultinject.vocabulary.base import Fault
 
 from .cluster import CHECKPOINTS, RUN, Rank
+from .excuses import CLOSE_S
 from .judge import Judge
 from .operator import Operator
 from .system import signals
@@ -27,8 +28,8 @@ from .system.network import Socket
 from .system.network import network as wires
 
 HARMLESS_S: Final = 2.0  # a shorter silence reaches no timeout
-CLOSE_S: Final = 120.0  # timeouts.close, rollback_grace and linger
-HANG_S: Final = 840.0  # FTHSDP_HANG_SECONDS, and two of the intervals at which a start is checked
+HANG_S: Final = 700.0  # FTHSDP_HANG_SECONDS, and the interval at which it is checked
+HUNG_START_S: Final = 840.0  # FTHSDP_HANG_SECONDS, and two of the intervals at which a start is checked
 NOTICE_S: Final = 30.0  # until a scheduler kills a node
 REBOOT_S: Final = 8.0
 START_S: Final = 0.1, 1.0  # between the starts of a replica's ranks, on one host and on several
@@ -94,8 +95,15 @@ class Effects:
         self._excuses.must_save = True
         self._excuses.failure |= self._launch.way == "alone" or self._failures >= RETRIES
         self._excuses.stall(0.0, 2.0**self._failures)  # the backoff
-        if any(rank.hangs and rank.replica not in replicas for rank in self._cluster.living_ranks()):
-            self._excuses.stall(0.0, 0.0 if self._has_quorum() else HANG_S)
+        for rank in self._cluster.living_ranks():
+            if rank.hangs and rank.replica not in replicas and not self._has_quorum():
+                self._excuses.stall(0.0, self._hang_s(rank))
+
+    def _hang_s(self, rank: Rank) -> float:
+        """Return for how long a hang of ``rank`` may hold the job up."""
+        if not rank.has_trained:
+            return HUNG_START_S
+        return CLOSE_S if self._has_quorum() else HANG_S
 
     def _has_quorum(self) -> bool:
         """Without a quorum of healthy replicas, a hang cannot be told from a long step."""
@@ -161,7 +169,7 @@ class Effects:
         self._fails([fault.rank[0]])
         for rank in self._ranks(fault):
             rank.hangs = True
-            self._excuses.stall(0.0, CLOSE_S if rank.has_trained and self._has_quorum() else HANG_S)
+            self._excuses.stall(0.0, self._hang_s(rank))
 
     def hang_at_start(self, fault: processes.HangAtStart) -> None:
         """Kill a rank, and let its successor hang before it joins the job."""
@@ -169,7 +177,7 @@ class Effects:
         def hang(rank: Rank) -> None:
             rank.hangs = True
             self._fails([rank.replica])
-            self._excuses.stall(0.0, self._failures * HANG_S)  # the limit doubles, as a start may be slow
+            self._excuses.stall(0.0, self._failures * HUNG_START_S)  # the limit doubles for a slow start
             self._excuses.failure = True  # the job may end without this replica
 
         self.on_next_start[fault.rank] = hang

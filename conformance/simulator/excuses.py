@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from .cluster import Rank
 from .system.kernel import kernel
+
+CLOSE_S: Final = 120.0  # timeouts.close, rollback_grace and linger
 
 
 class _Restart(NamedTuple):

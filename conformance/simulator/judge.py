@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from .cluster import CHECKPOINTS, LATE_NODES_S, Cluster, Rank
-from .excuses import Excuses
+from .excuses import CLOSE_S, Excuses
 from .history import Finding, History, Launch
 from .system import processes
 from .system.console import console, output_of
@@ -22,7 +22,6 @@ STEPS_LOST: Final = 3  # the launcher's exit status
 # ``fthsdp check`` would need a log of the faults for these. Stalls and restarts are judged here instead.
 TIMED_INVARIANTS: Final = ("blast_radius", "progress", "convergence")
 EXPECTED_ERROR: Final = re.compile(r"\(injected\)|\[Errno (5|28)\]|No module named 'tocrh'")
-LINGER_S: Final = 120.0  # timeouts.linger
 STRANDED: Final = re.compile(r"the job is over at .* (cannot read|from) checkpoint|cannot continue.* forget ")
 DRAFT: Final = re.compile(r"/step-(\d+)-[\w-]+\.part-[\d-]+$")
 SAVED: Final = re.compile(r"step (\d+) is saved|the newest saved state is step (\d+)")
@@ -107,7 +106,7 @@ class Judge:
         """Note ``tell go-back``. A replica that has left its loop does not return, but is waited for."""
         if self.witness.highest_step >= self.cluster.launch.until:
             self.excuses.second_end = True
-            self.excuses.stall(0.0, LINGER_S)
+            self.excuses.stall(0.0, CLOSE_S)
 
     def check_progress(self) -> None:
         """Report a job that neither trains nor ends, although its faults are over."""

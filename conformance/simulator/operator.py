@@ -41,7 +41,7 @@ class Operator:
         elif fault.order == "stop":
             self._stop()
         else:
-            self._go_back().on_exit.append(self._judge.sent_back)
+            self._go_back(accepted=self._judge.sent_back)
 
     def _stop(self) -> None:
         """Stop the job now, or before its last step. Only the first such command of a job is judged."""
@@ -70,13 +70,13 @@ class Operator:
 
         self._tell("save", *kernel.random.choice(((), ("--keep",))), accepted=accepted)
 
-    def _go_back(self) -> Process:
+    def _go_back(self, accepted: Callable[[], object] = lambda: None) -> Process:
         """Send the job to one of its older checkpoints, or to its initial state."""
         witness = self._witness
         steps = [save.step for save in witness.saves if save.counts and save.exists]
         step = kernel.random.choice([step for step in steps if step < witness.newest.step] or [0])
         witness.ordered.append(step)
-        process = self._tell("go-back", step)
+        process = self._tell("go-back", step, accepted=accepted)
         process.on_exit.append(lambda: witness.take_back(step) if process.status == REFUSED else None)
         return process
 
