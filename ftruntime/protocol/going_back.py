@@ -34,9 +34,7 @@ class Announcer:
         problem = f"cannot read checkpoint {name}: {reason}"
         if problem != self.problem:
             self.problem = problem
-            remedy = "make it readable"
-            if name != "initial":
-                remedy += f", or give it up with `fthsdp tell FOLDER forget {head.plan.base.step}`"
+            remedy = remedy_for_unreadable(name, head.plan.base.step)
             out.append(Note("unreadable", head.round, f"{problem}; if no replica can, {remedy}"))
 
     def describe_stranded(self, head: Head) -> str:
@@ -50,6 +48,12 @@ class Announcer:
             f"{end}, and the replicas that had that state have exited without saving it: to train the last "
             "steps again, start all replicas"
         )
+
+
+def remedy_for_unreadable(name: str, step: Step) -> str:
+    """Say what an operator can do about the checkpoint ``name`` of ``step``."""
+    forget = f", or give it up with `fthsdp tell FOLDER forget {step}`"
+    return "make it readable" + ("" if name == "initial" else forget)
 
 
 def describe_rollback(head: Head) -> str:

@@ -50,7 +50,7 @@ from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.config import JobConfig, Origin, check, setting_of
 from ftruntime.protocol.description import LAYOUT, Program, packed, some
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.going_back import saved_step
+from ftruntime.protocol.going_back import remedy_for_unreadable, saved_step
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.record import Record
@@ -392,10 +392,8 @@ class Resumption:
             try:
                 self._continue_from(path, decision.origin, run, own=True)
             except BadCheckpoint as error:
-                remedy = "if it is damaged, restore it"
-                if path.name != INITIAL:
-                    remedy += f", or give it up with `fthsdp tell FOLDER forget {decision.origin.step}`"
-                raise BadCheckpoint(f"{error}; {remedy}") from None
+                remedy = remedy_for_unreadable(path.name, decision.origin.step)
+                raise BadCheckpoint(f"{error}; if it is damaged, {remedy}") from None
             return
         if decision.start is Start.FOLLOW:
             self._follow(run)
