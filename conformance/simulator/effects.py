@@ -227,6 +227,8 @@ class Effects:
 
     def evaluation(self, fault: job.Evaluation) -> None:
         ranks = self._ranks(fault)
+        if len(ranks) < self._launch.ranks or any(rank.evaluation_s for rank in ranks):
+            return  # all ranks of a replica must pause in the same step
         self._excuses.storage_away_s += fault.duration
         for rank in ranks:
             rank.evaluation_s, rank.evaluation_step = fault.duration, max(one.step for one in ranks) + 1
