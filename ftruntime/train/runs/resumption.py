@@ -637,7 +637,9 @@ class Resumption:
                 f"replica {me.replica}: the job has saved no step, and begins anew with other weights or data"
             )
         own = replace(config, replaces="")
-        program = self._program.announced(run.program if run else None, self.joins) if self._program else None
+        program = self._program.own if self._program else None
+        if self._program and run:
+            program = self._program.announced(run.program, self.joins, self._has_layout_of(run))
         self.key = f"{zlib.crc32(config.initial_digest.encode()):08x}" if run is None else run.key
         described = Run(
             own,

@@ -131,7 +131,7 @@ class ScriptProgram:
             if not same(shard, loaded[name]):
                 loaded[name].copy_(shard)
 
-    def announced(self, of_job: Program | None, joins: bool) -> Program:
+    def announced(self, of_job: Program | None, joins: bool, same_layout: bool = True) -> Program:
         """Print how this script differs from the one that the job last ran, and return the fingerprint to
         store.
 
@@ -143,10 +143,11 @@ class ScriptProgram:
             return own
         tell = say if self._me.position == 0 else lambda line: None
         who = f"replica {self._me.replica}"
+        other_weights = same_layout and own.weights != of_job.weights  # the digest depends on the shards
         if news := own.edits(of_job) + own.surroundings(of_job):
-            unused = "; the weights that it makes are not used" if own.weights != of_job.weights else ""
+            unused = "; the weights that it makes are not used" if other_weights else ""
             tell(f"{who} differs from the job's last start: {'; '.join(news)}{unused}")
-        elif self._me.replicas == 1 and own.seed == of_job.seed and own.weights != of_job.weights:
+        elif self._me.replicas == 1 and own.seed == of_job.seed and other_weights:
             tell(f"{who} makes other initial weights than at the job's last start, and they are not used")
         own = replace(own, data=of_job.data | own.data)  # this start may have had time for fewer samples
         if not joins:
