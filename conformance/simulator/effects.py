@@ -116,9 +116,10 @@ class Effects:
 
     def _healthy(self) -> set[int]:
         """Return the replicas that train on the newest state, and that no fault has hit."""
-        newest = self._judge.witness.newest.step
+        witness = self._judge.witness
         spared = (rank for rank in self._cluster.living_ranks() if not self._excuses.may_fail(rank))
-        return {rank.replica for rank in spared if rank.has_trained and rank.step >= newest - 1}
+        trained = (rank for rank in spared if rank.has_trained and rank.step_at_s >= witness.rolled_back_s)
+        return {rank.replica for rank in trained if rank.step >= witness.newest.step - 1}
 
     def _is_silent(self, replicas: Collection[int], lasts_s: float) -> None:
         """Note that nothing is heard of ``replicas`` for a while."""
@@ -294,6 +295,8 @@ class Effects:
         self._freeze("store", fault.duration)
 
     def store_restart(self, fault: Fault) -> None:
+        if any(save.step >= self._launch.until for save in self._judge.witness.saves):
+            self._excuses.stall(0.0, CLOSE_S)  # a replica may exit unheard, and a late one then waits for it
         self._cluster.kill(self._cluster.living("store"))
 
     def store_slow(self, fault: store.StoreSlow) -> None:
@@ -314,6 +317,8 @@ class Effects:
             self.store_restart(fault)
             disk.put(f"{self._cluster.folder}/store/store.wal", None)
             self._excuses.unexamined = "the store has lost its log"
+            # The rebuilt head lacks a replica that had not joined, which therefore starts again.
+            self._excuses.restart({r.replica for r in self._cluster.living_ranks() if not r.has_trained})
 
     def partition(self, fault: network.Partition) -> None:
         """Cut the hosts of two groups apart. The launcher is on the store's host."""

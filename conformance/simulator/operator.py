@@ -13,7 +13,7 @@ from .cluster import CHECKPOINTS
 from .history import Change
 from .judge import Judge
 from .system import processes
-from .system.console import console
+from .system.console import console, output_of
 from .system.disk import disk
 from .system.kernel import Process, kernel
 
@@ -117,4 +117,11 @@ class Operator:
             if skip is not None and processes.wait_for(skip) and skip.status == 0:
                 witness.skipped.update(state.batches[step - 1])
             if processes.wait_for(back := self._go_back()) and back.status == 0:
-                self._judge.must_begin_at = witness.ordered[-1]
+                witness.ordered[-1] = self._judge.must_begin_at = witness.ordered[-1] or self._first_step(
+                    back
+                )
+
+    def _first_step(self, go_back: Process) -> int:
+        """Return the step that ``tell go-back 0`` has chosen. A run may have begun from a checkpoint."""
+        answer = "\n".join(output_of(go_back, 1).lines)
+        return next((one.step for one in self._witness.saves if f"to step {one.step} (initial)" in answer), 0)

@@ -99,6 +99,10 @@ class Witness:
     def saved_step(self) -> int:
         return max((save.step for save in self.saves if save.counts), default=0)
 
+    @property
+    def rolled_back_s(self) -> float:
+        return self.rollbacks[-1][0] if self.rollbacks else 0.0
+
     def known_weights(self) -> list[bytes]:
         return [weights for _, weights in self._states]
 
@@ -194,8 +198,9 @@ class Witness:
         if not any(step <= state.step for step in self.ordered):
             # A save that has ended since this rank was last heard may have come after the decision.
             earlier = (save for save in cut_off if save.whole_s < rank.step_at_s)
-            since_s = self.rollbacks[-1][0] if self.rollbacks else 0.0
-            last = (save for save in self.saves if save.step == rank.step and save.whole_s > since_s)
+            last = (
+                save for save in self.saves if save.step == rank.step and save.whole_s > self.rolled_back_s
+            )
             is_withdrawn = any(_is_given_up(save, self.saves) for save in last)
             if lost := [save for save in earlier if not _is_given_up(save, self.saves)]:
                 self._report("lost save", f"{went}, although {lost[-1].path} was written whole")
