@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import math
 import selectors
 import socket
 import time
@@ -29,10 +30,11 @@ Act = Callable[[], object]
 class Timer:
     """A callback that runs at ``due`` (seconds of ``Loop.now``), unless it is cancelled before."""
 
-    __slots__ = ("act", "due")
+    __slots__ = ("act", "delay_s", "due")
 
-    def __init__(self, due: float, act: Act) -> None:
+    def __init__(self, due: float, act: Act, delay_s: float = math.inf) -> None:
         self.due = due
+        self.delay_s = delay_s
         self.act: Act | None = act
 
     def cancel(self) -> None:
@@ -87,7 +89,7 @@ class Loop:
         self._soon.append(act)
 
     def after(self, seconds: float, act: Act) -> Timer:
-        timer = Timer(self.now() + seconds, act)
+        timer = Timer(self.now() + seconds, act, seconds)
         heapq.heappush(self._timers, (timer.due, next(self._order), timer))
         return timer
 
@@ -164,8 +166,9 @@ class Loop:
 
     def _put_off(self, seconds: float) -> None:
         pending = [(order, timer) for _, order, timer in self._timers if timer.act is not None]
-        for _, timer in pending:
-            timer.due += seconds
+        now = self.now()
+        for _, timer in pending:  # one that was set after the suspension must not wait that long again
+            timer.due = min(timer.due + seconds, now + timer.delay_s)
         self._timers = sorted((timer.due, order, timer) for order, timer in pending)  # which is a heap
         self.on_pause()
 

@@ -91,3 +91,17 @@ def test_timers_do_not_run_while_the_process_is_stopped():
     time.sleep(3.5)
     child.send_signal(signal.SIGCONT)
     assert child.stdout.read() == "paused False\nfired True\n" and child.wait() == 0
+
+
+def test_a_suspension_does_not_postpone_a_timer_that_was_set_after_it():
+    loop, fired = Loop(), []
+
+    def resume():
+        loop.now = lambda: time.monotonic() + 400
+        loop.after(0, lambda: fired.append("after"))
+        loop.soon(loop.stop)
+
+    loop.after(100, lambda: fired.append("before"))
+    loop.call(resume)
+    loop.run()
+    assert fired == ["after"]
