@@ -182,6 +182,8 @@ class RehearsedExecution(Execution):
             settings = replace(settings, checkpoints=self.me.checkpoints)
         self._driver = RehearsedDriver(settings, self._witnessed, shelf, self._witnessed.place)
         self._driver.join(self._injector)
+        state = self._driver.device.state  # the audit's copies must not lengthen the predicted step
+        vars(state)["hash_for_audit"] = self.machine.recorder.unrecorded()(state.hash_for_audit)
         return self._driver
 
     def _prepare_ftar(self, replica: int, position: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import lzma
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -77,6 +78,7 @@ class Recorder:
         self.active = True
         self.captured: Captured | None = None
         self._fused: list[tuple[int, int]] | None = None
+        self._unrecorded_threads: set[int] = set()
         self._works: dict[Work, int] = {}
         self._entries: list[Entry] = []
         self._steps: list[Step] = []
@@ -88,6 +90,8 @@ class Recorder:
         self._work_at_step: dict[int, int] = {}  # by optimizer
 
     def add(self, action: int, stream: int, number: int = 0) -> None:
+        if threading.get_ident() in self._unrecorded_threads:
+            return
         if self.captured is not None:
             self.captured.append((REPLAY if action == LAUNCH else action, stream, number))
         elif self.active:
@@ -100,6 +104,15 @@ class Recorder:
             self._fused.append((stream, work.bytes))
         elif self.active:
             self.add(action, stream, self._works.setdefault(work, len(self._works)))
+
+    @contextlib.contextmanager
+    def unrecorded(self) -> Iterator[None]:
+        """Leave out what this thread queues in this context, because only a dry run does it."""
+        self._unrecorded_threads.add(threading.get_ident())
+        try:
+            yield
+        finally:
+            self._unrecorded_threads.remove(threading.get_ident())
 
     @contextlib.contextmanager
     def as_one_kernel(self, name: str) -> Iterator[None]:

@@ -17,6 +17,7 @@ import pytest
 from conformance.checker import check
 from conformance.journals.run_log import whole_log
 from emulator.config.settings import RunSettings
+from emulator.timing.recording import STEP, SYNC_STREAM, read_recordings
 from faultinject import load
 from fthsdp.cli import main
 from fthsdp.validate.job_file import read_job
@@ -81,6 +82,13 @@ def case_a_folded_job_unfolds_the_rank_that_a_fault_hits():
     assert step["busy_seconds"]["products"] > 0, "a whole step is timed, not one call of the optimizer"
     assert (job.cluster.gpus, sizes(job).gradients >> 20) == (512, 32)
     assert abs(sizes(job).state / 2**30 - settings.state_gib) < 1e-6 and job.model.activations_gib > 0
+
+
+def case_the_predicted_step_leaves_out_the_audit_of_each_tensor():
+    rehearse(f"--replicas 1 --ranks 8 --fold --folder job -- {EXAMPLE} --steps 4", 0, "with witnesses")
+    actions = [action for action, *_ in read_recordings(Path("job/operations.json.xz"))[0].entries]
+    *_, begin, end = (at for at, action in enumerate(actions) if action == STEP)
+    assert (waits := actions[begin:end].count(SYNC_STREAM)) < 10, waits
 
 
 def case_folded_ranks_vote_and_meet_faults_of_processes_network_and_store():

@@ -241,11 +241,14 @@ class RankState:
             self._sample = self._sampled.sample_state()
         self.last_change = self.memory.mark()
         if self._audit:
-            digest = hashlib.blake2b(digest_size=8)
-            parts = []
-            for view in self.trainee.state():
-                data = self.memory.fetch(view).data
-                digest.update(data)
-                parts.append(zlib.crc32(data))
-            self.part_digests = parts
-            self.digest = int.from_bytes(digest.digest(), "little")
+            self.hash_for_audit()
+
+    def hash_for_audit(self) -> None:
+        digest = hashlib.blake2b(digest_size=8)
+        parts = []
+        for view in self.trainee.state():
+            data = self.memory.fetch(view).data
+            digest.update(data)
+            parts.append(zlib.crc32(data))
+        self.part_digests = parts
+        self.digest = int.from_bytes(digest.digest(), "little")
