@@ -42,12 +42,11 @@ class Processes(contextlib.AbstractContextManager):
     def __exit__(self, *_):
         self.close()
 
-    def start(self, *command, stdout=None, **variables):
+    def start(self, *command, stdin=None, stdout=None, stderr=None, **variables):
         words, environment = [*map(str, command)], self.variables | variables
         with (self.folder / "output.txt").open("a") as output:
-            process = subprocess.Popen(
-                words, cwd=self.working_directory, env=environment, stdout=stdout or output, stderr=output
-            )
+            streams = {"stdin": stdin, "stdout": stdout or output, "stderr": stderr or output}
+            process = subprocess.Popen(words, cwd=self.working_directory, env=environment, **streams)
         self.processes.append(process)
         return process
 

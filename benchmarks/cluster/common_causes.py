@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import os
 import re
 import secrets
 import shlex
@@ -19,7 +18,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -29,9 +28,9 @@ import psutil
 from emulator.workers.ports import free_port
 from ftruntime.launch.nodes.host_records import HostRecords
 from tests.conformance.compared_jobs import lighthouse
+from tests.processes import FTHSDP, Processes
 
 SCRIPT = Path(__file__).with_name("common_cause_job.py")
-FTHSDP = (sys.executable, "-m", "fthsdp")
 HANG_S, TRIES, PATIENCE_S = 20, 3, 400
 # By name, what happens and for how many seconds.
 CAUSES = {
@@ -82,14 +81,6 @@ class Outcome(NamedTuple):
     has_finished: bool
 
 
-def wait_for(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError("the job neither trains nor ends")
-        time.sleep(0.1)
-
-
 def kill(process: subprocess.Popen[Any]) -> None:
     if process.poll() is None:
         for one in (psutil.Process(process.pid), *psutil.Process(process.pid).children(recursive=True)):
@@ -98,44 +89,33 @@ def kill(process: subprocess.Popen[Any]) -> None:
     process.communicate()
 
 
-class Trial(contextlib.ExitStack):
-    """Runs one job under ``cause`` in ``folder``, and kills its processes at the end."""
+class Trial(Processes):
+    """Runs one job under ``cause`` in ``folder``."""
+
+    patience_s = PATIENCE_S
 
     def __init__(self, cause: str, folder: Path) -> None:
-        super().__init__()
+        token = secrets.token_hex(16)
+        super().__init__(folder, FTHSDP_TOKEN=token, FTHSDP_HANG_SECONDS=str(HANG_S), GLOO_SOCKET_IFNAME="lo")
         self._cause = cause
-        self._folder = folder
-        self._output = self.enter_context((folder / "output.txt").open("a"))
-        self._variables = os.environ | {
-            "FTHSDP_TOKEN": secrets.token_hex(16),
-            "FTHSDP_HANG_SECONDS": str(HANG_S),
-            "GLOO_SOCKET_IFNAME": "lo",
-            "PYTHONPATH": str(SCRIPT.parents[2]),
-        }
-
-    def _start(self, *words: object, **streams: Any) -> subprocess.Popen[Any]:
-        streams = {"stdout": self._output, "stderr": self._output} | streams
-        process = subprocess.Popen(list(map(str, words)), cwd=self._folder, env=self._variables, **streams)
-        self.callback(kill, process)
-        return process
 
     def _launch(self, cause: str, hosts: str, log: Any) -> list[subprocess.Popen[Any]]:
         port = free_port()
         options = (
             f"--ranks 2 --ranks-per-node 2 --interface 127.0.0.1 --port {port} --store-port {free_port()}"
         )
-        launcher = self._start(*FTHSDP, "launch", *options.split(), "--tries", TRIES, stderr=log)
+        launcher = self.fthsdp("launch", *options.split(), "--tries", TRIES, stderr=log)
         node = (*FTHSDP, "node", f"127.0.0.1:{port}", "--host")
-        return [launcher, *(self._start(*node, host, "--", SCRIPT, cause, stderr=log) for host in hosts)]
+        return [launcher, *(self.start(*node, host, "--", SCRIPT, cause, stderr=log) for host in hosts)]
 
     def _found(self, pattern: str) -> list[str]:
-        return re.findall(pattern, (self._folder / "output.txt").read_text())
+        return re.findall(pattern, self.output)
 
     def with_fthsdp(self) -> Outcome:
         cause = self._cause
-        reader = self._start("cat", stdin=subprocess.PIPE)
+        reader = self.start("cat", stdin=subprocess.PIPE)
         launcher, *nodes = self._launch(cause, "ABC", reader.stdin)
-        wait_for((self._folder / "struck").exists)
+        self.until((self.folder / "struck").exists)
         busy = [nodes["ABC".index(host)] for host in self._found(r"node (\w)/\S+ runs replica")]
         stopped = {"logs-unread": [reader], "nodes-silent": busy}.get(cause, [])
         _signal(stopped, signal.SIGSTOP)
@@ -144,33 +124,33 @@ class Trial(contextlib.ExitStack):
         time.sleep(CAUSES[cause][1])
         _signal(stopped, signal.SIGCONT)
         _signal({"head-lost": nodes, "save-hangs": [launcher]}.get(cause, []), signal.SIGTERM)
-        (self._folder / "over").touch()
-        wait_for(lambda: all(one.poll() is not None for one in (launcher, *nodes)))
+        (self.folder / "over").touch()
+        self.until(lambda: all(one.poll() is not None for one in (launcher, *nodes)))
         status, ended_at = launcher.returncode, time.time()
-        records = HostRecords(self._folder / "run").all.values()
+        records = HostRecords(self.folder / "run").all.values()
         blamed = sum(bool(record.failures or record.suspect or record.excluded_by) for record in records)
         if status:
             is_of_data = cause.startswith("sample")
             for command in self._found(r"`fthsdp (tell \S+ skip \d+)`") if is_of_data else ():
-                self._start(*FTHSDP, *shlex.split(command)).wait()
+                self.fthsdp(*shlex.split(command)).wait()
             launcher = self._launch(cause if is_of_data else "none", "AB", reader.stdin)[0]
         return self._outcome(status, ended_at, blamed, launcher.wait(PATIENCE_S) == 0)
 
     def with_torchft(self, python: str) -> Outcome:
         server, address = lighthouse(python, 2, 0)
-        self.callback(kill, server)
+        self.processes.append(server)
         again = ("sh", "-c", 'until "$@"; do :; done', "sh")
-        ranks = [self._start(*again, python, SCRIPT, self._cause, replica, address) for replica in (0, 1)]
-        wait_for((self._folder / "struck").exists)
+        ranks = [self.start(*again, python, SCRIPT, self._cause, replica, address) for replica in (0, 1)]
+        self.until((self.folder / "struck").exists)
         time.sleep(CAUSES[self._cause][1])
-        (self._folder / "over").touch()
-        wait_for(lambda: any(rank.poll() == 0 for rank in ranks))
+        (self.folder / "over").touch()
+        self.until(lambda: any(rank.poll() == 0 for rank in ranks))
         return self._outcome(0, time.time(), 0, True)
 
     def _outcome(self, status: int, ended_at: float, blamed: int, has_finished: bool) -> Outcome:
-        lines = map(str.split, (self._folder / "steps").read_text().splitlines())
+        lines = map(str.split, (self.folder / "steps").read_text().splitlines())
         steps = [(int(step), float(at)) for step, at in lines]
-        began_at, over_at = ((self._folder / name).stat().st_mtime for name in ("struck", "over"))
+        began_at, over_at = ((self.folder / name).stat().st_mtime for name in ("struck", "over"))
         highest = max(step for step, at in steps if at <= over_at)
         if not status:
             ended_at = next((at for step, at in steps if step > highest), ended_at)

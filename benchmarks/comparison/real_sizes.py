@@ -66,9 +66,9 @@ def python(*words: object, result: str = "") -> str:
         return Path(folder, result).read_text() if result else done.stdout
 
 
-def measured(*words: object) -> dict[str, float]:
+def measured(*words: object, result: str = "") -> dict[str, float]:
     """Return the means of what the ranks of a command have measured."""
-    lines = [line.partition("measured ")[2] for line in python(*words).splitlines()]
+    lines = [line.partition("measured ")[2] for line in python(*words, result=result).splitlines()]
     ranks = [json.loads(line) for line in lines if line.startswith("{")]
     return {name: statistics.mean(rank[name] for rank in ranks) for name in ranks[0]}
 
@@ -91,7 +91,8 @@ def forecast() -> Iterator[Row]:
 
 
 def idle() -> Iterator[Row]:
-    found = measured(*FTHSDP, "run", "--mock-gpu", "h100:1", "--replicas", 2, "--", RANK, "idle", 18)
+    run = ("run", "--mock-gpu", "h100:1", "--replicas", 2, "--folder", "job")
+    found = measured(*FTHSDP, *run, "--", RANK, "idle", 18, result="job/output.log")
     what = "all other threads of a rank, for each second in which the script computes"
     yield Row(what, f"{seconds_text(found['seconds'])}, {found['wakes']:.0f} wake-ups")
 

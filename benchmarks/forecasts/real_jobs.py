@@ -1,6 +1,6 @@
 """Compares the forecast of ``fthsdp validate`` with real jobs that suffer kills, hangs and lost nodes.
 
-    python benchmarks/forecasts/real_jobs.py [kill] [hang] [node]
+    python -m benchmarks.forecasts.real_jobs [kill] [hang] [node]
 
 Each job has three replicas of one process, and a step that sleeps. One replica after the other fails, at a
 fixed period. ``validate`` then gets the job's folder and a log with the times of those failures, as a user
@@ -10,12 +10,8 @@ would give them. The real figure is counted from the job's commits. Each kind ta
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
-import os
 import secrets
-import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -26,9 +22,9 @@ import psutil
 
 from emulator.results.lost_time import Timeline
 from fthsdp.validate.real_run import measure_log, run_entries
+from tests.processes import FTHSDP, Processes, free_port_pair
 
 REPLICAS = 3
-FTHSDP = (sys.executable, "-m", "fthsdp")
 CAUSES = {"kill": "segfault", "hang": "hang", "node": "node lost"}
 NAMES = {"kill": "`kill -9` of a rank", "hang": "a rank hangs in its loop", "node": "a node falls silent"}
 TRAIN = """
@@ -55,65 +51,43 @@ for step in job.steps(until=1_000_000):
 """
 
 
-def start(folder: Path, kind: str, failures: int) -> list[subprocess.Popen[bytes]]:
+def start(job: Processes, kind: str, failures: int) -> None:
     """Start the launcher and, for lost nodes, a node for each replica and a spare for each failure."""
-    (folder / "train.py").write_text(TRAIN)
-    launch = [*FTHSDP, "launch", "--replicas", str(REPLICAS), "--history"]
-    commands = [[*launch, "--", "train.py"]]
-    if kind == "node":
-        port = free_port()
-        node = [*FTHSDP, "node", f"127.0.0.1:{port}", "--", "train.py"]
-        ports = ["--port", str(port), "--store-port", str(free_port())]
-        commands = [
-            [*launch, "--ranks-per-node", "1", "--interface", "lo", *ports],
-            *[node] * (REPLICAS + failures),
-        ]
-    env = os.environ | {"FTHSDP_TOKEN": secrets.token_hex(16), "OMP_NUM_THREADS": "1"}
-    with (folder / "output").open("ab") as log:
-        return [subprocess.Popen(words, cwd=folder, env=env, stdout=log, stderr=log) for words in commands]
+    (job.working_directory / "train.py").write_text(TRAIN)
+    launch = ("launch", "--replicas", REPLICAS, "--history")
+    if kind != "node":
+        job.fthsdp(*launch, "--", "train.py")
+        return
+    port = free_port_pair()
+    job.fthsdp(*launch, "--ranks-per-node", 1, "--interface", "lo", "--port", port)
+    for _ in range(REPLICAS + failures):
+        job.fthsdp("node", f"127.0.0.1:{port}", "--", "train.py")
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return int(server.getsockname()[1])
-
-
-def strike(folder: Path, kind: str, replica: int, started: list[subprocess.Popen[bytes]]) -> None:
+def strike(job: Processes, kind: str, replica: int) -> None:
     """Make the rank of ``replica`` fail. A stopped node keeps its connections open, as one without power."""
-    rank = psutil.Process(int((folder / f"trains-{replica}").read_text()))
-    fault = {"kind": "crash" if kind == "kill" else "hang", "rank": [replica, 0]}
-    with (folder / "run/faults.jsonl").open("a") as noted:
-        noted.write(json.dumps(["fault", time.monotonic(), fault]) + "\n")
+    rank = psutil.Process(int((job.working_directory / f"trains-{replica}").read_text()))
+    job.note("fault", kind="crash" if kind == "kill" else "hang", rank=[replica, 0])
     if kind == "kill":
         rank.kill()
     elif kind == "hang":
-        (folder / f"hang-{rank.pid}").touch()
+        (job.working_directory / f"hang-{rank.pid}").touch()
     else:
-        node = next(parent for parent in rank.parents() if parent.pid in {each.pid for each in started})
+        node = next(parent for parent in rank.parents() if parent.pid in {each.pid for each in job.processes})
         for process in (node, *node.children(recursive=True)):
             process.suspend()
 
 
 def run_job(folder: Path, kind: str, failures: int, period_s: float) -> None:
     """Run a job through ``failures`` periods, each of which begins with a failure."""
-    started = start(folder, kind, failures)
-    try:
-        deadline = time.monotonic() + 120
-        while len(list(folder.glob("trains-?"))) < REPLICAS:
-            if time.monotonic() > deadline:
-                sys.exit(f"the job did not start:\n{(folder / 'output').read_text()}")
-            time.sleep(0.2)
+    with Processes(folder / "run", FTHSDP_TOKEN=secrets.token_hex(16)) as job:
+        job.working_directory = folder
+        start(job, kind, failures)
+        job.runs_until(lambda: len(list(folder.glob("trains-?"))) == REPLICAS)
         time.sleep(10)
         for number in range(failures):
-            strike(folder, kind, number % REPLICAS, started)
+            strike(job, kind, number % REPLICAS)
             time.sleep(period_s)
-    finally:
-        parents = [psutil.Process(each.pid) for each in started if each.poll() is None]
-        for process in [*parents, *(child for each in parents for child in each.children(recursive=True))]:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                process.send_signal(signal.SIGKILL)
-        for each in started:
-            each.wait()
 
 
 def real_share(folder: Path, seconds: float) -> float:
