@@ -8,10 +8,12 @@
 - A rank computes round r only on the base of r's plan; it applies r only after the head that committed
   r, and gets exactly that commit's state; it installs only states that were committed once.
 - Once the job is over, nothing is committed or rolled back unless it is asked to go on; a rank that exits
-  normally holds the last state.
+  normally holds the last state. One that is already exiting may miss the request, and keep that state.
 """
 
 from __future__ import annotations
+
+import math
 
 from .entries import Entry
 from .invariant import Invariant
@@ -29,6 +31,7 @@ class SingleLineage(Invariant):
         self._order = (-1, -1)
         self._round = -1
         self._final: tuple[int, str] | None = None
+        self._final_until: dict[tuple[int, str] | None, float] = {}  # when the job went on from earlier ends
 
     # -- the heads ----------------------------------------------------------------------------
 
@@ -86,11 +89,13 @@ class SingleLineage(Invariant):
             self.fail(f"the job ends with step {e[2]} {short(e[3])}, which is not the end of the chain", e)
 
     def on_goes_on(self, e: Entry) -> None:
+        self._final_until[self._final] = e[1]
         self._final = None
 
     def on_over(self, e: Entry, life: Life) -> None:
         self.checked += 1
-        if (e[5], e[6]) != self._final:
+        state = (e[5], e[6])
+        if state != self._final and life.since > self._final_until.get(state, -math.inf):
             message = f"{life} rank {e[4]} ends well with step {e[5]} {short(e[6])}, not with the last state"
             self.fail(message, e, members=(life.key,))
 

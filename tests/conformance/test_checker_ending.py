@@ -35,6 +35,12 @@ def test_a_clean_exit_with_an_older_state_is_a_violation(log):
     assert broken(log) == {"single_lineage"}
 
 
+def test_a_rank_that_is_exiting_may_miss_the_order_to_go_on(log):
+    at, rank, state = _end(log)
+    log[at:at] = [["goes_on", log[at - 1][1], state[0] + 5], ["over", log[at - 1][1], *rank, *state]]
+    assert "single_lineage" not in broken(log)
+
+
 def test_a_clean_exit_before_the_job_is_over_is_a_violation(log):
     at, rank, state = _end(log)
     log[at - 1] = ["over", log[at - 1][1], *rank, *state]
