@@ -3,7 +3,8 @@
     python -m benchmarks.cluster.common_causes --torchft-python PATH --write   writes common_causes.md
     python -m benchmarks.cluster.common_causes exception head-lost             prints only these rows
 
-It exits with status 1 if a job does not finish, blames a host, or loses a step that a process held.
+It exits with status 1 if a job does not finish, blames a host, or loses a step that a process held. The page
+explains the two exceptions.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
+from benchmarks.pages import machine
 from emulator.workers.ports import free_port
 from ftruntime.launch.nodes.host_records import HostRecords
 from tests.conformance.compared_jobs import lighthouse
@@ -51,6 +53,7 @@ CAUSES = {
     "all-killed": ("all ranks get SIGKILL once", 0),
 }
 LEAVES_NO_HOLDER = ("sample-crashes", "all-killed")
+WITHDRAWS_CANDIDATE, MAY_BLAME = "kernel-bug", "read-errors-long"
 BESIDE_TORCHFT = ("read-errors", "exception", "all-killed")
 INTRODUCTION = f"""# Causes that reach all replicas
 
@@ -62,9 +65,12 @@ error is an exception on CPUs; a real GPU's state is not saved after it. With to
 rank that is restarted at once and loads its own checkpoint.
 
 A read is retried for 16 s. In a longer outage one replica can fail while another outlasts it. The first one's
-host then goes behind the spares, as for a broken mount, and the table counts it as blamed.
+host then goes behind the spares, as for a broken mount, and the table counts it as blamed. After a second
+failure from the same [candidate](../../docs/outages.md#the-last-replica-saves), a job trains its steps again.
+The table counts them as lost, although the job saves them before it ends.
 
-Made by `python -m benchmarks.cluster.common_causes --torchft-python PATH --write`.
+Made by `python -m benchmarks.cluster.common_causes --torchft-python PATH --write`,
+with {machine()}.
 
 | cause | system | a holder lives | steps lost | the job | after, s | hosts blamed |
 |---|---|---|---|---|---|---|
@@ -184,9 +190,8 @@ def main() -> int:
                     trial.with_fthsdp() if system == "fthsdp" else trial.with_torchft(options.torchft_python)
                 )
             if system == "fthsdp":
-                has_failed |= bool(
-                    found.hosts_blamed or (is_held and found.steps_lost) or not found.has_finished
-                )
+                has_failed |= not found.has_finished or found.hosts_blamed > (cause == MAY_BLAME)
+                has_failed |= is_held and found.steps_lost > 0 and cause != WITHDRAWS_CANDIDATE
             fate = ("ends" if found.status else "trains") + (
                 "" if found.has_finished else ", and fails again"
             )
