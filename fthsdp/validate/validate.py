@@ -9,7 +9,7 @@ import msgspec
 
 from .answer import Answer, answer
 from .capacity import Check
-from .emulated import away_seconds, mtbf_seconds
+from .emulated import away_seconds, mtbf_seconds, settings_of
 from .job import PlannedJob, changed
 from .runs import OnProgress, ResultCache, Task, carry_out
 from .seed import SeedResult
@@ -27,7 +27,9 @@ def drill_of(job: PlannedJob) -> PlannedJob:
 
     It tests the invariants under the job's kinds of failures. Its effective training time is meaningless.
     """
-    apart = away_seconds(job) / (DRILL_AWAY * job.layout.replicas)
+    # A hang costs a timeout however quick the restart is. With more failures, no step might ever commit.
+    away_s = max(away_seconds(job), settings_of(job, 0).job_config().timeouts.round)
+    apart = away_s / (DRILL_AWAY * job.layout.replicas)
     drawn = msgspec.structs.replace(job, recorded=())
     often = changed(drawn, "failures.mtbf_minutes", min(mtbf_seconds(job), apart) / 60)
     if job.shrinks:  # as many GPUs are in repair at a time as in the job

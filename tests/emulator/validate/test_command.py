@@ -12,8 +12,10 @@ from pathlib import Path
 import pytest
 
 from fthsdp.cli import main
+from fthsdp.validate.job_file import read_job
 from fthsdp.validate.runs import ResultCache, Task, carry_out
 from fthsdp.validate.seed import run_seed
+from fthsdp.validate.validate import DRILL_STEPS, drill_of
 
 JOB = """\
 name: tiny & <b>bold</b>
@@ -185,3 +187,13 @@ def test_an_output_folder_with_unrelated_files_is_refused(tmp_path, capsys, monk
     mine.write_text("mine")
     status, _, err = _fthsdp(capsys, "validate", "job.yaml", "--out", "out")
     assert status == 2 and "holds an unrelated" in err and mine.read_text() == "mine"
+
+
+@pytest.mark.slow
+def test_the_drill_of_a_job_with_quick_restarts_commits_its_steps(tmp_path):
+    (tmp_path / "job.yaml").write_text(
+        "cluster: {gpus: 3, gpus_per_host: 1}\nmodel: {parameters: 1e6, step_seconds: 0.5}\n"
+        "layout: {replicas: 3}\nfailures: {restart_seconds: 2}\n"
+    )
+    drill = run_seed(drill_of(read_job(tmp_path / "job.yaml")), 0)
+    assert not drill.failures and 0 < drill.faults < DRILL_STEPS, drill.faults
