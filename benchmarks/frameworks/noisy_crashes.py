@@ -26,7 +26,6 @@ from fthsdp.crashtest.run import Run
 from fthsdp.crashtest.servers import Servers
 from fthsdp.crashtest.session import CrashTest
 from tests.campaign.noise import NoisyKernels
-from tests.campaign.trial import false_refusals
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -83,6 +82,8 @@ def make_bodies_noisy() -> None:
 
 class WithoutRefusals(CrashTest):
     def judge_run(self, run: Run) -> Verdict:
+        from tests.campaign.trial import false_refusals  # a rank would import faultinject a second time
+
         verdict = super().judge_run(run)
         verdict.findings += false_refusals(run)
         return verdict
