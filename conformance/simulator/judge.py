@@ -22,7 +22,7 @@ STEPS_LOST: Final = 3  # the launcher's exit status
 # ``fthsdp check`` would need a log of the faults for these. Stalls and restarts are judged here instead.
 TIMED_INVARIANTS: Final = ("blast_radius", "progress", "convergence")
 EXPECTED_ERROR: Final = re.compile(r"\(injected\)|\[Errno (5|28)\]|No module named 'tocrh'")
-STRANDED: Final = re.compile(r"the job is over at .* (cannot read|from) checkpoint|cannot continue.* forget ")
+STRANDED: Final = re.compile(r"the job is over at .* (cannot read|from) checkpoint|; if it is damaged, ")
 DRAFT: Final = re.compile(r"/step-(\d+)-[\w-]+\.part-[\d-]+$")
 SAVED: Final = re.compile(r"step (\d+) is saved|the newest saved state is step (\d+)")
 
@@ -85,7 +85,7 @@ class Judge:
     def _exited(self, rank: Rank) -> None:
         excuses = self.excuses
         is_unsaved = rank in self._exports and excuses.storage_away_s > LAST_SAVE_S
-        # The ranks of an ended or resized job do not wait for an operator to give up a damaged checkpoint.
+        # The ranks of an ended job or a new run do not wait for an operator to give up a damaged checkpoint.
         if self.damaged and any(map(STRANDED.search, output_of(rank.process).lines)):
             excuses.restart([rank.replica])
             excuses.failure = True
@@ -106,6 +106,7 @@ class Judge:
         """Note ``tell go-back``. A replica that has left its loop does not return, but is waited for."""
         if self.witness.highest_step >= self.cluster.launch.until:
             self.excuses.second_end = True
+            self.excuses.failure |= self.history.settings.get("min_replicas", 1) > 1
             self.excuses.stall(0.0, CLOSE_S)
 
     def check_progress(self) -> None:
@@ -181,7 +182,7 @@ class Judge:
         state = self._exports[self._mains[-1]]
         is_short = state.step < launch.until
         if witness.ordered or (is_short and self.excuses.early_end):
-            self.excuses.early_end = False
+            self.excuses.early_end &= not is_short  # a stop that came too late holds for the next launch
             self._exports, self._mains = {}, []
             return bool(witness.ordered)
         if is_short and self.history.script == "driver":

@@ -124,6 +124,7 @@ class Life:
     announced: Cause | None = None  # why it has said that it will leave
     has_left_loop: bool = False
     has_lost_lease: bool = False
+    may_miss_order: bool = False  # the finished job was told to go on, and it has not trained since
     unleased_looks: int = 0  # in a row, while another replica had a lease
     idle_looks: int = 0  # in a row, since the script has left its loop
     end: LifeEnd | None = None
@@ -250,10 +251,14 @@ class Supervisor:
         """Take in the job's newest head. Return the resting replicas that are given up because of it."""
         before, self._head = self._head, head
         self.progress.see(head, now)
+        if before is not None and before.finished and not head.finished:
+            for replica in self._replicas.values():
+                replica.life.may_miss_order = True
         if before is not None and head.end.step > before.end.step:
             for member in head.end.contributors:
                 if member.replica in self._replicas:
                     self._trained(self[member.replica])
+                    self[member.replica].life.may_miss_order = False
         late = [n for n in self._replicas if head.finished and self.progress.misses_the_end(n)]
         late = [number for number in late if self[number].state is ProcessState.RESTING]
         for number in late:
@@ -458,7 +463,12 @@ class Supervisor:
         if self.is_ending:
             return ""
         fatal = self.progress.fatal if len(left) < len(self._replicas) else ""
-        if self._is_finished or any(replica.state is ProcessState.DONE for replica in left.values()):
+        done = [number for number, replica in left.items() if replica.state is ProcessState.DONE]
+        early = [number for number in done if self[number].life.may_miss_order and not self._is_finished]
+        is_awaited = any(replica.is_leased and not replica.life.has_left_loop for replica in left.values())
+        if early and is_awaited and len(left) - len(early) < needed:
+            return f"replica {early[0]} ended before the order to go on reached it: launch the job again"
+        if self._is_finished or done:
             return fatal
         if len(left) < needed:
             return f"min_replicas is {needed}, and {len(left)} are left"
