@@ -32,7 +32,7 @@ def prepare_rank() -> None:
         with open(path, "ab") as file:
             os.dup2(file.fileno(), 1)
     refuse_copies()
-    atexit.register(_let_gloo_finish)  # the first to be registered runs last
+    atexit.register(let_gloo_finish)  # the first to be registered runs last
     step_counter.open()
     if os.environ.pop(BARE_LINE, ""):
         watch_until_joined(_AwaitRelaunch())
@@ -56,7 +56,7 @@ def _watch_start() -> None:
     start_watch.start()
 
 
-def _let_gloo_finish() -> None:
+def let_gloo_finish() -> None:
     """Keep a script that ends right after a collective from aborting, which would count as a crash.
 
     gloo's thread frees the tensors after it has reported the result, and needs the GIL for that. If it gets

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import gc
 import os
@@ -13,6 +14,7 @@ from typing import Any, ClassVar, Final
 
 import torch.distributed as dist
 
+from ftruntime.launched_rank import let_gloo_finish
 from ftruntime.protocol.errors import ConfigError
 
 from .membership.environment import Environment, environment
@@ -76,6 +78,8 @@ class Alone:
     phase = None
 
     def __init__(self, request: Request | None) -> None:
+        atexit.unregister(let_gloo_finish)  # once for all jobs of the process
+        atexit.register(let_gloo_finish)
         self._request = request
         self._remains = _Remains()
         _earlier_loops()[:] = [one for one in _earlier_loops() if not one.clear()]
