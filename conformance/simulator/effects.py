@@ -95,7 +95,10 @@ class Effects:
         self._excuses.must_save = True
         self._excuses.failure |= self._launch.way == "alone" or self._failures >= RETRIES
         self._excuses.stall(0.0, 2.0**self._failures)  # the backoff
+        history = self._judge.history
         for rank in self._cluster.living_ranks():
+            if history.script == "driver" and kernel.now < rank.started_s + history.save_s:
+                self._excuses.first_save_s = history.save_s
             if rank.hangs and rank.replica not in replicas and not self._has_quorum():
                 self._excuses.stall(0.0, self._hang_s(rank))
 

@@ -217,7 +217,7 @@ class Witness:
     def may_lose_steps(self) -> bool:
         excuses, history = self._excuses, self._history
         # The step and a save may have just begun when the last save is asked for.
-        needed_s = excuses.storage_away_s + 2 * history.save_s + history.step_s
+        needed_s = excuses.storage_away_s + excuses.first_save_s + 2 * history.save_s + history.step_s
         return excuses.lost_steps or (excuses.must_save and needed_s > LAST_SAVE_S)
 
 
