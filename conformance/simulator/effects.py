@@ -398,6 +398,7 @@ class Effects:
             if operation == "write" and kernel.process.host is host:
                 raise failure(errno.ENOSPC, path)
 
+        self._excuses.storage_away_s += self._judge.history.save_s  # it may spoil a save at its very end
         self._disturb_storage(refuse, fault.duration, fault.duration)
 
     def checkpoint_unreadable(self, fault: job.CheckpointUnreadable) -> None:

@@ -40,6 +40,7 @@ from ftruntime.protocol import messages as m
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.description import packed
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
+from ftruntime.protocol.going_back import describe_saved
 from ftruntime.protocol.ids import Address, Incarnation, MemberId, Step
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.rank import Rank
@@ -448,7 +449,14 @@ class Driver:
             self.journal.drained()
             self.handle(e.Notice())
         self.after_notice()
-        self.loop.after(self._notice_s, lambda: self._end(AGAIN))
+        self.loop.after(self._notice_s, self._end_overdue)
+
+    def _end_overdue(self) -> None:
+        leader = self.rank.leader
+        if leader is not None and (head := leader.session.client.head) is not None:
+            limit = f"{self._notice_s:g} s (FTHSDP_NOTICE_SECONDS)"
+            say(f"replica {self.address[0]} ends after {limit}; as far as it knows, {describe_saved(head)}")
+        self._end(AGAIN)
 
     def _let_others_save(self) -> None:
         if self._notice is not None and self.rank.leader is not None:

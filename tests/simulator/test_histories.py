@@ -7,7 +7,7 @@ import pytest
 from conformance.simulator.reduce import story
 from conformance.simulator.validation import loads
 
-from .jobs import check
+from .jobs import check, fault, job
 
 FILES = sorted(Path(__file__).with_name("histories").glob("*.json"))
 
@@ -29,3 +29,8 @@ def test_a_resized_job_is_not_told_that_its_initial_weights_differ(simulator):
     log = "\n".join(check(simulator, loads(history)).log)
     assert "the job changes ranks from 2 to 1" in log
     assert "initial weights" not in log
+
+
+def test_a_replica_that_cannot_save_in_time_after_sigterm_says_so(simulator):
+    log = "\n".join(check(simulator, job(fault("notice", seconds=30.0), save_s=60.0)).log)
+    assert "(FTHSDP_NOTICE_SECONDS); as far as it knows, steps 1 to 2 are not saved" in log
