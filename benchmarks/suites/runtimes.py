@@ -1,4 +1,4 @@
-"""The conformance suite for runtimes on this one and on torchft, side by side (CONTRIBUTING.md).
+"""The conformance suite for runtimes on this one and on torchft, side by side (README.md has the result).
 
     TORCHFT_PYTHON=PATH pytest benchmarks/suites/runtimes.py --conformance-report=report
     fthsdp conformance matrix report/report.json
@@ -19,3 +19,4 @@ class TestFthsdp(EitherRuntime):
 
 class TestTorchft(EitherRuntime):
     system = TorchFT
+    capabilities = frozenset({"stops"})  # its test rank reports an error before the vote, and does not die

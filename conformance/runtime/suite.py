@@ -64,6 +64,7 @@ class RuntimeConformance(Conformance):
 
     def test_g10_a_death_restarts_nobody_else_and_stalls_them_no_longer_than_said(self, train: Train) -> None:
         job = train(Wish())
+        together(job, 1)  # replica 0 may join late, and its usual step is taken from the next ones
         together(job, 10)
         usual, begin = longest_step(job, 0, job.commits(0)[-8].at), time.monotonic()
         job.kill(1)
