@@ -95,7 +95,8 @@ class SingleLineage(Invariant):
     def on_over(self, e: Entry, life: Life) -> None:
         self.checked += 1
         state = (e[5], e[6])
-        if state != self._final and life.since > self._final_until.get(state, -math.inf):
+        was_final = life.since <= self._final_until.get(state, -math.inf) and life.state_of(e[4]) == state
+        if state != self._final and not was_final:
             message = f"{life} rank {e[4]} ends well with step {e[5]} {short(e[6])}, not with the last state"
             self.fail(message, e, members=(life.key,))
 

@@ -393,12 +393,13 @@ class Effects:
 
     def disk_full(self, fault: transfer.DiskFull) -> None:
         host = self._host(fault)
+        spoiled_s = [self._judge.history.save_s]  # the first refusal may come at the very end of a save
 
         def refuse(operation: Operation, path: str) -> None:
             if operation == "write" and kernel.process.host is host:
+                self._excuses.storage_away_s += spoiled_s.pop() if spoiled_s else 0.0
                 raise failure(errno.ENOSPC, path)
 
-        self._excuses.storage_away_s += self._judge.history.save_s  # it may spoil a save at its very end
         self._disturb_storage(refuse, fault.duration, fault.duration)
 
     def checkpoint_unreadable(self, fault: job.CheckpointUnreadable) -> None:

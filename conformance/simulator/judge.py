@@ -89,10 +89,15 @@ class Judge:
         if self.damaged and any(map(STRANDED.search, output_of(rank.process).lines)):
             excuses.restart([rank.replica])
             excuses.failure = True
-        excuses.failure |= is_unsaved
+        excuses.failure |= is_unsaved or self._has_lost_quorum_at_end()
         excuses.must_save |= is_unsaved
         if rank.process.status and not (excuses.may_fail(rank) or is_unsaved or self._is_given_up()):
             self.report("restart", f"{rank.process.name} exits with {rank.process.status} without a fault")
+
+    def _has_lost_quorum_at_end(self) -> bool:
+        if not (self.excuses.second_end and self.history.settings.get("min_replicas", 1) > 1):
+            return False
+        return any("before the order to go on" in line for line in output_of(self.cluster.main[0]).lines)
 
     def _is_given_up(self) -> bool:
         said = output_of(self.cluster.main[0]).lines
@@ -106,7 +111,6 @@ class Judge:
         """Note ``tell go-back``. A replica that has left its loop does not return, but is waited for."""
         if self.witness.highest_step >= self.cluster.launch.until:
             self.excuses.second_end = True
-            self.excuses.failure |= self.history.settings.get("min_replicas", 1) > 1
             self.excuses.stall(0.0, CLOSE_S)
 
     def check_progress(self) -> None:

@@ -41,6 +41,15 @@ def test_a_rank_that_is_exiting_may_miss_the_order_to_go_on(log):
     assert "single_lineage" not in broken(log)
 
 
+def test_a_rank_that_has_trained_on_may_not_exit_with_the_earlier_end(log):
+    head = heads(log)[6]
+    log.insert(log.index(head) + 1, ["goes_on", head[1], 99])
+    _over_after(log, head)
+    at, rank, _ = _end(log)
+    log.insert(at, ["over", log[at - 1][1], *rank, *_end_of(head)])
+    assert broken(log) == {"single_lineage"}
+
+
 def test_a_clean_exit_before_the_job_is_over_is_a_violation(log):
     at, rank, state = _end(log)
     log[at - 1] = ["over", log[at - 1][1], *rank, *state]
