@@ -252,8 +252,9 @@ class Supervisor:
         before, self._head = self._head, head
         self.progress.see(head, now)
         if before is not None and before.finished and not head.finished:
-            for replica in self._replicas.values():
-                replica.life.may_miss_order = True
+            has_new_goal = head.steering.goal not in (None, before.steering.goal)
+            for replica in self._replicas.values():  # a relaunch with more steps is no order
+                replica.life.may_miss_order |= has_new_goal or head.rollback != before.rollback
         if before is not None and head.end.step > before.end.step:
             for member in head.end.contributors:
                 if member.replica in self._replicas:
