@@ -347,7 +347,7 @@ class Resumption:
                 raise ConfigError(f"{path} is no checkpoint: name one, the newest there is {other}")
             self._begin_with(path, origin_of(path), run_of(path))
         except BadCheckpoint as error:
-            remedy = "if it is damaged, restore it, or remove it and begin with an older one"
+            remedy = "if it is damaged, restore it or begin with an older one"
             raise ConfigError(f"the job cannot begin with {path}: {error}; {remedy}") from None
 
     def _begin_with(self, path: Path, origin: Origin, run: Run | None) -> None:
