@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor, wait
 from types import SimpleNamespace
 
 import pytest
@@ -53,6 +54,27 @@ def test_a_changed_state_is_not_copied_and_later_steps_wait_for_the_copy(change)
     assert state.worker._inbox.empty()
     state.begin_checked_copy()
     assert not state.worker._inbox.empty()
+
+
+def test_an_update_waits_until_a_late_copy_has_what_it_changes():
+    state, model, _ = committed_state()
+    state._loop = SimpleNamespace(call=lambda act: act())
+    committed = b"".join(state.trainee.state())
+
+    def update(sums, plan, scalars, free=lambda view: None):
+        for view in range(len(state.trainee.state())):
+            free(view)
+        model[1].weight.data.zero_()
+
+    state.trainee.apply = state.trainee.apply_in_turn = update
+    copy = state.begin_copy()
+    state.apply([], SimpleNamespace(base=Base(0, "", ()), lineage_after="next"), [], lambda: None)
+    with ThreadPoolExecutor() as pool:
+        updated = pool.submit(state.worker._inbox.get().act)
+        wait([updated], timeout=0.3)  # an update that does not wait is done by then
+        is_committed = bytes(copy.make()) == committed
+        updated.result()
+    assert is_committed and not model[1].weight.any()
 
 
 def test_weights_that_are_put_back_in_other_memory_are_saved_and_followed():
