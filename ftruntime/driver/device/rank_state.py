@@ -244,6 +244,7 @@ class RankState:
             self.hash_for_audit()
 
     def hash_for_audit(self) -> None:
+        """Copy each part of the state to the host, and set ``digest`` and ``part_digests``."""
         digest = hashlib.blake2b(digest_size=8)
         parts = []
         for view in self.trainee.state():
