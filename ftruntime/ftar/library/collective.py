@@ -73,10 +73,14 @@ class Nccl:
         options._timeout = timedelta(seconds=seconds)
         # torch reads this once. Without it, it waits half an hour for a member that never connects.
         os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(max(1, int(CONNECT_FACTOR * seconds))))
+        device = torch.device("cuda", torch.cuda.current_device())
+        # The implementation of torch 2.16 would otherwise connect on the GPU whose number is ``rank`` (!).
+        binds_device = getattr(_c10d.ProcessGroupNCCL, "__name__", "") == "ProcessGroupNCCL2"
+        bound = {"device_id": device} if binds_device else {}
         with _temporary_variable("TORCH_NCCL_BLOCKING_WAIT", "1"):  # such a group starts no watchdog
-            group = _c10d.ProcessGroupNCCL(store, rank, size, options)
+            group = _c10d.ProcessGroupNCCL(store, rank, size, options, **bound)
         # The members have just met. By the first collective, one of them may be a whole step behind.
-        group.eager_connect_single_device(torch.device("cuda", torch.cuda.current_device()))
+        group.eager_connect_single_device(device)
         return group
 
     def set_timeout(self, group: Group, seconds: float) -> None:
