@@ -392,6 +392,7 @@ class Effects:
         _for_a_while(disk.hazards, hazard, lasts_s)
 
     def disk_full(self, fault: transfer.DiskFull) -> None:
+        """Refuse the writes of one host to the checkpoints."""
         host = self._host(fault)
         spoiled_s = [self._judge.history.save_s]  # the first refusal may come at the very end of a save
 

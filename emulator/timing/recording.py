@@ -90,6 +90,7 @@ class Recorder:
         self._work_at_step: dict[int, int] = {}  # by optimizer
 
     def add(self, action: int, stream: int, number: int = 0) -> None:
+        """Append an entry to the recording, or to the CUDA graph that is being captured."""
         if threading.get_ident() in self._unrecorded_threads:
             return
         if self.captured is not None:
