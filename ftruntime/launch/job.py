@@ -406,8 +406,8 @@ class LaunchedJob:
             self._pool.release(replica)
         if self._states() <= set(FINAL) or (self._supervisor.is_ending and not launcher.busy):
             self._stop()
-        elif has_failed:
-            if state is ProcessState.AWAY:  # a later phase of the script may need another number
+        elif has_failed or state is ProcessState.DONE:
+            if state in FINAL:  # a later phase of the script may need another number
                 self._config = _noted_config(self._options)
             self._end_if_stuck()
 

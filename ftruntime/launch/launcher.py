@@ -629,6 +629,7 @@ class Launcher:
                 record = change.record
                 if record.leaving or record.growing:
                     self.supervisor.announced(number, Cause.PLANNED if record.growing else Cause.PREEMPTED)
+                self.supervisor.paused(number, bool(record.paused))
                 if record.done:
                     self.supervisor.left_loop(number)
 

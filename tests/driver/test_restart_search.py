@@ -22,7 +22,7 @@ from ftruntime.launch.rules.life_end import Cause, Ended, LifeEnd
 from ftruntime.launch.rules.plain_script import PlainScript
 from ftruntime.launch.rules.restart_policy import RestartPolicy
 from ftruntime.launch.rules.supervisor import TRIES, Backoff, Limits, ProcessState, Supervisor
-from ftruntime.protocol.head import Commit
+from ftruntime.protocol.head import Commit, Steering
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.step_count import StepCount
@@ -172,6 +172,28 @@ class Trainers(RuleBasedStateMachine):
                 fork.end(0, KILLED._replace(lost_host=True))
         raise AssertionError(f"a job that {doom} is restarted for ever")
 
+    @rule(replica=REPLICAS, others=st.sampled_from(["train", "evaluate", "export"]), lost=REPLICAS)
+    def a_break_ends_only_a_job_that_waits_for_that_replica(self, replica, others, lost):
+        fork = copy.deepcopy(self.job)
+        for number in fork.replicas:
+            fork.start(number, joins=True)
+        if fork.in_state(ProcessState.AWAY):
+            return
+        replica %= len(fork.replicas)
+        assert not any(fork.policy.look(number, True, True) for number in fork.joined)
+        fork.policy.gone(replica)
+        del fork.joined[replica]
+        fork.end(lost, KILLED._replace(lost_host=True))
+        for number in fork.joined:
+            fork.policy.paused(number, others != "train")
+            if others == "export":
+                fork.policy.left_loop(number)
+        is_stuck = others == "train" and 0 < len(fork.joined) < fork.needed
+        for looks in range(1, 9):
+            assert not any(fork.policy.look(number, True, True) for number in fork.joined)
+            is_overdue = looks * fork.policy.look_s > 600
+            assert bool(fork.policy.cannot_go_on(fork.needed, fork.now)) == (is_stuck and is_overdue)
+
     @invariant()
     def only_failures_without_progress_end_anything(self):
         job = self.job
@@ -254,6 +276,19 @@ def test_a_replica_holds_the_only_copy_until_another_has_trained_with_it():
     assert pair.policy.holds_only_copy(0)
 
 
+@pytest.mark.parametrize("goal", [None, 9], ids=["relaunch with more steps", "tell stop 5"])
+def test_only_an_exit_that_crosses_an_order_to_go_on_ends_the_job_at_once(goal):
+    pair = TrainerJob(2, 2, Limits())
+    pair.start(0, joins=True)
+    pair.start(1, joins=True)
+    finished = replace(FIRST, until=1, chain=(FIRST.chain[0], Commit(1, "1", 1, ())))
+    pair.policy.see_head(finished, 0.0)
+    pair.policy.see_head(replace(finished, until=5, steering=Steering(goal=goal)), 0.0)
+    pair.policy.gone(0)
+    assert bool(pair.policy.cannot_go_on(2, 0.0)) == (goal is not None)
+    assert not pair.policy.cannot_go_on(1, 0.0)
+
+
 @pytest.mark.parametrize("machine", [Trainers, ResumingScript])
 def test_only_and_all_jobs_that_cannot_progress_are_ended(machine):
     run_state_machine_as_test(machine, settings=SEARCH)
@@ -276,6 +311,11 @@ def test_the_same_in_as_many_histories_as_the_planted_bugs_get(machine):
         (Trainers, Supervisor, "_count_restart", "Cause.PLANNED", "Cause.PREEMPTED"),
         (Trainers, Supervisor, "_waited_s", "if since is None", "if True"),
         (Trainers, Supervisor, "may_blame", "Cause.JOB_ENDS", "None"),
+        (Trainers, Supervisor, "look", "life.is_paused or ", ""),
+        (Trainers, Supervisor, "look", " and self._one_is_done", ""),
+        (Trainers, Supervisor, "_quorum_has_exited", "> LOOKS", "> 0"),
+        (Trainers, Supervisor, "_quorum_has_exited", "len(alive) < needed", "len(alive)"),
+        (Trainers, Supervisor, "_quorum_has_exited", "< len(alive)", "< left - len(done)"),
         (Trainers, RestartPolicy, "failed", "self.immediate + 1", "0"),
         (Trainers, JobProgress, "see", "f.step >= head.end.step", "True"),
         (Trainers, JobProgress, "see", "f.step >= head.end.step or f.samples", "False"),

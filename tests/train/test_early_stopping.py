@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.processes import Processes
+
 pytestmark = pytest.mark.slow
 
 
@@ -39,6 +41,25 @@ steps = Trainer(model, torch.optim.SGD(model.parameters()), data, warm_up=False)
 next(steps)
 """
     subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, timeout=100)
+
+
+def test_a_job_saves_and_fails_if_a_break_leaves_it_without_a_quorum(tmp_path):
+    script = """
+import torch
+from fthsdp import Trainer
+model = torch.nn.Linear(1, 1)
+data = torch.utils.data.DataLoader(torch.ones(99, 1))
+job = Trainer(model, torch.optim.SGD(model.parameters()), data, config={"min_replicas": 2})
+for step in job.steps(9):
+    if job.step == 3 and job.me.replica == 1:
+        break
+    for x in step:
+        step.backward(model(x).sum())
+"""
+    (tmp_path / "train.py").write_text(script)
+    with Processes(tmp_path, FTHSDP_HANG_SECONDS="15") as job:
+        assert job.exit_status(job.fthsdp("launch", "--replicas", 2, "--ranks", 1, "--", "train.py")) == 1
+        assert "replica 1 has left its loop early" in job.output and "step 3 is saved" in job.output
 
 
 def test_after_breaks_at_different_steps_only_the_last_replica_is_main(tmp_path):

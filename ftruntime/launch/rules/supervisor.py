@@ -123,10 +123,12 @@ class Life:
     incarnation: Incarnation = 0  # 0 until it has joined the job
     announced: Cause | None = None  # why it has said that it will leave
     has_left_loop: bool = False
+    is_paused: bool = False  # its script does other work, which has no time limit
     has_lost_lease: bool = False
     may_miss_order: bool = False  # the finished job was told to go on, and it has not trained since
     unleased_looks: int = 0  # in a row, while another replica had a lease
     idle_looks: int = 0  # in a row, since the script has left its loop
+    waiting_looks: int = 0  # in a row in its loop without a commit, since another replica has exited
     end: LifeEnd | None = None
     cause: Cause | None = None  # of its end
     failure: OpenFailure | None = None  # its end, if that was counted
@@ -182,6 +184,7 @@ class Supervisor:
         self._deadlines = JoinDeadlines(limits.hang_s)
         self._head: Head | None = None
         self._first_failure_s: float | None = None
+        self._one_is_done = False
         self.progress = JobProgress(self.tries, limits.hang_s)
         self.script = PlainScript(limits.is_plain, (limits.tries, limits.max_restarts) != (None, None))
         self.look_s = self._deadlines.interval_s
@@ -256,6 +259,8 @@ class Supervisor:
             for replica in self._replicas.values():  # a relaunch with more steps is no order
                 replica.life.may_miss_order |= has_new_goal or head.rollback != before.rollback
         if before is not None and head.end.step > before.end.step:
+            for replica in self._replicas.values():
+                replica.life.waiting_looks = 0
             for member in head.end.contributors:
                 if member.replica in self._replicas:
                     self._trained(self[member.replica])
@@ -287,6 +292,9 @@ class Supervisor:
     def left_loop(self, number: Replica) -> None:
         self[number].life.has_left_loop = True
 
+    def paused(self, number: Replica, is_paused: bool) -> None:
+        self[number].life.is_paused = is_paused
+
     def leased(self, number: Replica, is_live: bool) -> None:
         life = self[number].life
         life.has_lost_lease = not is_live
@@ -309,6 +317,8 @@ class Supervisor:
             is_plain = self.script.is_plain or self.script.count.signs > 0
             reason = self._deadlines.look(number, works, is_plain) if has_store else ""
             return LifeEnd(reason, Ended.HUNG) if reason else None
+        waits = has_store and self[number].is_leased and not (life.is_paused or life.has_left_loop)
+        life.waiting_looks = life.waiting_looks + 1 if waits and self._one_is_done else 0
         limit = f"for {self._limits.hang_s:g} s"
         has_finished = self._is_finished and life.has_lost_lease
         life.idle_looks = life.idle_looks + 1 if (has_finished or life.has_left_loop) and not works else 0
@@ -443,6 +453,7 @@ class Supervisor:
         """Record that all processes of replica ``number`` have ended, and return the restart decision."""
         replica = self[number]
         replica.move(replica.verdict.state)
+        self._one_is_done |= replica.state is ProcessState.DONE
         replica.growing = False
         self._deadlines.ended(number)
         return replica.verdict
@@ -464,13 +475,10 @@ class Supervisor:
         if self.is_ending:
             return ""
         fatal = self.progress.fatal if len(left) < len(self._replicas) else ""
-        done = [number for number, replica in left.items() if replica.state is ProcessState.DONE]
-        early = [number for number in done if self[number].life.may_miss_order and not self._is_finished]
-        is_awaited = any(replica.is_leased and not replica.life.has_left_loop for replica in left.values())
-        if early and is_awaited and len(left) - len(early) < needed:
-            return f"replica {early[0]} ended before the order to go on reached it: launch the job again"
-        if self._is_finished or done:
+        if self._is_finished:
             return fatal
+        if done := [number for number, replica in left.items() if replica.state is ProcessState.DONE]:
+            return self._quorum_has_exited(done, len(left), needed) or fatal
         if len(left) < needed:
             return f"min_replicas is {needed}, and {len(left)} are left"
         resting = [number for number, replica in left.items() if replica.state is ProcessState.RESTING]
@@ -487,6 +495,21 @@ class Supervisor:
             limit = f"{limit_s:g} s (FTHSDP_HANG_SECONDS, or torchrun's join_timeout)"
             return f"replica {overdue[0]} has waited for hosts for {limit}"
         return fatal
+
+    def _quorum_has_exited(self, done: list[Replica], left: int, needed: int) -> str:
+        """Return why an unfinished job waits in vain for replicas that have exited with status 0, or ""."""
+        alive = [replica for replica in self._replicas.values() if replica.state in ALIVE]
+        early = [number for number in done if self[number].life.may_miss_order]
+        is_awaited = any(replica.is_leased and not replica.life.has_left_loop for replica in alive)
+        if early and is_awaited and left - len(early) < needed:
+            return f"replica {early[0]} ended before the order to go on reached it: launch the job again"
+        # Not at once, because the others may be on their way to the same ``break``, or may get hosts.
+        if 0 < len(alive) < needed and all(one.life.waiting_looks > LOOKS for one in alive):
+            return (
+                f"min_replicas is {needed}, and replica {done[0]} has left its loop early: "
+                "use job.stop() in place of break"
+            )
+        return ""
 
     def _waited_s(self, replica: ReplicaStatus, now: float) -> float:
         since = replica.lacks_hosts_since
