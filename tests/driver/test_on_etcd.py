@@ -5,11 +5,16 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from click.testing import CliRunner
 
+from conformance.checker import check
+from conformance.checker.reader import LogReader
+from conformance.journals.merge import Logs, merge
+from conformance.journals.run_log import framed, meta_of
 from fthsdp.commands.status import status
 from fthsdp.commands.tell import tell
 from ftruntime.observe import Observe
@@ -35,7 +40,22 @@ def _status(cluster):
     return json.loads(reported.output)
 
 
-def test_a_job_trains_on_after_its_etcd_was_full_and_died(cluster):
+def _verdict(cluster):
+    """Judge the logs in the order of ``fthsdp check``, which does not trust the times of etcd's heads."""
+    cluster.close()
+    journals = {path.name: list(LogReader(path)) for path in sorted(cluster.journals.glob("*.log"))}
+    own = journals.pop("test.log")
+    noted = [entry for entry in own if entry[0] in ("fault", "heal")]
+    launcher, clock = [entry for entry in own if entry not in noted], frozenset({"monotonic"})
+    logs = Logs(cluster.store.heads(), [*journals.values()], launcher, [], frozenset(), clock, clock)
+    merged = merge(logs)
+    if merged.timed:  # otherwise the outages have no place, and no duration is judged
+        merged = merged._replace(entries=sorted([*merged.entries, *noted], key=lambda entry: entry[1]))
+    return check(framed(merged, meta_of(cluster.config)))
+
+
+@pytest.mark.parametrize("clock_step_s", [0.0, 0.02])
+def test_a_job_trains_on_after_its_etcd_was_full_and_died(cluster, monkeypatch, clock_step_s):
     cluster.everyone(3)
     cluster.fault("store_away", 0)
     cluster.store.set_full(True)
@@ -49,7 +69,9 @@ def test_a_job_trains_on_after_its_etcd_was_full_and_died(cluster):
     cluster.everyone(3)
     cluster.until(lambda: [r["state"] for r in _status(cluster)["replicas"]] == ["up"] * 3)
     assert [cluster.launcher.life(r) for r in range(3)] == [0, 0, 0], cluster.story()
-    result, _ = cluster.verdict()
+    wall_clock = time.time  # etcd's heads have times of this clock, which NTP may step
+    monkeypatch.setattr(time, "time", lambda: wall_clock() + clock_step_s)
+    result = _verdict(cluster)
     assert result.ok, "\n".join([*result.failures, *[str(r.first) for r in result.invariants.values()]])
     assert result.steps_committed >= 6 and result.invariants["single_lineage"].checked
 
