@@ -53,7 +53,8 @@ CAUSES = {
     "all-killed": ("all ranks get SIGKILL once", 0),
 }
 LEAVES_NO_HOLDER = ("sample-crashes", "all-killed")
-WITHDRAWS_CANDIDATE, MAY_BLAME = "kernel-bug", "read-errors-long"
+REPEATED_STEPS = {"kernel-bug": 6}  # its candidate of step 16 is withdrawn, which leaves step 10
+MAY_BLAME = "read-errors-long"
 BESIDE_TORCHFT = ("read-errors", "exception", "all-killed")
 INTRODUCTION = f"""# Causes that reach all replicas
 
@@ -191,7 +192,7 @@ def main() -> int:
                 )
             if system == "fthsdp":
                 has_failed |= not found.has_finished or found.hosts_blamed > (cause == MAY_BLAME)
-                has_failed |= is_held and found.steps_lost > 0 and cause != WITHDRAWS_CANDIDATE
+                has_failed |= is_held and found.steps_lost > REPEATED_STEPS.get(cause, 0)
             fate = ("ends" if found.status else "trains") + (
                 "" if found.has_finished else ", and fails again"
             )
