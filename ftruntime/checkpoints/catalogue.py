@@ -24,6 +24,7 @@ checkpoint appear whole or not at all.
 from __future__ import annotations
 
 import contextlib
+import errno
 import fnmatch
 import hashlib
 import io
@@ -307,8 +308,19 @@ def delete(path: Path) -> None:
         own = set(filter(_OWN_FILE.fullmatch, names))
         for turn in ({PREPARED}, {RECORDED}, own - {PREPARED, RECORDED, sums_of(0)}, {sums_of(0)}):
             _unlink_all(path, sorted(turn & own))
+        # A replica with an old head may have sealed it again. A later seal removes itself (``rotation.py``).
+        if holds(path, RECORDED):
+            (path / RECORDED).unlink(missing_ok=True)
         if own == names:
-            path.rmdir()
+            remove_if_empty(path)
+
+
+def remove_if_empty(folder: Path) -> None:
+    try:
+        folder.rmdir()
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ENOTEMPTY):
+            raise
 
 
 def _unlink_all(folder: Path, names: list[str]) -> None:

@@ -34,6 +34,7 @@ from .catalogue import (
     is_sealed,
     publish,
     read_into,
+    remove_if_empty,
     sizes_in,
     sums_of,
     with_checksum,
@@ -77,7 +78,17 @@ def seal_all(folder: Path, listed: Sequence[Checkpoint]) -> None:
     them. Raises OSError."""
     if unsealed := [one for one in listed if not (folder / one.name / RECORDED).exists()]:
         timeline = max((fork.round for fork in forks_in(folder)), default=0)
-        _do_all([partial(seal, folder / one.name, Written(one, timeline=timeline)) for one in unsealed])
+        _do_all([partial(_seal_late, folder / one.name, Written(one, timeline=timeline)) for one in unsealed])
+
+
+def _seal_late(path: Path, written: Written) -> None:
+    """Seal ``path``, unless it lacks its seal because a replica with a newer head is deleting it."""
+    with contextlib.suppress(FileNotFoundError):
+        seal(path, written)
+        names = [file.name for file in path.iterdir()]
+        if names and all(name.startswith(RECORDED) for name in names):
+            (path / RECORDED).unlink(missing_ok=True)
+            remove_if_empty(path)
 
 
 def note_forks(folder: Path, forks: Sequence[Fork]) -> None:

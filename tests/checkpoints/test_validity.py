@@ -1,12 +1,13 @@
 """A whole checkpoint is valid until a rollback cuts it off, by the head and by its folder alike."""
 
 import random
+from pathlib import Path
 
 import numpy as np
 import pytest
 
 from ftruntime.checkpoints import PlainStorage
-from ftruntime.checkpoints.catalogue import PREPARED, recorded, step_in
+from ftruntime.checkpoints.catalogue import PREPARED, delete, recorded, step_in
 from ftruntime.checkpoints.rotation import clear_forks, note_forks, seal, seal_all
 from ftruntime.checkpoints.unlisted import with_unlisted, written_after
 from ftruntime.protocol.head import Checkpoint, Commit, Fork, Written
@@ -53,6 +54,35 @@ def test_a_checkpoint_of_an_unknown_timeline_is_not_listed(tmp_path, timeline, f
     head = head_at(CONFIG, 9, forks=tuple(Fork(20 + number, 9) for number in range(forks)))
     written = save(tmp_path, head.chain[4], timeline)
     assert with_listed(CONFIG, after(head, chain=(head.chain[0], head.end)), written) is None
+
+
+@pytest.mark.parametrize(
+    ("overtaken", "call", "suffix"),
+    [
+        ("deleter", "unlink", ".shard"),
+        ("deleter", "rmdir", ""),
+        ("sealer", "mkdir", ""),
+        ("sealer", "open", ".new"),
+    ],
+)
+def test_an_old_head_does_not_seal_a_checkpoint_that_is_deleted(
+    tmp_path, monkeypatch, overtaken, call, suffix
+):
+    listed = save(tmp_path, Commit(4, "L4", 5, ()), seals=overtaken == "deleter").checkpoint
+    tasks = {
+        "deleter": lambda: delete(tmp_path / listed.name),
+        "sealer": lambda: seal_all(tmp_path, [listed]),
+    }
+    real = getattr(Path, call)
+
+    def after_the_other(path, *arguments, **options):
+        if tasks and path.name.endswith(suffix):
+            tasks.popitem()[1]()
+        return real(path, *arguments, **options)
+
+    monkeypatch.setattr(Path, call, after_the_other)
+    tasks.pop(overtaken)()
+    assert not tasks and not list(tmp_path.iterdir())
 
 
 def test_a_draft_is_valid_as_soon_as_it_is_renamed(tmp_path):
