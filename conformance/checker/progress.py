@@ -9,8 +9,9 @@ progress even if one replica keeps crashing.
 
 from __future__ import annotations
 
-from .entries import Entry
+from .entries import Entry, Member
 from .invariant import Invariant
+from .lives import Life
 from .world import HeadView, World
 
 
@@ -23,6 +24,7 @@ class Progress(Invariant):
         self._since = 0.0
         self._ran = 0.0  # seconds that the clock ran altogether
         self._last = 0.0
+        self._finished: set[Member] = set()
 
     @property
     def due(self) -> bool:
@@ -46,6 +48,11 @@ class Progress(Invariant):
 
     on_register = on_crash = on_exit = on_end = on_start
 
+    def on_over(self, e: Entry, life: Life) -> None:
+        """A replica that has finished its loop cannot train again, even if the job is told to go on."""
+        self._finished.add(life.key)
+        self._tick(e, again=False)
+
     def _tick(self, e: Entry, again: bool) -> None:
         """Report a violation if a commit is overdue, then update the timer. ``again`` restarts the timer."""
         t, bound = e[1], self.world.config.progress_bound_s
@@ -57,7 +64,7 @@ class Progress(Invariant):
             members = tuple(sorted(life.key for life in self.world.well()))
             self.fail(message, e, members=members)
             again = True
-        running = self.world.enough()
+        running = self.world.enough(without=self._finished)
         if again or not self._running:
             self._since = t
         self._running = running

@@ -7,7 +7,7 @@ the earlier state. Every other entry updates the model first.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Any
 
 from .audit import Audit
@@ -237,7 +237,7 @@ class World:
         faults = self.faults
         return [v for v in self.lives.values() if v.crashed is None and not faults.on(v.key[0])]
 
-    def enough(self) -> bool:
+    def enough(self, without: Container[Member] = ()) -> bool:
         """Whether the job should progress: it is not over, and has its store and enough healthy replicas."""
-        replicas = {life.key[0] for life in self.well()}
+        replicas = {life.key[0] for life in self.well() if life.key not in without}
         return not self.final and len(replicas) >= self.config.min_replicas and not self.faults.store_away()

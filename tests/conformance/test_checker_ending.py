@@ -41,6 +41,16 @@ def test_a_rank_that_is_exiting_may_miss_the_order_to_go_on(log):
     assert "single_lineage" not in broken(log)
 
 
+@pytest.mark.parametrize("are_exiting", [True, False])
+def test_only_replicas_that_are_still_in_their_loop_must_go_on(log, are_exiting):
+    at, _, state = _end(log)
+    now = max(entry[1] for entry in log[:at])
+    exits = [["over", now, *life[:2], 0, *state] for life in log[-1][2] if are_exiting]
+    log[at:at] = [["goes_on", now, state[0] + 5], *exits]
+    log[-1][1] += 100.0
+    assert broken(log) == (set() if are_exiting else {"progress"})
+
+
 def test_a_rank_that_has_trained_on_may_not_exit_with_the_earlier_end(log):
     head = heads(log)[6]
     log.insert(log.index(head) + 1, ["goes_on", head[1], 99])
