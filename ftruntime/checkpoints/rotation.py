@@ -83,12 +83,15 @@ def seal_all(folder: Path, listed: Sequence[Checkpoint]) -> None:
 
 def _seal_late(path: Path, written: Written) -> None:
     """Seal ``path``, unless it lacks its seal because a replica with a newer head is deleting it."""
-    with contextlib.suppress(FileNotFoundError):
+    try:
         seal(path, written)
         names = [file.name for file in path.iterdir()]
         if names and all(name.startswith(RECORDED) for name in names):
             (path / RECORDED).unlink(missing_ok=True)
             remove_if_empty(path)
+    except FileNotFoundError:
+        if path.exists():
+            raise
 
 
 def note_forks(folder: Path, forks: Sequence[Fork]) -> None:
