@@ -172,8 +172,13 @@ class Trainers(RuleBasedStateMachine):
                 fork.end(0, KILLED._replace(lost_host=True))
         raise AssertionError(f"a job that {doom} is restarted for ever")
 
-    @rule(replica=REPLICAS, others=st.sampled_from(["train", "evaluate", "export"]), lost=REPLICAS)
-    def a_break_ends_only_a_job_that_waits_for_that_replica(self, replica, others, lost):
+    @rule(
+        replica=REPLICAS,
+        others=st.sampled_from(["train", "evaluate", "export"]),
+        lost=REPLICAS,
+        has_spare=st.booleans(),
+    )
+    def a_break_ends_only_a_job_that_waits_for_that_replica(self, replica, others, lost, has_spare):
         fork = copy.deepcopy(self.job)
         for number in fork.replicas:
             fork.start(number, joins=True)
@@ -184,12 +189,16 @@ class Trainers(RuleBasedStateMachine):
         fork.policy.gone(replica)
         del fork.joined[replica]
         fork.end(lost, KILLED._replace(lost_host=True))
+        returning = fork.in_state(ProcessState.RESTING)
+        if returning and not has_spare:
+            fork.policy.lacks_hosts(returning.pop(), fork.now)
         for number in fork.joined:
             fork.policy.paused(number, others != "train")
             if others == "export":
                 fork.policy.left_loop(number)
-        is_stuck = others == "train" and 0 < len(fork.joined) < fork.needed
+        is_stuck = others == "train" and 0 < len(fork.joined) < fork.needed - len(returning)
         for looks in range(1, 9):
+            fork.now += fork.policy.look_s
             assert not any(fork.policy.look(number, True, True) for number in fork.joined)
             is_overdue = looks * fork.policy.look_s > 600
             assert bool(fork.policy.cannot_go_on(fork.needed, fork.now)) == (is_stuck and is_overdue)
@@ -314,8 +323,8 @@ def test_the_same_in_as_many_histories_as_the_planted_bugs_get(machine):
         (Trainers, Supervisor, "look", "life.is_paused or ", ""),
         (Trainers, Supervisor, "look", " and self._one_is_done", ""),
         (Trainers, Supervisor, "_quorum_has_exited", "> LOOKS", "> 0"),
-        (Trainers, Supervisor, "_quorum_has_exited", "len(alive) < needed", "len(alive)"),
-        (Trainers, Supervisor, "_quorum_has_exited", "< len(alive)", "< left - len(done)"),
+        (Trainers, Supervisor, "_quorum_has_exited", " - returning", ""),
+        (Trainers, Supervisor, "_quorum_has_exited", "<= self._limits.hosts_s", ">= 0"),
         (Trainers, RestartPolicy, "failed", "self.immediate + 1", "0"),
         (Trainers, JobProgress, "see", "f.step >= head.end.step", "True"),
         (Trainers, JobProgress, "see", "f.step >= head.end.step or f.samples", "False"),

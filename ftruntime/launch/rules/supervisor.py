@@ -478,7 +478,7 @@ class Supervisor:
         if self._is_finished:
             return fatal
         if done := [number for number, replica in left.items() if replica.state is ProcessState.DONE]:
-            return self._quorum_has_exited(done, len(left), needed) or fatal
+            return self._quorum_has_exited(done, len(left), needed, now) or fatal
         if len(left) < needed:
             return f"min_replicas is {needed}, and {len(left)} are left"
         resting = [number for number, replica in left.items() if replica.state is ProcessState.RESTING]
@@ -496,15 +496,20 @@ class Supervisor:
             return f"replica {overdue[0]} has waited for hosts for {limit}"
         return fatal
 
-    def _quorum_has_exited(self, done: list[Replica], left: int, needed: int) -> str:
+    def _quorum_has_exited(self, done: list[Replica], left: int, needed: int, now: float) -> str:
         """Return why an unfinished job waits in vain for replicas that have exited with status 0, or ""."""
         alive = [replica for replica in self._replicas.values() if replica.state in ALIVE]
         early = [number for number in done if self[number].life.may_miss_order]
         is_awaited = any(replica.is_leased and not replica.life.has_left_loop for replica in alive)
         if early and is_awaited and left - len(early) < needed:
             return f"replica {early[0]} ended before the order to go on reached it: launch the job again"
-        # Not at once, because the others may be on their way to the same ``break``, or may get hosts.
-        if 0 < len(alive) < needed and all(one.life.waiting_looks > LOOKS for one in alive):
+        returning = sum(
+            self._waited_s(replica, now) <= self._limits.hosts_s and not self.progress.cannot_start(number)
+            for number, replica in self._replicas.items()
+            if replica.state is ProcessState.RESTING
+        )
+        # Not at once, because the others may be on their way to the same ``break``.
+        if 0 < len(alive) < needed - returning and all(one.life.waiting_looks > LOOKS for one in alive):
             return (
                 f"min_replicas is {needed}, and replica {done[0]} has left its loop early: "
                 "use job.stop() in place of break"
