@@ -116,6 +116,9 @@ class Judge:
     def check_progress(self) -> None:
         """Report a job that neither trains nor ends, although its faults are over."""
         idle_s = kernel.now - max(self.witness.progress_s, self.excuses.calm_s, self._submitted_s)
+        is_over = self.witness.saved_step >= min(self.cluster.launch.until, self.must_stop_at)
+        if is_over and any(rank.hangs for rank in self.cluster.living_ranks()):
+            idle_s -= CLOSE_S  # timeouts.linger: the others keep the last state for the hung replica
         # A restart may save, write the initial state and restore, and then warms up and proves itself.
         if idle_s > STALL_S + 4 * self.history.save_s + 6 * self.history.step_s:
             self.report(
