@@ -432,6 +432,7 @@ class Effects:
             files = [found for found in disk.walk(newest.path) if found[0].endswith((".shard", ".distcp"))]
             path, file = files[fault.position % len(files)]
             assert isinstance(file, File)
+            newest.backup[path] = file
             torn = file.content[:8] + bytes(byte ^ 1 for byte in file.content[8:])
             disk.put(path, {"torn": File(bytes(torn)), "truncated": File(), "missing": None}[fault.damage])
             self._judge.witness.damaged(newest)

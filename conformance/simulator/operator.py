@@ -93,12 +93,14 @@ class Operator:
             self._judge.excuses.restart(range(self._cluster.launch.replicas))
         self._cluster.kill([launcher, *children])
 
-    def forget_damaged(self, lines: int = 20) -> None:
+    def mend_damaged(self, lines: int = 20) -> None:
         """Follow the advice of a rank that cannot read a damaged checkpoint, in the last ``lines``."""
+        advice = [line.text for line in console.lines[-lines:] if "rank" in line.writer]
         for save in self._judge.damaged:
-            if any(
-                f"forget {save.step}" in line.text for line in console.lines[-lines:] if "rank" in line.writer
-            ):
+            if any(f"cannot begin with {save.path}:" in text and "restore it" in text for text in advice):
+                while save.backup:
+                    disk.put(*save.backup.popitem())
+            elif any(f"forget {save.step}" in text for text in advice):
                 self._judge.excuses.lost_steps = True
                 self._tell(
                     "forget", save.step, accepted=partial(self._judge.check_listing, save, "withdrawn")

@@ -83,7 +83,7 @@ class Scheduler:
             if judge.findings:
                 break
             if status:
-                Operator(judge).forget_damaged(lines=60)
+                Operator(judge).mend_damaged(lines=60)
             # Nodes keep their ranks if only the launcher was killed.
             if is_last or launch.way != "nodes" or (status or 0) >= 0:
                 self._clean_up(was_killed=(status or 0) < 0)
@@ -106,7 +106,7 @@ class Scheduler:
         cluster.submit()
         for process in cluster.main:
             while not (processes.wait_for(process, LOOK_S) or judge.findings):
-                Operator(judge).forget_damaged()
+                Operator(judge).mend_damaged()
                 judge.check_progress()
         return None if judge.findings else next(filter(None, (one.status for one in cluster.main)), 0)
 

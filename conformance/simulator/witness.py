@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 import numpy as np
@@ -15,7 +15,7 @@ from .excuses import Excuses
 from .history import History
 from .plain_loops import Weights
 from .system.console import console
-from .system.disk import Folder, disk
+from .system.disk import File, Folder, disk
 from .system.kernel import kernel
 
 STREAM_SAMPLES: Final = 100_000  # the driver script numbers a sample by its stream and its place there
@@ -53,6 +53,7 @@ class Save:
     whole_s: float
     was_promised: bool = False
     counts: bool = False
+    backup: dict[str, File] = field(default_factory=dict)  # of the files that faults have damaged
 
     @property
     def exists(self) -> bool:
