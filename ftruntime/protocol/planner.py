@@ -167,7 +167,7 @@ def make_plan(
     able = sorted(m for m in holders if _able(m, head, members) and not members.paused(m))
     if members.has_unproven:
         able = members.founding(config, head, base).vetted(able, config.min_replicas)
-    staying = _without_leaving(config, able, members)
+    staying = _without_leaving(config, head, able, members)
     contributors = _without_penalised(config, head, staying, members)
     if head.finished or len(contributors) < config.min_replicas or members.awaited(head):
         return _catch_up_plan(config, head, base, sorted(holders), members, restore)
@@ -273,8 +273,14 @@ def _able(member: MemberId, head: Head, members: Members) -> bool:
     return record is not None and record.ready
 
 
-def _without_leaving(config: JobConfig, able: list[MemberId], members: Members) -> list[MemberId]:
-    """Exclude members that are leaving, unless fewer than ``min_replicas`` would remain."""
+def _without_leaving(config: JobConfig, head: Head, able: list[MemberId], members: Members) -> list[MemberId]:
+    """Exclude members that are leaving, unless fewer than ``min_replicas`` would remain.
+
+    After a failed round they stay until a commit, because the others may be dead. A dead replica never asks
+    to leave, so at a preemption all living ones would hand the state over to it, and exit without a save (!).
+    """
+    if head.closes and config.revision > 3:
+        return able
     kept = [m for m in able if not members.leaving(m)]
     return kept if len(kept) >= config.min_replicas else able
 

@@ -12,6 +12,7 @@
                                           are kept while their replica commits steps, and for
                                           ``timeouts.rollback_grace`` if it holds the only copy of the state
     a node closes its connection          the same, also without a spare; with one, there is no grace
+    another replica has got SIGTERM       a silent node counts as gone without a spare too
     a spare is idle while replicas train  it is told from which host to copy compile caches
     a node runs a life that is unknown    a restarted launcher adopts the newest life; others are killed
 
@@ -662,16 +663,20 @@ class NodePool:
             max(node.joined_tick, node.silent_tick) <= long_ago and node.seen_tick >= recently
             for node in free
         )
-        for part in [part for parts in self._parts.values() for part in parts if _alive(part)]:
+        alive = [part for parts in self._parts.values() for part in parts if _alive(part)]
+        # A preempted replica cannot save while it takes a dead one for a holder that stays.
+        preempted = {part.assignment.replica for part in alive if part.action == "notice"}
+        is_urgent = bool(preempted - {part.assignment.replica for part in alive if part.seen_tick < recently})
+        for part in alive:
             if part.action == "kill" and (part.node not in self._nodes or part.action_tick < long_ago):
                 self._give_up(part)
-            elif part.seen_tick < long_ago and self._is_lost(part, has_spare=spares > 0):
+            elif part.seen_tick < long_ago and self._is_lost(part, spares > 0, is_urgent):
                 spares -= 1
                 self._give_up(part)
 
-    def _is_lost(self, part: _Part, has_spare: bool) -> bool:
+    def _is_lost(self, part: _Part, has_spare: bool, is_urgent: bool) -> bool:
         replica = part.assignment.replica
-        if self.commits(replica) or not (has_spare or part.hung_up):
+        if self.commits(replica) or not (has_spare or is_urgent or part.hung_up):
             return False
         silent_s = (self._tick - part.seen_tick) * HEARTBEAT_S
         return (has_spare and part.hung_up) or silent_s > self._grace_s(replica)
