@@ -151,6 +151,7 @@ class LaunchedJob:
         self._loop.after(REVIEW_S, self._review)
         if self._pool is not None:
             self._pool.commits = self._launcher.commits
+            self._pool.contributes = self._launcher.contributes
         self._launcher.on_first_join = self._say_min_replicas
         self._launcher.min_replicas = options.min_replicas or options.replicas
         self._adopts = resumes

@@ -206,12 +206,12 @@ class Launcher:
         member = MemberId(number, self.incarnation(number))
         head, clock = self.head, self.lost_time
         is_recent = self._loop.now() - clock.committed_s < max(COMMIT_S, 2 * clock.stalls.expected)
-        return (
-            head is not None
-            and is_recent
-            and member in head.end.contributors
-            and member in head.plan.contributors
-        )
+        return head is not None and is_recent and member in head.end.contributors and self.contributes(number)
+
+    def contributes(self, number: Replica) -> bool:
+        """Return whether the replica is a contributor of the open round, and so holds the newest state."""
+        member = MemberId(number, self.incarnation(number))
+        return self.head is not None and member in self.head.plan.contributors
 
     # -- starting ------------------------------------------------------------------------------
 

@@ -276,12 +276,11 @@ def _able(member: MemberId, head: Head, members: Members) -> bool:
 def _without_leaving(config: JobConfig, head: Head, able: list[MemberId], members: Members) -> list[MemberId]:
     """Exclude members that are leaving, unless fewer than ``min_replicas`` would remain.
 
-    After a failed round they stay until a commit, because the others may be dead. A dead replica never asks
+    Those of a failed round stay until a commit, because the others may be dead. A dead replica never asks
     to leave, so at a preemption all living ones would hand the state over to it, and exit without a save (!).
     """
-    if head.closes and config.revision > 3:
-        return able
-    kept = [m for m in able if not members.leaving(m)]
+    retried = frozenset(head.plan.contributors if head.closes and config.revision > 3 else ())
+    kept = [m for m in able if m in retried or not members.leaving(m)]
     return kept if len(kept) >= config.min_replicas else able
 
 
@@ -311,6 +310,8 @@ def _without_stragglers(head: Head, able: tuple[MemberId, ...], found: Straggler
 def _without_growing(config: JobConfig, able: tuple[MemberId, ...], members: Members) -> tuple[MemberId, ...]:
     """Exclude replicas that want to restart with more GPUs, as far as ``min_replicas`` allows (!). If all
     want to, they take turns."""
+    if config.revision > 3 and any(map(members.leaving, able)):  # those must not become the only holders
+        return able
     going = [m for m in able if members.growing(m)][: len(able) - config.min_replicas]
     return tuple(m for m in able if m not in going)
 

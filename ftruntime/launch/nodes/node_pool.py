@@ -12,7 +12,7 @@
                                           are kept while their replica commits steps, and for
                                           ``timeouts.rollback_grace`` if it holds the only copy of the state
     a node closes its connection          the same, also without a spare; with one, there is no grace
-    another replica has got SIGTERM       a silent node counts as gone without a spare too
+    a replica that trains gets SIGTERM    a silent node counts as gone without a spare too
     a spare is idle while replicas train  it is told from which host to copy compile caches
     a node runs a life that is unknown    a restarted launcher adopts the newest life; others are killed
 
@@ -167,6 +167,7 @@ class NodePool:
         self._earlier = earlier
         self._failed_at = failed_at
         self.commits: Callable[[Replica], bool] = lambda replica: False  # whether it has done so lately
+        self.contributes: Callable[[Replica], bool] = lambda replica: False  # to the open round
         self._loop = loop
         self._job = job
         self._store_port = store_port
@@ -666,7 +667,8 @@ class NodePool:
         alive = [part for parts in self._parts.values() for part in parts if _alive(part)]
         # A preempted replica cannot save while it takes a dead one for a holder that stays.
         preempted = {part.assignment.replica for part in alive if part.action == "notice"}
-        is_urgent = bool(preempted - {part.assignment.replica for part in alive if part.seen_tick < recently})
+        silent = {part.assignment.replica for part in alive if part.seen_tick < recently}
+        is_urgent = any(map(self.contributes, preempted - silent))
         for part in alive:
             if part.action == "kill" and (part.node not in self._nodes or part.action_tick < long_ago):
                 self._give_up(part)
