@@ -55,6 +55,24 @@ def ended(head, fate, members, by=ALL[0], config=CONFIG):
 # -- commit and close --------------------------------------------------------------------------
 
 
+def test_preempted_replicas_do_not_leave_the_state_to_the_one_that_they_accuse():
+    head = head_at(CONFIG, 2)
+    votes = [no(CONFIG, member, 2, head.round, leaving=True, accuses=(2,)) for member in lives(0, 1)]
+    assert ended(head, CLOSE, said(*votes, leased=ALL)).plan.contributors == lives(0, 1)
+
+
+def test_a_failed_round_does_not_bring_back_a_replica_that_may_have_left():
+    head = head_of(CONFIG, train_plan(CONFIG, 2, lives(0, 1)))
+    members = said(word(CONFIG, life(2), 2, head.round, leaving=True), leased=ALL)
+    assert ended(head, CLOSE, members).plan.contributors == lives(0, 1)
+
+
+def test_no_replica_exits_to_grow_while_the_others_are_leaving():
+    head = head_at(CONFIG, 2)
+    votes = [no(CONFIG, life(n), 2, head.round, leaving=n > 0, growing=n == 0) for n in range(3)]
+    assert ended(head, CLOSE, said(*votes)).plan.contributors == ALL
+
+
 def test_a_commit_ends_the_round_and_opens_the_next_in_one_write():
     head = head_at(CONFIG, 2, closes=3, fruitless=1)
     new = ended(head, COMMIT, QUIET)
