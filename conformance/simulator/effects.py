@@ -30,6 +30,7 @@ from .system.network import network as wires
 HARMLESS_S: Final = 2.0  # a shorter silence reaches no timeout
 HANG_S: Final = 700.0  # FTHSDP_HANG_SECONDS, and the interval at which it is checked
 HUNG_START_S: Final = 840.0  # FTHSDP_HANG_SECONDS, and two of the intervals at which a start is checked
+HANG_UP_S: Final = 0.01  # until a killed process has closed its connections
 NOTICE_S: Final = 30.0  # until a scheduler kills a node
 REBOOT_S: Final = 8.0
 START_S: Final = 0.1, 1.0  # between the starts of a replica's ranks, on one host and on several
@@ -270,6 +271,13 @@ class Effects:
             self._cluster.keep_away(host, CLOSE_S)
         self._loses([fault.rank[0]])
         self._cluster.kill(process for process in self._on([host]) if process.name.startswith("node"))
+
+        def excuse_if_unheard() -> None:
+            # The launcher takes a connection that closes late for silence, and awaits the only copy.
+            if not self._healthy() and any(cut(host, self._cluster.head) for cut in wires.cuts):
+                self._excuses.stall(0.0, CLOSE_S)
+
+        kernel.after(HANG_UP_S, excuse_if_unheard)
 
     def job_killed(self, fault: job.JobKilled) -> None:
         self._excuses.failure = True
