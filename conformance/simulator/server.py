@@ -75,7 +75,7 @@ def serve(script: str, around: Callable[[], AbstractContextManager[object]] = nu
                 with around():
                     outcome = simulate(msgspec.json.decode(request, type=History))
                 answer(outcome)
-            except Exception:
+            except BaseException:  # without an answer, the client would wait for ever
                 answer(Outcome((Finding("simulator", traceback.format_exc()),)))
             finally:
                 _exit(0)

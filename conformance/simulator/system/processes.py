@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import errno
 import importlib.util
 import os
@@ -76,7 +77,8 @@ def _live(main: Callable[[], object], ended: threading.Event) -> None:
         if not task.thread.daemon:
             task.thread.join()
     _run_hooks(process.exit_hooks)
-    kernel.sleep(kernel.about(EXIT_S))
+    with contextlib.suppress(KeyboardInterrupt, SystemExit):  # of a signal handler; no program is left to end
+        kernel.sleep(kernel.about(EXIT_S))
     signals.exit_now(status)
 
 
