@@ -83,8 +83,8 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
             "bytes a parameter ([FTAR](ftar.md#memory)).",
         ),
         "FTHSDP_FTAR_READS": (
-            "1",
-            "`0` makes a returning replica fetch the state over TCP instead of by one-sided reads "
+            "1 with RDMA",
+            "`0` fetches the state over TCP instead of by one-sided reads "
             "([FTAR](ftar.md#a-returning-replica)).",
         ),
         "FTHSDP_NCCL_OVERLAP": (

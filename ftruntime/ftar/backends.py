@@ -121,8 +121,20 @@ def _check_variables() -> None:
 
 
 def reads_state() -> bool:
-    """Return whether ranks that sum by ``ftar`` also fetch states over its transport."""
-    return os.environ.get(READS_VARIABLE) != "0" and not libfabric.is_chosen()
+    """Return whether ranks that sum by ``ftar`` also fetch states over its transport.
+
+    By default that needs RDMA. Where UCX emulates a read, the reader's death can abort the source (!).
+    """
+    from .transport.nixl_wire import ucx_library
+
+    if libfabric.is_chosen():
+        return False
+    if wanted := os.environ.get(READS_VARIABLE):
+        return wanted == "1"
+    try:
+        return any(transport.is_rdma for transport in ucx.transports(ucx_library()))
+    except (ConfigError, WireError):  # the job then sums in another way
+        return False
 
 
 def missing_modules(name: str) -> list[str]:

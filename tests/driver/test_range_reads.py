@@ -12,6 +12,8 @@ import msgspec
 import pytest
 
 from ftruntime.driver import Driver, Settings
+from ftruntime.ftar.backends import reads_state
+from ftruntime.ftar.transport import ucx
 from ftruntime.ftar.transport.nixl_reads import NixlReads
 from tests.stores.served import ROOT
 
@@ -37,6 +39,8 @@ def main(file, pause, until):
     settings = msgspec.json.decode(Path(file).read_bytes(), type=Settings, dec_hook=lambda kind, x: kind(x))
     if (Path(file).parent / f"off-{settings.replica}").exists():
         os.environ["FTHSDP_FTAR_READS"] = "0"
+    if (Path(file).parent / f"default-{settings.replica}").exists():
+        del os.environ["FTHSDP_FTAR_READS"]
     toy = Toy(0)
     driver = Driver(settings, toy)
     Path(file).with_name(f"pid-of-{settings.replica}").write_text(str(os.getpid()))
@@ -74,6 +78,7 @@ def main(file, pause, until):
 @pytest.fixture
 def job(request, tmp_path, monkeypatch):
     monkeypatch.setenv("UCX_TLS", "tcp")  # a read then needs its donor to run
+    monkeypatch.setenv("FTHSDP_FTAR_READS", "1")
     monkeypatch.delenv("TRITON_INTERPRET", raising=False)
     timeouts = msgspec.structs.replace(hasty().timeouts, range=2.0)
     is_timed = request.node.get_closest_marker("real_time")
@@ -108,8 +113,9 @@ def fetched(job):
 def test_the_state_travels_by_reads_and_over_tcp_only_from_a_donor_whose_reads_fail(job):
     got = come_back(job)
     assert (got["read"], got["tcp"]) == (STATE_BYTES, 0) and got["read", 0] and got["read", 1]
-    got = come_back(job, "off-2")
-    assert (got["offered"], got["tcp"]) == (0, STATE_BYTES)
+    for setting in ("off-2", "default-2"):  # by default nothing is read without RDMA
+        got = come_back(job, setting)
+        assert (got["offered"], got["tcp"]) == (0, STATE_BYTES)
     for fault in ("shift-0-0", "refuse-0-0"):
         got = come_back(job, fault)
         assert got["read", 0] == got["tcp", 1] == 0 < got["tcp", 0] == STATE_BYTES - got["read", 1]
@@ -118,6 +124,11 @@ def test_the_state_travels_by_reads_and_over_tcp_only_from_a_donor_whose_reads_f
     assert said.count("of replica 0 comes over TCP: a one-sided read had a wrong checksum") == 1
     assert said.count("serves its state over TCP") == 1
     job.well()
+
+
+def test_a_host_with_rdma_reads_by_default(monkeypatch):
+    monkeypatch.setattr(ucx, "transports", lambda library: [ucx.Transport("rc_mlx5", "mlx5_0:1")])
+    assert reads_state()
 
 
 def test_a_donor_that_dies_during_a_read_costs_a_retry(job):

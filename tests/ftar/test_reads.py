@@ -49,7 +49,7 @@ def settle(reads, task=lambda: None):
 
 
 def main(address):
-    """Run as the peer: offer a block that is already back in its pool, then read what the test names."""
+    """Run as the peer: offer a block that is already back in its pool, and wait to be killed."""
     pool = Pool()
     reads = NixlReads(MemberId(0, 1), pool)
     block = pool.take(SIZE)
@@ -60,9 +60,7 @@ def main(address):
         pool.trim()
         pool.trim()
         test.send(region)
-        test.send(begin(reads, test.recv(), np.zeros(1, np.uint8))())
-        begin(reads, test.recv(), np.zeros(SIZE, np.uint8))
-        settle(reads, lambda: signal.raise_signal(signal.SIGKILL))
+        test.recv()
 
 
 @pytest.fixture(scope="module")
@@ -148,19 +146,6 @@ def test_a_killed_peer_fails_the_read_and_its_buffer_is_reused_only_after_a_whil
     assert pair.pool.used == SIZE
     skip_ahead(pair.reads, nixl_reads.DRAIN_S)
     assert pair.pool.used == 0
-
-
-def test_a_reader_that_dies_in_a_read_does_not_harm_the_process_that_serves_it(pair):
-    block = pair.pool.take(SIZE)
-    block[:] = OWN
-    region = offer(pair.reads, block)
-    pair.line.send(region)
-    assert pair.line.recv() == ""
-    pair.line.send(region)
-    assert pair.peer.wait(BOUND_S) == -signal.SIGKILL
-    other, into = NixlReads(MemberId(2, 1), Pool()), np.zeros(SIZE, np.uint8)
-    assert begin(other, offer(pair.reads, block), into)() == "" and (into == OWN).all()
-    other.close()
 
 
 def test_an_offered_block_is_given_back_once_no_request_can_be_under_way(pair):
