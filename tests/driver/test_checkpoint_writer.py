@@ -21,7 +21,7 @@ def test_a_replica_marks_another_writers_recorded_checkpoint_before_it_exits(tmp
         SimpleNamespace(after=lambda seconds, act: None), None, PlainShelf(tmp_path, 0), 3, print
     )
     for count, checkpoint in enumerate(recorded, start=1):
-        (tmp_path / checkpoint.name).mkdir()
+        PlainShelf(tmp_path, 0).write(checkpoint.name, np.zeros(1, np.uint8))
         keeper.seen(after(HEAD, checkpoints=tuple(recorded[:count])))
     keeper.close()
     keeper._disk.join()  # as the end of a process does
