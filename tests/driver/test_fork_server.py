@@ -24,7 +24,8 @@ BOUND_S = 60
 CLIENT = """
 import signal, sys
 from ftruntime.launch.ranks.fork_server import Fork, ForkServer
-print(ForkServer("1", sys.path).fork(Fork(signal.pause), 2).pid, flush=True)
+server = ForkServer("1", sys.path)  # without a reference, its connection would close and end it
+print(server.fork(Fork(signal.pause), 2).pid, flush=True)
 signal.pause()
 """
 
