@@ -440,8 +440,8 @@ class Effects:
             files = [found for found in disk.walk(newest.path) if found[0].endswith((".shard", ".distcp"))]
             path, file = files[fault.position % len(files)]
             assert isinstance(file, File)
-            newest.backup[path] = file
-            torn = file.content[:8] + bytes(byte ^ 1 for byte in file.content[8:])
+            whole = newest.backup.setdefault(path, file).content  # an earlier fault may have damaged it
+            torn = whole[:8] + bytes(byte ^ 1 for byte in whole[8:])
             disk.put(path, {"torn": File(bytes(torn)), "truncated": File(), "missing": None}[fault.damage])
             self._judge.witness.damaged(newest)
             if path.endswith(".distcp"):  # nothing says how many raw shards there should be
