@@ -171,6 +171,23 @@ def test_a_silent_node_is_replaced_and_kills_its_old_ranks_when_it_returns(site)
 
 
 @pytest.mark.real_time
+def test_without_a_spare_a_silent_node_is_given_up_only_for_a_preempted_holder(tmp_path, monkeypatch):
+    with running(Site, tmp_path, monkeypatch, "abcd") as site:
+        turn_until(site.loop, lambda: site.pool._nodes["c"].report.pids)
+        for rank in (*site.ranks_on("a"), *site.ranks_on("b")):
+            rank.terminate = lambda: None  # it outlives SIGTERM, like a rank that saves
+        partner = site.ranks_on("d")[0]
+        site.mute("c")
+        site.nodes["a"].give_notice()
+        site.pool.contributes = lambda replica: replica == 1
+        site.wait_out_silence()
+        assert partner.poll() is None, "the preempted replica has nothing to save"
+        site.pool.contributes = lambda replica: True
+        turn_until(site.loop, lambda: partner.poll() is not None, 30)
+        assert len(site.ranks_on("a")) == 2
+
+
+@pytest.mark.real_time
 def test_a_new_node_may_be_silent_until_it_has_started_ranks(site, monkeypatch):
     monkeypatch.setattr(node_pool, "JOIN_TICKS", 10**6)
     site.mute("e")
