@@ -265,7 +265,9 @@ class RankProcess:
             if versions := mixed_versions(head, leader.session.client.members.records):
                 say(versions)
         is_unsaved = self.config.save_last and saved_step(head) < head.end.step
-        if failure := describe_saved(head) if is_unsaved else describe_skipping(head):
+        if is_unsaved:  # not in the last line, which the launcher quotes when another replica may have saved
+            say_error(f"replica {self._me.replica}: {describe_saved(head)}")
+        if failure := "the last step was not saved in time" if is_unsaved else describe_skipping(head):
             say_error(f"replica {self._me.replica}: {failure}; the script goes on, and then fails")
             atexit.register(exit_at_once, FOR_GOOD)
         elif RankProcess.is_main(self) and not (self._script.standalone and self._me.checkpoints is None):
