@@ -206,7 +206,9 @@ class Launcher:
         member = MemberId(number, self.incarnation(number))
         head, clock = self.head, self.lost_time
         is_recent = self._loop.now() - clock.committed_s < max(COMMIT_S, 2 * clock.stalls.expected)
-        return head is not None and is_recent and member in head.end.contributors and self.contributes(number)
+        # The time is not enough: after a pause in the first steps, the expected step is as long as the pause.
+        trains_on = self.supervisor[number].is_leased and self.contributes(number)
+        return head is not None and is_recent and member in head.end.contributors and trains_on
 
     def contributes(self, number: Replica) -> bool:
         """Return whether the replica is a contributor of the open round, and so holds the newest state."""

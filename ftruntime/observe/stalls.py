@@ -122,7 +122,9 @@ class StallClock:
             seconds = now - self._begin
             if self._quiet and who == self._before:
                 self._quiet_steps.append(seconds)
-            self.expected = median(self._quiet_steps or [seconds])
+            # Until a step is undisturbed, the round that has committed stands for one.
+            opened = max((time for time, what, _ in self._marks if what == "close"), default=self._begin)
+            self.expected = median(self._quiet_steps or [now - opened])
             joining = bool(self._known) and not who <= self._known
             parts = lost_time(self._begin, now, self.expected, self._marks, joining, self._unnoticed)
             for phase, lost in parts:
