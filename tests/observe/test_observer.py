@@ -137,6 +137,14 @@ def test_reported_lost_time_matches_the_event_log(name):
     assert clock.expected == pytest.approx(found.expected)
 
 
+def test_a_failed_round_is_lost_time_before_any_step_was_undisturbed():
+    clock = StallClock()
+    clock.commit(0.0, everyone(CONFIG))
+    clock.close(600.0, 1)
+    clock.commit(602.0, everyone(CONFIG))
+    assert (clock.expected, sum(clock.lost.values())) == (2.0, 600.0)
+
+
 def _head(time, opened, closed):
     plan = {"contributors": [[0, 1], [1, 1]], "catchers": []}
     outcome = (
