@@ -51,9 +51,10 @@ def test_the_gate_takes_named_tests_unrecorded_ones_and_those_that_are_cheap_by_
     class Job:
         argname, scope = "job", "module"
 
-    taken = [*items("tests/released/test_a.py", 1), *items("cheap", 2), *items("unrecorded", 1)]
+    taken = [*items("tests/released/test_stored.py", 1), *items("cheap", 2), *items("unrecorded", 1)]
     left = [*items("tests/cuda/a", 1), *items("many", 50), *items("pays", 1, Job), *items("shares", 1, Job)]
     seconds = {"cheap::test": 1.0, "many::test": 1.0, "pays::test": 30.0, "shares::test": 0.1}
+    seconds["tests/released/test_stored.py::test"] = 30.0
     assert gate.chosen([*left, *taken], seconds) == taken
 
 
@@ -69,5 +70,6 @@ def test_every_test_that_the_gate_names_exists():
         path, _, test = name.partition("::")
         function, _, parameter = test.removesuffix("]").partition("[")
         assert (ROOT / path).exists(), name
-        source = (ROOT / path).read_text() if test else ""
+        files = {path, path.replace("test_stored_", "store_")}  # that script names a release's stored jobs
+        source = "".join((ROOT / file).read_text() for file in files) if test else ""
         assert not test or (re.search(rf"(def|class) {function}\b", source) and parameter in source), name

@@ -62,6 +62,7 @@ def test_a_changed_field_is_detected(kind, data):
     assert not check(log).ok
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("part", "keys"), [(8, PLAN), (9, ROLLBACK), (7, COMMIT)])
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())

@@ -240,6 +240,7 @@ def test_a_step_that_is_nan_in_all_replicas_is_no_violation(log):
     assert broken(log) == {"gradient"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", [slice(None), slice(-1, None)])
 def test_a_wrong_sum_is_named_by_its_parameter_in_a_few_lines(log, which):
     for e in _audit(_as_tensors(log)):

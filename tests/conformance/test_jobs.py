@@ -56,6 +56,7 @@ class AppliesItsOwnGradient(ShardedMomentum):
         super().apply(update)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "test"),
     [

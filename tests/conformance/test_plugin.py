@@ -86,6 +86,7 @@ def test_a_back_end_that_cannot_be_loaded_gives_a_one_line_error(name, expected)
     assert expected in ran.stderr
 
 
+@pytest.mark.slow
 def test_a_report_that_cannot_be_written_is_refused_before_the_tests(tmp_path):
     (tmp_path / "file").touch()
     ran = run(f"--conformance-report={tmp_path / 'file' / 'report'}", DIGESTS)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from .compared_jobs import Ours
 from .runtimes import EitherRuntime
 
 
+@pytest.mark.slow
 class TestFthsdp(EitherRuntime):
     system = Ours

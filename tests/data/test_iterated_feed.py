@@ -88,6 +88,7 @@ def test_the_state_of_workers_is_restored_and_they_outlast_a_notice(tmp_path, ca
     job.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
 @pytest.mark.parametrize("size", [3, 21, 701])
 def test_a_whole_loader_is_trained_as_its_plain_loop_despite_failures(kind, size, tmp_path, capfd):
@@ -118,8 +119,8 @@ def unequal(sizes, kind=StatefulDataLoader, wait=None, **options):
     return lambda: Sharded(make, 2, bookmark_every=3, wait=wait)
 
 
-@pytest.mark.parametrize("batch", ["elastic", "constant"])
-@pytest.mark.parametrize("notes", [False, True])
+@pytest.mark.parametrize("batch", ["elastic", pytest.param("constant", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("notes", [pytest.param(False, marks=pytest.mark.slow), True])
 @pytest.mark.parametrize("options", [{}, {"lost": 2}, {"kind": DataLoader}], ids=str)
 def test_unequal_shards_give_each_row_once_in_an_epoch_despite_failures(options, notes, batch, tmp_path):
     sizes = (8, 22, 1, 13, 21, 8)

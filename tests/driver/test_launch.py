@@ -282,6 +282,7 @@ def test_an_unkillable_process_delays_only_its_own_replica(tmp_path, monkeypatch
         made.close()
 
 
+@pytest.mark.slow
 def test_a_replica_that_fails_for_days_is_still_tried_again(tmp_path, monkeypatch):
     """2.0 ** 1024 is no number."""
     monkeypatch.setattr(os, "fsync", lambda file: None)

@@ -26,6 +26,7 @@ main(["emulate", *sys.argv[1:]])
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sent", [signal.SIGINT, signal.SIGTERM])
 def test_sigint_and_sigterm_both_save_the_partial_run(tmp_path, sent):
     command = [sys.executable, "-c", PROGRAM, *ARGS, "--faults", "table", "--run-dir", "mine"]

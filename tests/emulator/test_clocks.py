@@ -69,6 +69,7 @@ def plant(logs, draw):
             journal[i][1] = journal[i - 1][1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("site", SITES)
 def test_planted_violations_are_found_by_the_same_invariants(log, site):
     for seed in range(15):

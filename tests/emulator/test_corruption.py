@@ -57,6 +57,7 @@ def test_an_injected_corruption_of_another_rank_does_not_excuse_a_wrong_gradient
 STATE = [v.CorruptParameter, v.CorruptOptimizer]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", STATE)
 @pytest.mark.parametrize("fidelity", ["fingerprint", "tensor"])
 def test_a_corrupt_state_is_detected_and_explained_by_its_fault(kind: Any, fidelity: str) -> None:

@@ -34,6 +34,7 @@ def crash_loop(seed, crashes, loses_hosts=False, **more):
     return job.given_up
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, 5])
 def test_the_fifth_failure_without_progress_ends_the_job_unless_hosts_were_lost(seed):
     assert "out of retries after 5 starts" in crash_loop(seed, 5)

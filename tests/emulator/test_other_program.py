@@ -12,6 +12,7 @@ JOB = {"replicas": 3, "ranks_per_replica": 2, "min_replicas": 1, "steps": 30, "r
 EDIT = [OtherProgram(replica=1, at=70.0, duration=300.0)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", [{}, {"catch_up": "zeros"}, {"batch": "constant"}, {"min_replicas": 3}])
 def test_a_life_with_another_program_is_refused_and_the_replica_returns_with_the_right_one(job):
     ran = run(EDIT, **JOB | job)

@@ -17,6 +17,7 @@ def times(kind, *faults):
     return [entry[1] for entry in ran.of(kind)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", [partial(Slow, rank=(1, 1)), StoreSlow], ids=["slow", "store_slow"])
 def test_factors_multiply_while_faults_overlap(slow):
     nested = slow(at=10.0, duration=120.0, factor=1.25), slow(at=40.0, duration=30.0, factor=1.5)

@@ -116,6 +116,7 @@ def test_the_file_appears_when_it_is_complete_and_not_at_all_after_a_failure(tmp
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_run(tmp_path):
     def peak(number):
         tracemalloc.start()

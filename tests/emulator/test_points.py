@@ -46,6 +46,7 @@ def test_every_fault_point_is_recognised_by_the_emulator():
     assert {name for name in POINTS if name.startswith("timer.")} == recognise.TIMERS
 
 
+@pytest.mark.slow
 def test_counting_fault_points_does_not_change_the_trace():
     faults = [Crash(rank=(1, 3), at=50.0), LinkFlap(rank=(0, 2), at=100.0, duration=5.0)]
     plain = run(faults, **JOB)
@@ -57,6 +58,7 @@ def test_counting_fault_points_does_not_change_the_trace():
     assert plain.emulation.points is None, "nothing looks where nobody wants it"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", STRIKES, ids=lambda fault: f"{type(fault).__name__} {fault.point}")
 def test_a_fault_strikes_at_its_point_with_and_without_lanes_running_ahead(fault):
     beside = [Crash(rank=(0, 2), at=35.0)] if fault.point == "store.close" else []

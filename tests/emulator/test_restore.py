@@ -31,6 +31,7 @@ def first_after_rollback(ran):
     return plan["base_step"], len(plan["contributors"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["tap", "zeros"])
 @pytest.mark.parametrize("min_replicas", [1, REPLICAS])
 def test_one_replica_reads_the_checkpoint_and_the_next_step_has_all_replicas(mode, min_replicas):
@@ -46,6 +47,7 @@ def test_a_holder_serves_at_most_16_replicas_at_a_time():
     assert max(sum(catcher[3] == [0] for catcher in plan["catchers"]) for plan in ran.plans) == 16
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     [Crash(replica=0, point="restore.begin"), Pause(replica=0, point="restore.begin", duration=600.0)],

@@ -11,6 +11,7 @@ from faultinject.vocabulary import BandwidthLoss, Crash, Partition, Pause
 from .whole_job import run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("served", "away_s", "fetches"), [(0, 3.0, 2), (3, 3.0, 1), (1, 7.0, 2)])
 def test_a_briefly_paused_catcher_gets_the_missed_sums_and_keeps_its_fetch(served, away_s, fetches):
     faults = [Crash(rank=(1, 1), at=40.0), Pause(rank=(1, 1), at=60.0, duration=away_s)]
@@ -30,6 +31,7 @@ def returning(fault, **settings):
     return ran, [after - before for before, after in pairwise(applied)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("served", [1, 4])
 def test_a_catcher_with_a_frozen_rank_delays_no_step(served):
     frozen = Pause(rank=(1, 1), at=60.0, duration=600.0)
@@ -43,6 +45,7 @@ def test_a_catcher_that_no_contributor_reaches_delays_one_step():
     assert sum(step_s > 3.0 for step_s in steps_s) == 1 and max(steps_s) < 23.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("factor", "named"), [(1.5, 0), (1000.0, 1)])
 def test_a_catcher_that_slows_the_ring_with_its_zeros_is_named_after_two_steps(factor, named):
     slow = BandwidthLoss(replica=1, factor=factor, at=45.0, duration=100.0)

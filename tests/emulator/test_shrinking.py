@@ -60,6 +60,7 @@ def test_a_replica_shrinks_and_grows_without_delaying_the_others(grown):
     assert stalls.effective == pytest.approx(grown.emulation.effective_training_time, abs=0.001)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes, faults, wanted",
     [

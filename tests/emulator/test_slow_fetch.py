@@ -57,6 +57,7 @@ def halts(ran):
     return {head[4] for head in ran.of("head") if head[8] and "fetches the state" in head[8]["reason"]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["tap", "zeros"])
 @pytest.mark.parametrize("steps_held", [2, 4])
 def test_a_replica_holds_no_more_bytes_than_it_may_and_still_rejoins(most_held, mode, steps_held):
@@ -72,6 +73,7 @@ def test_a_bound_that_the_fetch_does_not_reach_changes_nothing():
     assert bounded("zeros", 8, 10.0, steps=14).trace_hash == bounded("zeros", 0, 10.0, steps=14).trace_hash
 
 
+@pytest.mark.slow
 def test_the_others_stop_only_for_a_while_for_a_fetch_that_never_ends():
     ran = bounded("zeros", 3, 0.1, steps=30, fruitless=1)
     assert [name for name, found in ran.result.invariants.items() if found.first] in ([], ["convergence"])

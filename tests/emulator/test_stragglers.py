@@ -41,6 +41,7 @@ def test_a_straggler_that_misses_the_timeouts_fails_two_rounds_and_is_then_waite
     assert all(shares(plan) == [8, 8, 8] for plan in ran.plans[-5:])
 
 
+@pytest.mark.slow
 def test_a_straggler_that_slows_the_job_is_excluded_until_a_trial_shows_it_recovered():
     ran = slowed(2.0, duration=1000.0, steps=75)
     sizes = "".join(str(len(plan["contributors"])) for plan in ran.plans[1:])
@@ -64,6 +65,7 @@ def test_no_straggler_is_named_when_all_replicas_slow_down():
     assert not named(run(faults, steps=40, stragglers="ease", jitter=0.05, fold=True))
 
 
+@pytest.mark.slow
 def test_both_ends_of_a_slow_link_are_named():
     ran = slowed(20000.0, part="link", replicas=5, bucket_mib=8)
     assert [text.split(" takes")[0] for text in named(ran)] == [

@@ -75,6 +75,7 @@ def test_lockstep_gives_the_same_trace_when_a_round_is_retried(retention):
     assert ("reused" in kinds(log)) == (retention != "none")
 
 
+@pytest.mark.slow
 def test_lockstep_gives_the_same_trace_after_a_rollback_to_a_checkpoint():
     crashes = [v.Crash(host=(replica, 0), at=170.0) for replica in range(3)]
     _, log = compare(crashes, checkpoint_every=3, steps=15)
@@ -96,6 +97,7 @@ def test_lockstep_gives_the_same_trace_with_a_flipped_gradient_bit():
     assert spoilt, "the sums of that position are others from then on"
 
 
+@pytest.mark.slow
 def test_lockstep_gives_the_same_trace_with_a_zombie():
     compare([v.Zombie(replica=0, delay=70.0, step=2, phase=Phase.VOTE)], steps=30)
 

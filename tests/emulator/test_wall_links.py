@@ -36,6 +36,7 @@ def turn_until(done, *sides):
             side._receive(0.001)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stopped", [0, 1], ids=["acceptor", "dialer"])
 def test_the_link_to_a_worker_that_does_not_read_is_reset_and_comes_back(workers, stopped):
     still, busy = workers[stopped], workers[1 - stopped]

@@ -60,6 +60,7 @@ def test_a_returning_replica_has_no_violation_within_the_explored_bound():
     assert report.states >= 10_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "shape", [{"replicas": 3}, {"ranks": 2}, {"mode": "zeros", "start": "returning"}], ids=str
 )
@@ -100,6 +101,7 @@ def _quiet_answer(world, job):
     return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_the_compact_row_encoding_follows_the_same_moves_as_full_worlds(seed):
     rng, bounds = random.Random(seed), Bounds(rounds=1, timers=1000)
@@ -122,6 +124,7 @@ def test_the_compact_row_encoding_follows_the_same_moves_as_full_worlds(seed):
         assert under_way == sum(len(queue) for queue in world.links.values())
 
 
+@pytest.mark.slow
 def test_interned_states_are_never_modified():
     search = Search(Bounds(crashes=1, timers=1, max_states=3000))
     search.run(None)
@@ -234,6 +237,7 @@ PLANTED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plant", PLANTED, ids=lambda plant: plant.__name__.strip("_"))
 def test_a_planted_fault_is_found(plant, monkeypatch):
     bounds, told = plant(monkeypatch)
@@ -268,6 +272,7 @@ def test_the_command_has_help():
     assert done.exit_code == 0 and "--lost-answers" in done.stdout and "Examples:" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments, told",
     [
@@ -336,6 +341,7 @@ def test_a_job_ends_with_one_result_whoever_dies_in_its_last_step(start):
     assert report.violation is None, report.text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "is_final", "found"),
     [("unsaved", False, "has ended with a state that is rolled back"), ("ending", True, "no commit")],

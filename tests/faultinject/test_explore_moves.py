@@ -22,6 +22,7 @@ def test_an_early_close_causes_no_violation_in_any_event_order():
     assert report.complete and report.beyond > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "more",
     [
@@ -42,6 +43,7 @@ def test_every_kind_of_move_has_no_violation_within_the_explored_bound(more):
     assert report.states >= 1500
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "more",
     [

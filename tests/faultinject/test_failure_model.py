@@ -129,12 +129,14 @@ def test_a_longer_horizon_only_appends_faults_for_the_same_seed():
     assert draw(SHAPE, horizon_seconds=10_000, mtbf_seconds=300, seed=8).faults != short
 
 
+@pytest.mark.slow
 def test_drawn_faults_form_a_valid_schedule():
     drawn = draw(JobShape(replicas=2, ranks_per_replica=3), horizon_seconds=1e6, mtbf_seconds=500, seed=3)
     assert len(drawn.faults) > 1000
     assert loads(dumps(drawn)) == drawn
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "line"),
     [

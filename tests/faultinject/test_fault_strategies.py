@@ -43,6 +43,7 @@ def test_every_schedule_drawn_is_valid_and_within_its_budget(data, shape, recove
     assert not recoverable or fits_budget(schedule.faults, shape)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_kind_is_drawn_alone_with_either_onset(kind):
     quick = settings(max_examples=200, phases=[Phase.generate], suppress_health_check=list(HealthCheck))

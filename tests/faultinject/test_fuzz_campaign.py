@@ -95,6 +95,7 @@ def test_missing_ray_gives_a_one_line_error(tmp_path, monkeypatch):
     assert result.stderr.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_a_campaign_ends_when_its_time_is_over():
     assert len(list(verdicts(SEED, 1, None, 0.05))) < SLICE
 

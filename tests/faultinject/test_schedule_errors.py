@@ -368,6 +368,7 @@ json_values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(
     kind=st.sampled_from(sorted(KINDS)) | json_values,
     fields=st.dictionaries(st.sampled_from(sorted(FIELDS)) | st.text(), json_values, max_size=5),

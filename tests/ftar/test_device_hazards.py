@@ -188,6 +188,7 @@ def flush_of(function):
     return cuda_driver.Flush(ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_int, ctypes.c_int)(function), 200)
 
 
+@pytest.mark.slow
 @both_loops
 def test_received_chunks_are_flushed_with_the_scope_of_the_gpu(loop):
     calls = []

@@ -63,6 +63,7 @@ def test_the_seed_chooses_the_ranks_with_the_script():
     assert len({script_ranks(SHAPE, 4, seed) for seed in range(20)}) > 10
 
 
+@pytest.mark.slow
 def test_the_strategy_draws_every_kind_and_nothing_that_a_run_refuses(tmp_path):
     seen, points = set(), set()
 

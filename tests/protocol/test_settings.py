@@ -83,6 +83,7 @@ def two_replicas(first, second, later=False):
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", SETTINGS)
 def test_two_replicas_that_differ_in_a_setting_train_without_a_stall_or_one_exits_and_names_it(path):
     other = varied(BASE, path)

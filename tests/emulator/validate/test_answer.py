@@ -31,6 +31,7 @@ def test_a_good_job_is_a_go():
     assert sum(found.lost.values()) + found.effective.mean == pytest.approx(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "runs, drill, reason",
     [
@@ -47,6 +48,7 @@ def test_each_missed_criterion_gives_a_no_go_with_its_reason(runs, drill, reason
     assert not found.go and reason in " ".join(found.reasons)
 
 
+@pytest.mark.slow
 def test_no_worse_assumption_is_accepted_for_a_job_that_is_not():
     found = _answer(*GOOD, run(3, rolled_back=2))
     assert _answer(*GOOD).plan.worse[0].go

@@ -155,6 +155,7 @@ def test_a_job_that_never_fits_tries_each_layout_once(monkeypatch, check, settin
     assert not found.ok and found.mend and ("layout.replicas", 2) in tried
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bursts", [0.0, 0.01])
 def test_a_job_that_mostly_lacks_its_quorum_is_refused_without_emulation(bursts):
     job = changed(changed(LLAMA, "failures.bursts", bursts), "failures.restart_seconds", 600)

@@ -72,6 +72,7 @@ def _inline(tasks):
     return ((number, run_seed(*task)) for number, task in enumerate(tasks))
 
 
+@pytest.mark.slow
 def test_finished_runs_are_reused_and_not_repeated(folder, capsys, monkeypatch):
     monkeypatch.setattr("fthsdp.validate.runs.run_seed", None)  # whoever calls it fails
     status, out, _ = _fthsdp(capsys, "validate", folder / "job.yaml", "--out", folder / "out", "-q")
@@ -93,6 +94,7 @@ def test_a_closed_pipe_keeps_the_exit_status_and_a_full_disk_is_one_line(folder)
     assert "cannot write to standard output: No space left on device; the answer is in" in found.stderr
 
 
+@pytest.mark.slow
 def test_a_damaged_cached_run_is_repeated(tmp_path, folder):
     from fthsdp.validate.job_file import read_job
 
@@ -119,6 +121,7 @@ def test_a_folder_that_cannot_be_made_is_reported_before_the_first_run(tmp_path)
         ResultCache(tmp_path / "out")
 
 
+@pytest.mark.slow
 def test_the_report_loads_no_external_resources(folder):
     text = (folder / "out/report.html").read_text()
     page = text[: text.index('<script type="application/json" id="figures">')]
@@ -161,6 +164,7 @@ def test_bad_input_gives_a_one_line_error(tmp_path, capsys, monkeypatch, words, 
     assert status == 2 and not out and err.startswith(f"fthsdp validate: {said}") and err.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_a_ray_cluster_gives_the_same_figures(folder, capsys):
     pytest.importorskip("ray", reason="the extra ray is not installed")
     words = [

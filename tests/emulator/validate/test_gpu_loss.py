@@ -69,6 +69,7 @@ def test_a_domain_of_7_is_as_slow_as_its_padding_makes_it(share):
     assert pool.layout(0, 1.0).speed == pytest.approx(7 / 8 / (share * attention + (1 - share) * features))
 
 
+@pytest.mark.slow
 def test_shrinking_pays_only_when_spares_run_out(monkeypatch):
     monkeypatch.setattr(gpu_loss, "RATES", (0.5, 3.0))
     monkeypatch.setattr(gpu_loss, "MEASURED_FAILURES", 200)

@@ -115,6 +115,7 @@ def test_logged_repair_times_decide_the_spare_hosts(tmp_path):
     assert (needed(1), needed(100)) == (3, 120)
 
 
+@pytest.mark.slow
 def test_the_least_spare_hosts_still_cost_time_and_all_are_paid_for():
     least = _answer(changed(PRICED, "layout.spare_hosts", 57))
     enough = _answer(PRICED)
@@ -125,6 +126,7 @@ def test_the_least_spare_hosts_still_cost_time_and_all_are_paid_for():
     )
 
 
+@pytest.mark.slow
 def test_maintenance_enters_verdict_days_and_cost():
     found = _answer(changed(PRICED, "plan.maintenance_hours", 146.0))
     assert not found.go and found.effective.mean == pytest.approx(0.95 * 0.8, abs=0.001)
@@ -133,6 +135,7 @@ def test_maintenance_enters_verdict_days_and_cost():
         assert (bill.days, bill.cost) == pytest.approx((without.days / 0.8, without.cost / 0.8), rel=0.001)
 
 
+@pytest.mark.slow
 def test_checkpoint_storage_enters_verdict_and_cost():
     assert storage(changed(PAPER, "checkpoints.storage_gbytes", 10.0)).mend.startswith(
         "set runtime.checkpoint_every to 120"
@@ -165,6 +168,7 @@ def test_the_first_lines_have_what_a_decision_needs():
     assert "min_replicas 6" in headline(found) and basis(found).startswith("No GPU has run this runtime")
 
 
+@pytest.mark.slow
 def test_amounts_of_time_memory_and_money_have_their_units():
     found = _answer(changed(PRICED, "plan.storage_price", 20.0))
     lines = [text for _, text in decision(found, date(2027, 1, 2))]
@@ -320,6 +324,7 @@ def _with_outages(cause, hosts):
     return [row for row in single + whole if row[1] in hosts]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["segfault", "fan"])
 @pytest.mark.parametrize("hosts", [range(8), range(64, 96), range(100, 124), range(200)])
 def test_the_log_of_the_own_hosts_and_of_the_whole_cluster_give_one_verdict(tmp_path, cause, hosts):
@@ -331,6 +336,7 @@ def test_the_log_of_the_own_hosts_and_of_the_whole_cluster_give_one_verdict(tmp_
     assert [check.ok for check in _answer(whole).acceptance] == [each.ok for each in _answer(own).acceptance]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [range(32), range(64, 96), range(101, 133), range(224, 256)])
 @pytest.mark.parametrize("trouble", ["outages", "single failures"])
 def test_trouble_of_the_own_hosts_alone_is_not_diluted_by_the_rest_of_the_cluster(tmp_path, trouble, hosts):

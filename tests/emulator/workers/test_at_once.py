@@ -28,6 +28,7 @@ def same(*drawn: Any, workers: int = 2) -> None:
     assert run_in(JOB, lambda: schedule, workers)[0] == one(JOB, lambda: schedule)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "pair",
     [

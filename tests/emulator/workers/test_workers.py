@@ -244,6 +244,7 @@ def test_killing_the_first_worker_leaves_no_process_behind(tmp_path):
     nobody_left(env)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("most", [12, 20, 28])
 @pytest.mark.parametrize("clock", ["virtual", "wall"])
 def test_too_few_file_descriptors_are_reported(tmp_path, most, clock):
