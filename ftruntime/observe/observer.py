@@ -323,7 +323,7 @@ class Observer:
 
     def _committed(self, plan: Plan) -> None:
         self._closes = 0
-        seconds = self.stalls.commit(self._now(), plan.contributors)
+        seconds = self.stalls.commit(self._now(), plan.contributors, plan.round)
         self._emit(
             "commit", committed=plan.round, contributors=len(plan.contributors),
             seconds=None if seconds is None else round(seconds, 6), lost=dict(self.stalls.lost),

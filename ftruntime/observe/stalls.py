@@ -114,8 +114,9 @@ class StallClock:
         if len(self._marks) < MARKS:
             self._marks.append(mark)
 
-    def commit(self, now: float, contributors: Iterable[MemberId]) -> float | None:
-        """Count the time lost before this commit. Returns the seconds since the last, or None if first."""
+    def commit(self, now: float, contributors: Iterable[MemberId], round: Round = -1) -> float | None:
+        """Count the time lost before this commit. Returns the seconds since the last, or None if first.
+        A rank passes the ``round``, because one that it has given up may still commit."""
         who = frozenset(contributors)
         seconds = None
         if self._begin is not None:
@@ -123,8 +124,8 @@ class StallClock:
             if self._quiet and who == self._before:
                 self._quiet_steps.append(seconds)
             # Until a step is undisturbed, the round that has committed stands for one.
-            opened = max((time for time, what, _ in self._marks if what == "close"), default=self._begin)
-            self.expected = median(self._quiet_steps or [now - opened])
+            failed = (time for time, what, closed in self._marks if what == "close" and closed != round)
+            self.expected = median(self._quiet_steps or [now - max(failed, default=self._begin)])
             joining = bool(self._known) and not who <= self._known
             parts = lost_time(self._begin, now, self.expected, self._marks, joining, self._unnoticed)
             for phase, lost in parts:

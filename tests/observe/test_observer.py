@@ -141,7 +141,8 @@ def test_a_failed_round_is_lost_time_before_any_step_was_undisturbed():
     clock = StallClock()
     clock.commit(0.0, everyone(CONFIG))
     clock.close(600.0, 1)
-    clock.commit(602.0, everyone(CONFIG))
+    clock.close(601.9, 2)  # given up by this rank, but committed by the others
+    clock.commit(602.0, everyone(CONFIG), 2)
     assert (clock.expected, sum(clock.lost.values())) == (2.0, 600.0)
 
 
