@@ -93,7 +93,7 @@ class Operator:
             self._judge.excuses.restart(range(self._cluster.launch.replicas))
         self._cluster.kill([launcher, *children])
 
-    def mend_damaged(self, lines: int = 20) -> None:
+    def mend_damaged(self, lines: int) -> None:
         """Follow the advice of a rank that cannot read a damaged checkpoint, in the last ``lines``."""
         advice = [line.text for line in console.lines[-lines:] if "rank" in line.writer]
         for save in self._judge.damaged:

@@ -104,9 +104,11 @@ class Scheduler:
         judge.submitted()
         self._injector.effects.submitted()
         cluster.submit()
+        read = len(console.lines)
         for process in cluster.main:
             while not (processes.wait_for(process, LOOK_S) or judge.findings):
-                Operator(judge).mend_damaged()
+                Operator(judge).mend_damaged(lines=max(20, len(console.lines) - read))
+                read = len(console.lines)
                 judge.check_progress()
         return None if judge.findings else next(filter(None, (one.status for one in cluster.main)), 0)
 
