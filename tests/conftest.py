@@ -35,7 +35,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("FTHSDP_HANG_SECONDS", "0")
 
 # Imports and syntax trees make millions of objects that stay, and frequent collections would scan them all.
-gc.set_threshold(20_000)
+gc.set_threshold(4_000)
 
 # The same examples in every run; --hypothesis-profile default draws new ones.
 settings.register_profile("fthsdp", deadline=None, derandomize=True)

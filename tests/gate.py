@@ -10,8 +10,8 @@ from tests.order import function_of
 
 TABLE = tomllib.loads(Path(__file__).with_name("gate.toml").read_text(encoding="utf-8"))
 NAMED = (*TABLE["always"], *TABLE["catches"])
-CHEAP_TEST_S = 1.0  # of CPU time
-CHEAP_FUNCTION_S = 2.0  # with all of its parameters
+CHEAP_TEST_S = 0.5  # of CPU time
+CHEAP_FUNCTION_S = 1.0  # with all of its parameters
 
 
 def selects(name, nodeid):

@@ -53,7 +53,7 @@ def test_the_gate_takes_named_tests_unrecorded_ones_and_those_that_are_cheap_by_
 
     taken = [*items("tests/released/test_stored.py", 1), *items("cheap", 2), *items("unrecorded", 1)]
     left = [*items("tests/cuda/a", 1), *items("many", 50), *items("pays", 1, Job), *items("shares", 1, Job)]
-    seconds = {"cheap::test": 1.0, "many::test": 1.0, "pays::test": 30.0, "shares::test": 0.1}
+    seconds = {"cheap::test": 0.5, "many::test": 0.5, "pays::test": 30.0, "shares::test": 0.1}
     seconds["tests/released/test_stored.py::test"] = 30.0
     assert gate.chosen([*left, *taken], seconds) == taken
 

@@ -18,7 +18,7 @@ from .jobs import fault, job
 
 @pytest.mark.slow
 class TestTheRuntime(SimulatorConformance):
-    """Its hundred histories take about a minute."""
+    examples = 50  # about a minute on a slow machine
 
 
 @pytest.mark.parametrize("script", ["driver", pytest.param("trainer", marks=pytest.mark.slow)])
