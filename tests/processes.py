@@ -42,11 +42,12 @@ class Processes(contextlib.AbstractContextManager):
     def __exit__(self, *_):
         self.close()
 
-    def start(self, *command, stdin=None, stdout=None, stderr=None, **variables):
+    def start(self, *command, stdin=None, stdout=None, stderr=None, start_new_session=False, **variables):
         words, environment = [*map(str, command)], self.variables | variables
         with (self.folder / "output.txt").open("a") as output:
             streams = {"stdin": stdin, "stdout": stdout or output, "stderr": stderr or output}
-            process = subprocess.Popen(words, cwd=self.working_directory, env=environment, **streams)
+            options = {"cwd": self.working_directory, "env": environment, **streams}
+            process = subprocess.Popen(words, start_new_session=start_new_session, **options)
         self.processes.append(process)
         return process
 

@@ -12,15 +12,15 @@ import json
 import os
 import secrets
 import signal
-import socket
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+
+from tests.processes import Processes, free_port
 
 GOAL = 1.5
 QUIET_S = 6.0  # after a spare's last copy
@@ -49,32 +49,29 @@ def train() -> None:
         time.sleep(0.25)  # leaves the cores to the replica that starts
 
 
-class Cluster:
+class Cluster(Processes):
     """A launcher of two replicas of one rank, and its nodes."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        (folder / "disk").mkdir()
+        disk = folder / "disk"
+        super().__init__(folder, FTHSDP_TOKEN=secrets.token_hex(16), TMPDIR=str(disk), TRITON_HOME=str(disk))
+        self.variables = {name: value for name, value in self.variables.items() if "_CACHE_DIR" not in name}
+        self.nodes: dict[str, subprocess.Popen[bytes]] = {}
+        self.port = free_port()
+        disk.mkdir()
         (folder / "lives.jsonl").touch()
-        self.variables = {name: value for name, value in os.environ.items() if "_CACHE_DIR" not in name}
-        self.variables |= {"FTHSDP_TOKEN": secrets.token_hex(16), "OMP_NUM_THREADS": "1"}
-        self.variables |= {"TMPDIR": str(folder / "disk"), "TRITON_HOME": str(folder / "disk")}
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.port = free.getsockname()[1]
         launch = f"launch --replicas 2 --ranks 1 --ranks-per-node 1 --interface lo --port {self.port}"
-        self._start("launcher", [sys.executable, "-m", "fthsdp", *launch.split()])
-
-    def _start(self, name: str, command: list[str]) -> None:
-        variables = self.variables | {"FTHSDP_HOST": name}
-        with (self.folder / f"{name}.log").open("w") as log:
-            self.processes[name] = subprocess.Popen(command, cwd=self.folder, env=variables, stderr=log)
+        self.fthsdp(*launch.split(), FTHSDP_HOST="launcher")
 
     def join(self, host: str) -> None:
         (self.folder / host).mkdir()
         own_disk = ["unshare", "--map-root-user", "--mount", "sh", "-c", 'mount --bind $0 disk && exec "$@"']
         node = [sys.executable, "-m", "fthsdp", "node", f"127.0.0.1:{self.port}", "--", __file__, "train"]
-        self._start(host, [*own_disk, host, *node])
+        with (self.folder / f"{host}.log").open("w") as log:
+            self.nodes[host] = self.start(*own_disk, host, *node, stderr=log, FTHSDP_HOST=host)
+
+    def diagnosis(self) -> str:
+        return "\n".join([self.output, *(f"{host}:\n{self.said(host)}" for host in self.nodes)])
 
     def said(self, host: str) -> str:
         return (self.folder / f"{host}.log").read_text()
@@ -82,51 +79,35 @@ class Cluster:
     def lives(self) -> list[dict[str, Any]]:
         return [json.loads(line) for line in (self.folder / "lives.jsonl").read_text().splitlines()]
 
-    def wait(self, is_done: Callable[[], object], seconds: float = 300) -> None:
-        deadline = time.monotonic() + seconds
-        while not is_done():
-            if time.monotonic() > deadline or any(one.poll() is not None for one in self.processes.values()):
-                sys.exit("\n".join(f"{name}:\n{self.said(name)}" for name in self.processes))
-            time.sleep(0.1)
-
     def kill_newest(self) -> dict[str, Any]:
         """Kill the rank that started last, and return the life that replaces it once that trains."""
         before = self.lives()
         os.kill(before[-1]["pid"], signal.SIGKILL)
-        self.wait(lambda: len(self.lives()) > len(before))
+        self.until(lambda: len(self.lives()) > len(before))
         return self.lives()[-1]
-
-    def remove(self, name: str) -> None:
-        self.processes[name].kill()
-        self.processes.pop(name).wait()
 
 
 def one_round(cluster: Cluster, spare: str) -> tuple[float, float]:
     same = cluster.kill_newest()
     cluster.join(spare)
-    cluster.wait(lambda: "has copied" in cluster.said(spare), 40)
+    cluster.until(lambda: "has copied" in cluster.said(spare))
     log = cluster.folder / f"{spare}.log"
-    cluster.wait(lambda: time.time() > log.stat().st_mtime + QUIET_S)
+    cluster.until(lambda: time.time() > log.stat().st_mtime + QUIET_S)
     print(*(line for line in cluster.said(spare).splitlines() if "compile caches" in line), sep="\n")
     moved = cluster.kill_newest()
     assert moved["host"] == spare, moved
-    cluster.remove(same["host"])
+    cluster.nodes[same["host"]].kill()
     print(f"same host {same['seconds']:.1f} s, spare {moved['seconds']:.1f} s", flush=True)
     return same["seconds"], moved["seconds"]
 
 
 def main(rounds: int) -> int:
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-        cluster = Cluster(Path(folder))
-        try:
-            cluster.join("first")
-            cluster.join("second")
-            cluster.wait(lambda: len(cluster.lives()) == 2)
-            print(f"empty caches {min(life['seconds'] for life in cluster.lives()):.1f} s", flush=True)
-            times = [one_round(cluster, f"spare-{number}") for number in range(rounds)]
-        finally:
-            for name in list(cluster.processes):
-                cluster.remove(name)
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, Cluster(Path(folder)) as cluster:
+        cluster.join("first")
+        cluster.join("second")
+        cluster.until(lambda: len(cluster.lives()) == 2)
+        print(f"empty caches {min(life['seconds'] for life in cluster.lives()):.1f} s", flush=True)
+        times = [one_round(cluster, f"spare-{number}") for number in range(rounds)]
     same, spare = (statistics.median(column) for column in zip(*times, strict=True))
     print(f"medians: same host {same:.1f} s, spare {spare:.1f} s, ratio {spare / same:.2f}")
     return int(spare / same > GOAL)

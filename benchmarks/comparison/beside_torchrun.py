@@ -11,56 +11,49 @@ import argparse
 import os
 import signal
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
 
 from benchmarks.pages import machine, write_measured
+from tests.processes import Processes
 
 SCRIPT = Path(__file__).with_name("plain_rank.py")
 LAUNCHERS = {"torchrun": ["torch.distributed.run"], "fthsdp launch": ["fthsdp", "launch"]}
 STEPS_BEFORE = 30  # of each start, before it is killed
-PATIENCE_S = 60.0
 
 
-def steps_of_next_start(folder: Path, earlier: set[int]) -> tuple[int, float]:
+def steps_of_next_start(job: Processes, earlier: set[int]) -> tuple[int, float]:
     """Wait until a process that is not among ``earlier`` has trained for a while. Return its id and the time
     of its first step."""
-    deadline = time.monotonic() + PATIENCE_S
-    while time.monotonic() < deadline:
-        lines = (line.split() for line in (folder / "steps").read_text().split("\n")[:-1])
-        steps = [(int(pid), float(at)) for pid, at in lines if int(pid) not in earlier]
-        if len(steps) >= STEPS_BEFORE:
-            return steps[0]
-        time.sleep(0.1)
-    raise SystemExit(f"no step within {PATIENCE_S:g} s:\n{(folder / 'output').read_text()[-3000:]}")
+
+    def steps() -> list[tuple[int, float]]:
+        lines = (line.split() for line in (job.folder / "steps").read_text().split("\n")[:-1])
+        return [(int(pid), float(at)) for pid, at in lines if int(pid) not in earlier]
+
+    job.until(lambda: len(steps()) >= STEPS_BEFORE, every_s=0.1)
+    return steps()[0]
 
 
 def restarts_s(launcher: list[str], kills: int) -> list[float]:
     """Run the script under ``launcher``, and return the seconds from each kill to the next step."""
     command = [sys.executable, "-m", *launcher, "--standalone", "--nproc-per-node=2", "--max-restarts=100"]
-    variables = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    variables = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     # Otherwise torchrun's new ranks may read the addresses of the dead ones from its store, and fail again.
     variables["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
-    with tempfile.TemporaryDirectory() as name, Path(name, "output").open("w") as output:
-        folder = Path(name)
-        (folder / "steps").touch()
-        job = subprocess.Popen([*command, SCRIPT], cwd=folder, env=variables, stdout=output, stderr=output)
-        try:
-            found, killed = [], set[int]()
-            pid, _ = steps_of_next_start(folder, killed)
-            for _ in range(kills):
-                killed.add(pid)
-                killed_at = time.monotonic()
-                os.kill(pid, signal.SIGKILL)
-                pid, first_at = steps_of_next_start(folder, killed)
-                found.append(first_at - killed_at)
-            return found
-        finally:
-            job.terminate()
-            job.wait()
+    with tempfile.TemporaryDirectory() as name, Processes(Path(name), **variables) as job:
+        (job.folder / "steps").touch()
+        job.start(*command, SCRIPT)
+        found, killed = [], set[int]()
+        pid, _ = steps_of_next_start(job, killed)
+        for _ in range(kills):
+            killed.add(pid)
+            killed_at = time.monotonic()
+            os.kill(pid, signal.SIGKILL)
+            pid, first_at = steps_of_next_start(job, killed)
+            found.append(first_at - killed_at)
+        return found
 
 
 def main() -> None:

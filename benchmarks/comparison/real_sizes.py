@@ -25,10 +25,10 @@ from typing import NamedTuple
 import msgspec
 
 from benchmarks.comparison import cases
-from benchmarks.comparison.healthy_job import HealthyJob
 from benchmarks.comparison.time_to_return import Launched, one_return
 from benchmarks.pages import machine, markdown, seconds_text, versions, write_measured
 from tests.conformance.compared_jobs import ENVIRONMENT, Lost, Ours, Shape, TorchFT
+from tests.protocol.healthy_job import HealthyJob
 
 HERE = Path(__file__).resolve().parent
 RANK = HERE / "real_sizes_rank.py"

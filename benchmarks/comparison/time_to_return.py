@@ -40,9 +40,11 @@ class Launched(Job):
         self, shape: Shape, variables: dict[str, str], spares: int, script: Sequence[object] = ()
     ) -> None:
         super().__init__(shape)
-        self._variables = {**os.environ, **ENVIRONMENT, **variables, "FTHSDP_TOKEN": secrets.token_hex(16)}
-        self._variables |= {"FTHSDP_LOG": str(self.folder / "log.json"), "FTHSDP_NOTICE_SECONDS": "0"}
-        self._processes: list[subprocess.Popen[bytes]] = []
+        self.processes.variables |= {**variables, "FTHSDP_TOKEN": secrets.token_hex(16)}
+        self.processes.variables |= {
+            "FTHSDP_LOG": str(self.folder / "log.json"),
+            "FTHSDP_NOTICE_SECONDS": "0",
+        }
         script = script or (HERE / "returning_rank.py", shape.state_bytes, shape.compute_s)
         script = ["--", *script, self.folder]
         launch = ["launch", "--replicas", shape.replicas, "--folder", self.folder / "run"]
@@ -57,19 +59,12 @@ class Launched(Job):
             self._run("node", f"127.0.0.1:{port}", *script)
 
     def _run(self, *words: object) -> None:
-        with (self.folder / "all.err").open("ab") as output:
-            command = bound([sys.executable, "-m", "fthsdp", *map(str, words)])
-            self._processes.append(subprocess.Popen(command, env=self._variables, stderr=output))
+        self.processes.start(*bound([sys.executable, "-m", "fthsdp", *map(str, words)]))
 
     def phases(self) -> dict[str, float]:
         """Return the phases of the newest start, from the job's log."""
         lines = (self.folder / "log.json").read_text().splitlines()
         return dict(json.loads(next(line for line in reversed(lines) if "first-gradient" in line))["phases"])
-
-    def close(self) -> None:
-        for process in self._processes:
-            process.kill()
-            process.wait()
 
     def start(self, replica: int) -> None:
         """Do nothing, because the launcher starts all replicas."""
@@ -78,7 +73,7 @@ class Launched(Job):
         return int(self.entries(replica)[-1][4])
 
     def server(self) -> int:
-        return self._processes[0].pid
+        return self.processes.processes[0].pid
 
     def turn(self) -> None:
         time.sleep(0.05)

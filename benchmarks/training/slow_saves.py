@@ -17,10 +17,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-import psutil
-
 from benchmarks.pages import write_measured
 from ftruntime.limits import NOTICE_S
+from tests.processes import Processes
 
 SCRIPT = Path(__file__).with_name("slow_saves_job.py").resolve()
 PATIENCE_S = 900.0
@@ -52,27 +51,18 @@ ROWS = [
 
 
 def steps_in(folder: Path) -> list[int]:
-    return list(map(int, re.findall(r"@ (\d+)\n", (folder / "output").read_text())))
+    return list(map(int, re.findall(r"@ (\d+)\n", (folder / "output.txt").read_text())))
 
 
 @contextlib.contextmanager
 def at_step(command: list[str], folder: Path, step: int) -> Iterator[subprocess.Popen[bytes]]:
     """Run ``command`` until it begins ``step`` or a later one. After the block, kill all its processes."""
-    with (folder / "output").open("w") as output:
-        job = subprocess.Popen(command, cwd=folder, stdout=output, stderr=output)
-    try:
-        until = time.monotonic() + PATIENCE_S
-        while max(steps_in(folder), default=-1) < step:
-            if job.poll() is not None or time.monotonic() > until:
-                raise RuntimeError(f"step {step} was not reached:\n{(folder / 'output').read_text()[-2000:]}")
-            time.sleep(0.1)
+    with Processes(folder) as processes:
+        processes.patience_s = PATIENCE_S
+        (folder / "output.txt").unlink(missing_ok=True)  # of an earlier start
+        job = processes.start(*command)
+        processes.runs_until(lambda: max(steps_in(folder), default=-1) >= step)
         yield job
-    finally:
-        if job.poll() is None:
-            for process in [psutil.Process(job.pid), *psutil.Process(job.pid).children(recursive=True)]:
-                with contextlib.suppress(psutil.NoSuchProcess):
-                    process.kill()
-        job.wait()
 
 
 def trial(row: Row, system: str) -> str:

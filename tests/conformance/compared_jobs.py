@@ -29,6 +29,7 @@ from ftruntime.launch import Launcher
 from ftruntime.protocol.config import CatchUp, Ftar, JobConfig, Timeouts, check
 from ftruntime.stores import Where
 from ftruntime.wire import Endpoint, Loop
+from tests.processes import Processes
 
 HERE = Path(__file__).resolve().parent
 HOME = "127.0.0.1"
@@ -86,12 +87,13 @@ class Shape:
 
 
 class Job(abc.ABC):
-    """A running job: what its ranks have reported. The subclasses start and end processes."""
+    """A running job: what its ranks have reported. The subclasses start its ``processes``."""
 
     def __init__(self, shape: Shape) -> None:
         self.shape = shape
         self.stack = contextlib.ExitStack()
         self.folder = Path(self.stack.enter_context(tempfile.TemporaryDirectory()))
+        self.processes = self.stack.enter_context(Processes(self.folder, **ENVIRONMENT))
         self.die_joining: set[int] = set()  # replicas whose next life dies while it joins
         self._read: dict[Path, int] = {}
         self._entries: dict[int, list[Entry]] = {r: [] for r in range(shape.replicas)}
@@ -100,12 +102,7 @@ class Job(abc.ABC):
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.close()
         self.stack.close()
-
-    @abc.abstractmethod
-    def close(self) -> None:
-        """End every process."""
 
     @abc.abstractmethod
     def start(self, replica: int) -> None:
@@ -153,13 +150,8 @@ class Job(abc.ABC):
         end = time.monotonic() + seconds
         while not done():
             if time.monotonic() > end:
-                raise Lost(f"{what}: not within {seconds:g} s\n{self.words()}")
+                raise Lost(f"{what}: not within {seconds:g} s\n{self.processes.diagnosis()}")
             self.turn()
-
-    def words(self) -> str:
-        """Return the last output of the ranks, for an error message."""
-        last = [path.read_text(errors="replace").strip()[-400:] for path in self.folder.glob("*.err")]
-        return "\n".join(word for word in last if word)
 
     def whole(self, steps: int = 5, seconds: float = 90.0) -> None:
         """Wait until every replica has committed ``steps`` new steps in a row, each of all replicas.
@@ -222,23 +214,10 @@ class Ours(Job):
                 **OF_A_TRAINER,
             )
         )  # fmt: skip
-        environment = {
-            **os.environ,
-            **ENVIRONMENT,
-            "FTHSDP_TOKEN": self._token,
-            "PYTHONPATH": str(HERE.parents[1]),
-        }
-        self._environment = environment
-        command = [sys.executable, "-m", "ftruntime.stores.serve", "--folder", str(self.folder / "store")]
-        self._store = subprocess.Popen(
-            [*command, "--port", "0"],
-            stdout=subprocess.PIPE,
-            env=environment,
-            text=True,
-            start_new_session=True,
-        )
-        assert self._store.stdout is not None
-        _, host, port = self._store.stdout.readline().split()
+        self.processes.variables["FTHSDP_TOKEN"] = self._token
+        command = [sys.executable, "-m", "ftruntime.stores.serve", "--folder", self.folder / "store"]
+        self._store = self.processes.start(*command, "--port", 0, stdout=subprocess.PIPE)
+        host, port = self.stack.enter_context(self._store.stdout).readline().decode().split()[1:]
         self._at = f"{host}:{port}"
         self._loop = Loop()
         self._where = Where((Endpoint(host, int(port)),))
@@ -252,6 +231,7 @@ class Ours(Job):
                 self.folder / "lives", rest_s=self.shape.rest_s,
             )
         )  # fmt: skip
+        self.stack.callback(self._launchers[-1].close)
 
     def start(self, replica: int) -> None:
         self._launch([replica])
@@ -261,9 +241,8 @@ class Ours(Job):
         self.die_joining -= {replica} if dies else set()
         told = self.shape.rank(replica, life, self.report(replica, life), dies)
         told |= {"store": self._at, "token": self._token, "config": msgspec.to_builtins(self._config)}
-        with open(self.folder / f"{replica}-{life}.err", "wb") as errors:
-            command = [sys.executable, str(HERE / "rank_ours.py"), json.dumps(told)]
-            return subprocess.Popen(command, env=self._environment, stderr=errors, start_new_session=True)
+        command = [sys.executable, HERE / "rank_ours.py", json.dumps(told)]
+        return self.processes.start(*command, start_new_session=True)  # the launcher kills its group
 
     def pid(self, replica: int) -> int:
         return self._launchers[0].pid(replica, 0)
@@ -277,12 +256,6 @@ class Ours(Job):
         self._loop.turn()
         timer.cancel()
 
-    def close(self) -> None:
-        for launcher in self._launchers:
-            launcher.close()
-        self._store.kill()
-        self._store.wait()
-
 
 class TorchFT(Job):
     """The lighthouse and a Manager for each replica, started again as its launcher would."""
@@ -290,10 +263,11 @@ class TorchFT(Job):
     def __init__(self, shape: Shape, python: str) -> None:
         super().__init__(shape)
         self._python = python
-        self._processes: dict[int, subprocess.Popen[bytes]] = {}
+        self._ranks: dict[int, subprocess.Popen[bytes]] = {}
         self._lives = dict.fromkeys(range(shape.replicas), 0)
         self._due: dict[int, float] = {}
         self._lighthouse, self._at = lighthouse(python, shape.min_replicas, 1000 if shape.patience else 0)
+        self.processes.processes.append(self._lighthouse)
         for replica in range(shape.replicas):
             if replica not in shape.late:
                 self.start(replica)
@@ -304,18 +278,10 @@ class TorchFT(Job):
         self.die_joining -= {replica} if dies else set()
         told = self.shape.rank(replica, life, self.report(replica, life), dies)
         told |= {"lighthouse": self._at, "patience": self.shape.patience or TORCHFT_DEFAULT_S}
-        with open(self.folder / f"{replica}-{life}.err", "wb") as errors:
-            command = [self._python, str(HERE / "rank_torchft.py"), json.dumps(told)]
-            self._processes[replica] = subprocess.Popen(
-                command,
-                env={**os.environ, **ENVIRONMENT},
-                stdout=errors,
-                stderr=errors,
-                start_new_session=True,
-            )
+        self._ranks[replica] = self.processes.start(self._python, HERE / "rank_torchft.py", json.dumps(told))
 
     def pid(self, replica: int) -> int:
-        return self._processes[replica].pid
+        return self._ranks[replica].pid
 
     def server(self) -> int:
         return self._lighthouse.pid
@@ -323,7 +289,7 @@ class TorchFT(Job):
     def turn(self) -> None:
         time.sleep(0.02)
         now = time.monotonic()
-        for replica, process in self._processes.items():
+        for replica, process in self._ranks.items():
             if process.poll() is None:
                 continue
             due = self._due.setdefault(replica, now + self.shape.rest_s)
@@ -331,11 +297,6 @@ class TorchFT(Job):
                 self._lives[replica] += 1
                 del self._due[replica]
                 self.start(replica)
-
-    def close(self) -> None:
-        for process in [*self._processes.values(), self._lighthouse]:
-            process.kill()
-            process.wait()
 
 
 LIGHTHOUSE = """

@@ -7,13 +7,13 @@ from collections import Counter
 
 import pytest
 
-from benchmarks.comparison.healthy_job import HealthyJob
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import store
 
 from .builders import job, life, no
 from .chair import HEAD, ROUND, Chair
+from .healthy_job import HealthyJob
 
 CONFIG = job(commit_wait=0.5)
 
