@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from emulator.results.summary import release
+
 from .child import Hunted
 from .table import Mutant
 
@@ -30,7 +32,8 @@ def page(table: Mapping[str, Mutant], found: Sequence[Hunted], command: str) -> 
     left = len(survivors(list(table.values()), found))
     guarded = len(found) - caught - left
     said = f"{caught} of {len(found)} are caught; {guarded} are guarded twice; {left} survive."
-    return INTRODUCTION.format(command=command) + "\n".join((said, "", *HEADER, *rows)) + "\n"
+    introduction = INTRODUCTION.format(command=command, version=release())
+    return introduction + "\n".join((said, "", *HEADER, *rows)) + "\n"
 
 
 def _row(mutant: Mutant, hunted: Hunted, found: Sequence[Hunted]) -> str:
@@ -68,7 +71,7 @@ Each mutant takes one safeguard out of the protocol ([how](../../CONTRIBUTING.md
 case that has caught it before: a drawn schedule, the exploration of a small job, or one of
 the exhibits of the [museum](../../fthsdp/selftest/museum/README.md) and of
 [the emulator's museum](../../emulator/museum/README.md).
-This page was written by
+This page was written by fthsdp {version}, with
 
 ```sh
 {command}
