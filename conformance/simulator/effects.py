@@ -399,6 +399,10 @@ class Effects:
         self._excuses.healed_s = max(self._excuses.healed_s, kernel.now + lasts_s)
         _for_a_while(disk.hazards, hazard, lasts_s)
 
+    def _refuse(self, code: int, path: str) -> None:
+        self._excuses.refused_s = kernel.now
+        raise failure(code, path)
+
     def disk_full(self, fault: transfer.DiskFull) -> None:
         """Refuse the writes of one host to the checkpoints."""
         host = self._host(fault)
@@ -407,7 +411,7 @@ class Effects:
         def refuse(operation: Operation, path: str) -> None:
             if operation == "write" and kernel.process.host is host:
                 self._excuses.storage_away_s += spoiled_s.pop() if spoiled_s else 0.0
-                raise failure(errno.ENOSPC, path)
+                self._refuse(errno.ENOSPC, path)
 
         self._disturb_storage(refuse, fault.duration, fault.duration)
 
@@ -420,7 +424,7 @@ class Effects:
 
         def refuse(operation: Operation, path: str) -> None:
             if kernel.process.host in hosts:
-                raise failure(errno.EIO, path)
+                self._refuse(errno.EIO, path)
 
         self._disturb_storage(refuse, fault.duration, fault.duration)
 

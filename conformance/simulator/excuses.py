@@ -29,6 +29,7 @@ class Excuses:
     second_end:      it was sent back while it ended, so a replica may have exported the earlier model
     lost_steps:      it may roll back to its newest checkpoint
     storage_away_s:  for how long saves have been failing or delayed, in all
+    refused_s:       when the storage last answered a call with an error
     first_save_s:    a fault came while a bare driver saved its initial state, which takes so long
     must_save:       some fault has left it to a last save to keep the steps
     unexamined:      why its journals cannot be checked, or ""
@@ -42,6 +43,7 @@ class Excuses:
     second_end: bool = False
     lost_steps: bool = False
     storage_away_s: float = 0.0
+    refused_s: float = 0.0
     first_save_s: float = 0.0
     must_save: bool = False
     unexamined: str = ""

@@ -182,7 +182,9 @@ class Witness:
             excuses = self._excuses
             add(not (writer.process.status or excuses.may_fail(writer) or excuses.storage_away_s))
 
-        add(is_promised=not path.endswith(".shard"))
+        has_seal = any(name in folder.entries for name in ("prepared.json", "recorded.json"))
+        is_seal_refused = not has_seal and self._excuses.refused_s >= folder.created_s
+        add(is_promised=not (path.endswith(".shard") or is_seal_refused))
         kernel.after(SEAL_S, promise_if_undisturbed)
 
     def damaged(self, newest: Save) -> None:
