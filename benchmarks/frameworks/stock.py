@@ -164,7 +164,7 @@ def measure(task: str, script: Path, folder: Path) -> tuple[str, float]:
             (folder / f"{name}.done").touch()
     assert (folder / "was-killed").exists()
     found = [errors(folder, name) for name in ("undisturbed", "killed")]
-    packages = dict.fromkeys([row.package, "transformers"])
+    packages = dict.fromkeys(["fthsdp", row.package, "transformers"])
     releases = ", ".join(f"{package} {metadata.version(package)}" for package in packages)
     figures = [f"{weights:.0e}, {log:.0e}" for weights, log in found]
     cells = [task, f"`{script.name}`", row.model.partition("/")[2], releases, *figures]
@@ -179,7 +179,8 @@ def main() -> int:
     args = parser.parse_args()
     if unknown := set(args.rows) - set(ROWS):
         parser.error(f"there is no row {min(unknown)}: choose from {', '.join(ROWS)}")
-    if not (args.examples / GLUE[0]).exists():
+    needs_examples = any(ROWS[task].package == "transformers" for task in args.rows or ROWS)
+    if needs_examples and not (args.examples / GLUE[0]).exists():
         parser.error(f"{args.examples} has no {GLUE[0]}: give the folder examples/pytorch of transformers")
     failed = False
     for task in args.rows or ROWS:
