@@ -16,6 +16,7 @@ from .system import processes
 from .system.console import console, output_of
 from .system.disk import disk
 from .system.kernel import Process, kernel
+from .witness import Save
 
 REFUSED: Final = 2  # exit status
 
@@ -100,11 +101,13 @@ class Operator:
             if any(f"cannot begin with {save.path}:" in text and "restore it" in text for text in advice):
                 while save.backup:
                     disk.put(*save.backup.popitem())
-            elif any(f"forget {save.step}" in text for text in advice):
+            elif not save.is_forgotten and any(f"forget {save.step}" in text for text in advice):
                 self._judge.excuses.lost_steps = True
-                self._tell(
-                    "forget", save.step, accepted=partial(self._judge.check_listing, save, "withdrawn")
-                )
+                self._tell("forget", save.step, accepted=partial(self._forgotten, save))
+
+    def _forgotten(self, save: Save) -> None:
+        save.is_forgotten = True  # old advice would otherwise give up the next checkpoint of that step
+        self._judge.check_listing(save, "withdrawn")
 
     def prepare(self, change: Change) -> None:
         """Make a change while the job does not run, and wait for it."""

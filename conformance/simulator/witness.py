@@ -53,6 +53,7 @@ class Save:
     whole_s: float
     was_promised: bool = False
     counts: bool = False
+    is_forgotten: bool = False  # by ``fthsdp tell forget``
     backup: dict[str, File] = field(default_factory=dict)  # of the files that faults have damaged
 
     @property
