@@ -19,6 +19,7 @@ from .witness import LAST_SAVE_S, Save, State, Witness
 
 STALL_S: Final = 50.0  # above the waits of a healthy start, and below timeouts.round
 STEPS_LOST: Final = 3  # the launcher's exit status
+RESTART: Final = 75  # that of a rank that asks for one
 # ``fthsdp check`` would need a log of the faults for these. Stalls and restarts are judged here instead.
 TIMED_INVARIANTS: Final = ("blast_radius", "progress", "convergence")
 EXPECTED_ERROR: Final = re.compile(r"\(injected\)|\[Errno (5|28)\]|No module named 'tocrh'")
@@ -74,8 +75,13 @@ class Judge:
     def submitted(self) -> None:
         self._submitted_s = kernel.now + (LATE_NODES_S if self.cluster.launch.elastic else 0.0)
         self.excuses.failure = self.excuses.is_preempted = False
-        # A launch continues a job that has stopped, and the last commit may not have reached a script.
-        if self.witness.highest_step + 1 >= self.must_stop_at:
+        self._continue_if_stopped()
+
+    def _continue_if_stopped(self) -> None:
+        """A launch or ``tell go-back`` continues a job that has stopped."""
+        if (
+            self.witness.highest_step + 1 >= self.must_stop_at
+        ):  # the last commit may not have reached a script
             self.must_stop_at = math.inf
 
     def started(self, rank: Rank) -> None:
@@ -89,10 +95,18 @@ class Judge:
         if self.damaged and any(map(STRANDED.search, output_of(rank.process).lines)):
             excuses.restart([rank.replica])
             excuses.failure = True
+        if self._has_lost_its_origin(rank):
+            excuses.restart([rank.replica])
         excuses.failure |= is_unsaved or self._has_lost_quorum_at_end()
         excuses.must_save |= is_unsaved
         if rank.process.status and not (excuses.may_fail(rank) or is_unsaved or self._is_given_up()):
             self.report("restart", f"{rank.process.name} exits with {rank.process.status} without a fault")
+
+    def _has_lost_its_origin(self, rank: Rank) -> bool:
+        """Whether ``tell go-back`` has overtaken a rank that was to resize the job from a later step."""
+        is_resized = len({(one.replicas, one.ranks) for one in self.history.launches}) > 1
+        is_starting = rank.process.status == RESTART and not rank.has_trained
+        return is_resized and is_starting and bool(self.witness.ordered)
 
     def _has_lost_quorum_at_end(self) -> bool:
         if not (self.excuses.second_end and self.history.settings.get("min_replicas", 1) > 1):
@@ -109,6 +123,7 @@ class Judge:
 
     def sent_back(self) -> None:
         """Note ``tell go-back``. A replica that has left its loop does not return, but is waited for."""
+        self._continue_if_stopped()
         if self.witness.highest_step >= self.cluster.launch.until:
             self.excuses.second_end = True
             self.excuses.stall(0.0, CLOSE_S)
