@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import math
 import signal
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Final, TypeVar
@@ -57,6 +58,7 @@ class Effects:
         self._launch = judge.cluster.launch
         self._all = range(self._launch.replicas)
         self._failures = 0
+        self._hung_starts = Counter[int]()  # by replica
         self.failing_step = math.inf
         self.on_next_start: dict[tuple[int, int], Callable[[Rank], object]] = {}
 
@@ -106,7 +108,7 @@ class Effects:
     def _hang_s(self, rank: Rank) -> float:
         """Return for how long a hang of ``rank`` may hold the job up."""
         if not rank.has_trained:
-            return HUNG_START_S
+            return HUNG_START_S * 2.0 ** (self._hung_starts[rank.replica] - 1)  # a slow start gets longer
         return CLOSE_S if self._has_quorum() else HANG_S
 
     def _has_quorum(self) -> bool:
@@ -173,16 +175,19 @@ class Effects:
     def hang(self, fault: processes.Hang) -> None:
         self._fails([fault.rank[0]])
         for rank in self._ranks(fault):
-            rank.hangs = True
-            self._excuses.stall(0.0, self._hang_s(rank))
+            self._hang(rank)
+
+    def _hang(self, rank: Rank) -> None:
+        self._hung_starts[rank.replica] += not (rank.has_trained or rank.hangs)
+        rank.hangs = True
+        self._excuses.stall(0.0, self._hang_s(rank))
 
     def hang_at_start(self, fault: processes.HangAtStart) -> None:
         """Kill a rank, and let its successor hang before it joins the job."""
 
         def hang(rank: Rank) -> None:
-            rank.hangs = True
             self._fails([rank.replica])
-            self._excuses.stall(0.0, self._failures * HUNG_START_S)  # the limit doubles for a slow start
+            self._hang(rank)
             self._excuses.failure = True  # the job may end without this replica
 
         self.on_next_start[fault.rank] = hang

@@ -54,3 +54,11 @@ def test_kills_that_the_job_gets_past_never_use_up_its_retries(simulator):
 def test_a_constant_batch_survives_the_loss_of_two_replicas_in_one_step(simulator):
     kills = fault("crash", rank=[1, 0]), fault("crash", follows=True, at=0.05, rank=[2, 0])
     assert restarted(check(simulator, job(*kills, replicas=3, settings={"batch": "constant"}))) == {1, 2}
+
+
+@pytest.mark.slow
+def test_a_finished_job_waits_no_longer_for_a_replica_whose_starts_have_often_hung(simulator):
+    hangs = [fault("hang", follows=True, point="launcher.start", rank=[0, 0])] * 3
+    outcome = check(simulator, job(*hangs, replicas=2, step_s=50, until=44))
+    first_s, last_s = times_of(outcome, r"restart \d: done")
+    assert last_s - first_s < 600

@@ -11,7 +11,8 @@ does a wait for a GPU, so work only postpones the deadline:
     has no Trainer, and computes               never: the timeout of its own collectives ends it
 
 Each missed deadline doubles the replica's next one, so a start that is merely slow succeeds in the end. For
-a script without a Trainer, which never joins, the doubling begins anew with a hang at another step.
+a script without a Trainer, which never joins, the doubling begins anew with a hang at another step. Once the
+others have finished the job, the first deadline applies, or all hosts could be idle as long as they trained.
 """
 
 from __future__ import annotations
@@ -83,12 +84,12 @@ class JoinDeadlines:
     def ended(self, replica: Replica) -> None:
         self._looks.pop(replica, None)
 
-    def look(self, replica: Replica, computes: bool, is_plain: bool = False) -> str:
+    def look(self, replica: Replica, computes: bool, is_plain: bool = False, is_over: bool = False) -> str:
         """Advance the start-up timer of ``replica``. Return why it must be killed, or "" if it has more time.
-        ``computes`` says whether it has worked since the last call."""
+        ``computes`` says whether it has worked since the last call, ``is_over`` that the others are done."""
         self._looks[replica] += 1
         self._idle[replica] = 0 if computes else self._idle[replica] + 1
-        patience = LOOKS << min(self._missed[replica], MOST_DOUBLINGS)
+        patience = LOOKS if is_over else LOOKS << min(self._missed[replica], MOST_DOUBLINGS)
         step = self._counts[replica].step
         if self._longest is None:
             most = FIRST_WORK * patience
@@ -104,4 +105,5 @@ class JoinDeadlines:
         self._missed[replica] = 1 if step and step != self._hung_at else self._missed[replica] + 1
         self._hung_at = step
         lack = self._lack(replica, is_plain)
-        return f"it {lack}, and {what} (FTHSDP_HANG_SECONDS); the next restart gets longer"
+        longer = "" if is_over else "; the next restart gets longer"
+        return f"it {lack}, and {what} (FTHSDP_HANG_SECONDS){longer}"

@@ -315,7 +315,8 @@ class Supervisor:
             return None
         if self._deadlines.awaits(number):
             is_plain = self.script.is_plain or self.script.count.signs > 0
-            reason = self._deadlines.look(number, works, is_plain) if has_store else ""
+            is_over = self._is_finished and self._one_is_done
+            reason = self._deadlines.look(number, works, is_plain, is_over) if has_store else ""
             return LifeEnd(reason, Ended.HUNG) if reason else None
         waits = has_store and self[number].is_leased and not (life.is_paused or life.has_left_loop)
         life.waiting_looks = life.waiting_looks + 1 if waits and self._one_is_done else 0
