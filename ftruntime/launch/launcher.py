@@ -244,7 +244,7 @@ class Launcher:
         if not self.supervisor.may_start(replica.number):
             return
         number = replica.number
-        if replica.is_optional and any(other.state is ProcessState.DONE for other in self._replicas.values()):
+        if replica.is_optional and self.supervisor.is_needless(number):
             self._wait_for_hosts(replica)  # it must not run the script again on the hosts of a finished one
             return
         missing: tuple[Position, ...] = ()

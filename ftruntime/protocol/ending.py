@@ -151,6 +151,11 @@ def is_final(config: JobConfig, head: Head, members: Members) -> bool:
     return holds and bool(saved or not config.save_last)
 
 
+def main_replica(head: Head) -> Replica:
+    """Return the replica whose script exports the model after the newest step: its first contributor."""
+    return head.end.contributors[0].replica if head.end.contributors else 0
+
+
 def _has_it(head: Head, record: Record | None) -> bool:
     return record is not None and record.holds(head.end.lineage)
 

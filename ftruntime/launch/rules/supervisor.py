@@ -8,6 +8,7 @@ so the fuzzer runs the rules that real jobs run.
     -------  ---------  --------------------------------------------------------------------------
     RESTING  RUNNING    its delay is over and it has hosts: all ranks start as the next life
              AWAY       an operator retires it, or the job ends while it waits in place of a suspect node
+                        or as the main replica
              DONE       it has no hosts, and the others have finished the job
     RUNNING  ENDING     a rank died, left or could not start, or the lease ended long ago
              RUNNING    a scheduler starts another life beside the present one
@@ -31,6 +32,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from ftruntime.limits import HANG_S, NOTICE_S
+from ftruntime.protocol.ending import main_replica
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Incarnation, MemberId, Position, Replica, Step
 from ftruntime.step_count import StepCount
@@ -45,6 +47,9 @@ from .restart_policy import QUICK_S, RestartPolicy
 
 TRIES: Final = 5  # the default of ``fthsdp launch --tries``
 SHRUNK_TRIES: Final = 2  # shrunk lives in a row that may fail before a whole one is tried
+NO_EXPORT: Final = (
+    "it is the main replica, and has no hosts for the code after the loop: launch the job again"
+)
 
 
 class ProcessState(enum.Enum):
@@ -238,13 +243,19 @@ class Supervisor:
         if self[number].lacks_hosts_since is None:
             self[number].lacks_hosts_since = now
 
+    def is_needless(self, number: Replica) -> bool:
+        """Whether another replica has finished, and this one need not return to export the model."""
+        head = self._head
+        return self._one_is_done and not (head is not None and head.finished and main_replica(head) == number)
+
     def stop_waiting(self, number: Replica) -> Verdict | None:
         """End the wait of a replica that has no hosts, if the others have finished the job."""
         states = {replica.state for replica in self._replicas.values()}
         if ProcessState.DONE not in states or not states.isdisjoint(ALIVE):
             return None
         replica = self[number]
-        verdict = Verdict(replica.suspicion, ProcessState.AWAY) if replica.suspicion else FINISHED
+        why = replica.suspicion or ("" if self.is_needless(number) else NO_EXPORT)
+        verdict = Verdict(why, ProcessState.AWAY) if why else FINISHED
         replica.move(verdict.state)
         return verdict
 

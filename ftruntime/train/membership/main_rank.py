@@ -7,6 +7,7 @@ from concurrent.futures import Future
 from typing import Final
 
 from ftruntime.driver import Driver
+from ftruntime.protocol.ending import main_replica
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.planner import Members
@@ -19,8 +20,7 @@ def trained_last(driver: Driver) -> bool:
     """Return whether ``driver`` is the leader of the first contributor to the last committed step."""
     leader = driver.rank.leader
     head = None if leader is None else leader.session.client.head
-    contributors = () if head is None else head.end.contributors
-    return leader is not None and driver.address[0] == (contributors[0].replica if contributors else 0)
+    return leader is not None and driver.address[0] == (0 if head is None else main_replica(head))
 
 
 def is_last_to_leave(driver: Driver, patience_s: float) -> bool:

@@ -32,6 +32,7 @@ from ftruntime.driver.process import AGAIN
 from ftruntime.failure_record import NEXT_PHASE, FailureRecord, write_failure
 from ftruntime.limits import hang_seconds
 from ftruntime.observe import inform, say
+from ftruntime.protocol.ending import main_replica
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
 from ftruntime.train.checkpoints.restore import load_state, refuse_other_model
@@ -197,10 +198,7 @@ class Phase:
                 f"a second Trainer needs the last step of the first, and step {step} is not saved: remove "
                 "save_last=False, or repair the folder of checkpoints"
             )
-        contributors = head.end.contributors
-        return PhaseEnd(
-            folder.name, checkpoint, step, me.ranks, contributors[0].replica if contributors else 0
-        )
+        return PhaseEnd(folder.name, checkpoint, step, me.ranks, main_replica(head))
 
     def _folder(self, end: PhaseEnd) -> Path:
         assert self._me.checkpoints is not None
