@@ -81,7 +81,8 @@ class Leaving:
         self, head: Head, me: MemberId, held: Held, is_running: bool, out: list[Effect]
     ) -> None:
         """Exit to leave the job or to gain GPUs, unless peers may train from this replica's state (!)."""
-        holder = head.plan.kind is not Kind.TRAIN and held.lineage == head.end.lineage
+        is_doubtful = self.departure is Departure.STOPPED and _doubted(head) >= {*head.plan.contributors}
+        holder = (head.plan.kind is not Kind.TRAIN or is_doubtful) and held.lineage == head.end.lineage
         needed = holder or is_running or me in head.plan.contributors
         if self.is_asked and not needed and head.status is Status.RUNNING:
             out.append(Exit(TAKEN_OUT if self.departure is Departure.NONE else NOT_NEEDED, restart=True))
@@ -140,4 +141,11 @@ def others_hold_state(head: Head, members: Members, me: MemberId) -> bool:
     two that stop together could each rely on the other (!)."""
     if members.stays(me) or me in head.plan.contributors or head.status is not Status.RUNNING:
         return False
-    return any(members.live(head, one) and members.stays(one) for one in holders_of(head, members))
+    holders = set(holders_of(head, members)) - _doubted(head)
+    return any(members.live(head, one) and members.stays(one) for one in holders)
+
+
+def _doubted(head: Head) -> set[MemberId]:
+    """Return the members that were blamed since the last commit. Such a one is planned for want of others,
+    and may have died with its lease (!)."""
+    return {penalty.member for penalty in head.penalties if penalty.failed > head.end.round}
