@@ -288,7 +288,7 @@ class Launcher:
 
     def _wait_for_hosts(self, replica: _Replica) -> None:
         self.supervisor.placed(replica.number)
-        if (verdict := self.supervisor.stop_waiting(replica.number)) is not None:
+        if (verdict := self.supervisor.stop_waiting(replica.number, self._loop.now())) is not None:
             replica.waiting = ""
             self._note_failure(replica, verdict)
             self._state_changed(replica)
@@ -631,6 +631,7 @@ class Launcher:
                 record = change.record
                 if record.leaving or record.growing:
                     self.supervisor.announced(number, Cause.PLANNED if record.growing else Cause.PREEMPTED)
+                self.supervisor.holds(number, record.held.lineage)
                 self.supervisor.paused(number, bool(record.paused))
                 if record.done:
                     self.supervisor.left_loop(number)

@@ -305,7 +305,9 @@ def test_a_finished_job_has_failed_if_its_main_replica_finds_no_hosts_to_export(
     last = Commit(1, "1", 1, (MemberId(first, 1),))
     pair.policy.see_head(replace(FIRST, until=1, chain=(FIRST.chain[0], last)), 0.0)
     pair.policy.gone(0)
-    assert pair.policy.stop_waiting(1).state is state
+    pair.policy.lacks_hosts(1, 0.0)
+    verdicts = (pair.policy.stop_waiting(1, now) for now in (1.0, 601.0))
+    assert (next(verdicts) or next(verdicts)).state is state
 
 
 @pytest.mark.parametrize("machine", [Trainers, ResumingScript])

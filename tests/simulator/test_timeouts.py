@@ -62,3 +62,17 @@ def test_a_finished_job_waits_no_longer_for_a_replica_whose_starts_have_often_hu
     outcome = check(simulator, job(*hangs, replicas=2, step_s=50, until=44))
     first_s, last_s = times_of(outcome, r"restart \d: done")
     assert last_s - first_s < 600
+
+
+def test_a_replica_that_froze_before_the_last_step_is_restarted_and_fails_no_job(simulator):
+    outcome = check(simulator, job(fault("pause", replica=1, duration=790), replicas=2))
+    assert restarted(outcome) == {1} and len(times_of(outcome, "submits")) == 1
+
+
+@pytest.mark.parametrize("is_preempted", [False, True])
+def test_a_replica_that_raises_leaves_the_state_to_no_dead_one_that_has_a_lease(simulator, is_preempted):
+    lost = fault("node_lost", rank=[0, 0], point="checkpoint.save", step=3)
+    notice = [fault("notice", follows=True, at=0.0, seconds=30.0)] * is_preempted
+    error = fault("out_of_memory", follows=True, at=0.0, rank=[1, 0])
+    shape = {"way": "nodes", "replicas": 2, "step_s": 0.35, "settings": {"checkpoint_every": 2}}
+    assert not times_of(check(simulator, job(lost, *notice, error, **shape)), "continues from")

@@ -34,7 +34,7 @@ from typing import Final, NamedTuple
 from ftruntime.limits import HANG_S, NOTICE_S
 from ftruntime.protocol.ending import main_replica
 from ftruntime.protocol.head import Head
-from ftruntime.protocol.ids import Incarnation, MemberId, Position, Replica, Step
+from ftruntime.protocol.ids import Incarnation, Lineage, MemberId, Position, Replica, Step
 from ftruntime.step_count import StepCount
 
 from .job_progress import JobProgress, OpenFailure
@@ -128,6 +128,7 @@ class Life:
     incarnation: Incarnation = 0  # 0 until it has joined the job
     announced: Cause | None = None  # why it has said that it will leave
     has_left_loop: bool = False
+    lineage: Lineage | None = None  # of the state that it has last reported
     is_paused: bool = False  # its script does other work, which has no time limit
     has_lost_lease: bool = False
     may_miss_order: bool = False  # the finished job was told to go on, and it has not trained since
@@ -248,13 +249,15 @@ class Supervisor:
         head = self._head
         return self._one_is_done and not (head is not None and head.finished and main_replica(head) == number)
 
-    def stop_waiting(self, number: Replica) -> Verdict | None:
+    def stop_waiting(self, number: Replica, now: float = 0.0) -> Verdict | None:
         """End the wait of a replica that has no hosts, if the others have finished the job."""
         states = {replica.state for replica in self._replicas.values()}
         if ProcessState.DONE not in states or not states.isdisjoint(ALIVE):
             return None
         replica = self[number]
         why = replica.suspicion or ("" if self.is_needless(number) else NO_EXPORT)
+        if why == NO_EXPORT and self._waited_s(replica, now) <= self._limits.hosts_s:
+            return None
         verdict = Verdict(why, ProcessState.AWAY) if why else FINISHED
         replica.move(verdict.state)
         return verdict
@@ -303,6 +306,9 @@ class Supervisor:
     def left_loop(self, number: Replica) -> None:
         self[number].life.has_left_loop = True
 
+    def holds(self, number: Replica, lineage: Lineage) -> None:
+        self[number].life.lineage = lineage
+
     def paused(self, number: Replica, is_paused: bool) -> None:
         self[number].life.is_paused = is_paused
 
@@ -335,13 +341,16 @@ class Supervisor:
         has_finished = self._is_finished and life.has_lost_lease
         life.idle_looks = life.idle_looks + 1 if (has_finished or life.has_left_loop) and not works else 0
         # A replica that has left its loop early may first have to save.
-        if (life.idle_looks - LOOKS) * self.look_s > (0 if has_finished else self._limits.notice_s):
+        is_idle = (life.idle_looks - LOOKS) * self.look_s > (0 if has_finished else self._limits.notice_s)
+        # Without the last state it has frozen within its loop, and a restart finishes the job.
+        is_behind = has_finished and self._head is not None and life.lineage != self._head.end.lineage
+        if is_idle and not is_behind:
             reason = f"has left its training loop, and has been idle {limit} without exiting"
             return LifeEnd(f"it {reason} (FTHSDP_HANG_SECONDS)", Ended.HUNG, for_good=has_finished)
         # If no replica has a lease, this one may hold the only copy of the state.
         if life.has_lost_lease and has_store and not has_finished:
             life.unleased_looks += any(other.is_leased for other in self._replicas.values())
-        if life.unleased_looks > LOOKS:
+        if is_idle or life.unleased_looks > LOOKS:
             return LifeEnd(f"it hangs: no lease {limit} (FTHSDP_HANG_SECONDS)", Ended.HUNG)
         return None
 
