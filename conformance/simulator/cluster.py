@@ -50,6 +50,7 @@ class Rank:
     waits_until_s: float = 0.0
     evaluation_s: float = 0.0
     evaluation_step: int = 0
+    is_paused: bool = False
 
 
 class Cluster:

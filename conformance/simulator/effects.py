@@ -29,6 +29,7 @@ from .system.network import Socket
 from .system.network import network as wires
 
 HARMLESS_S: Final = 2.0  # a shorter silence reaches no timeout
+HANG_LIMIT_S: Final = 600.0  # FTHSDP_HANG_SECONDS
 HANG_S: Final = 700.0  # FTHSDP_HANG_SECONDS, and the interval at which it is checked
 HUNG_START_S: Final = 840.0  # FTHSDP_HANG_SECONDS, and two of the intervals at which a start is checked
 HANG_UP_S: Final = 0.01  # until a killed process has closed its connections
@@ -196,6 +197,8 @@ class Effects:
     def pause(self, fault: processes.Pause) -> None:
         ranks = self._ranks(fault)
         self._is_silent([ranks[0].replica], fault.duration)
+        is_at_end = self._judge.witness.newest.step + 1 >= self._launch.until or self._excuses.early_end
+        self._excuses.failure |= is_at_end and fault.duration > HANG_LIMIT_S  # it is idle after its loop
         for process in self._on([self._host(fault)]) if fault.host else [rank.process for rank in ranks]:
             signals.suspend(process, fault.duration)
 
@@ -250,8 +253,15 @@ class Effects:
             signals.send(process, signal.SIGTERM)
         kernel.after(seconds, partial(self._cluster.kill, killed))
 
+    def _excuse_if_only_paused(self) -> None:
+        """A replica in a pause is no backup of the others, and leaves at SIGTERM without a save."""
+        paused = {rank.replica for rank in self._cluster.living_ranks() if rank.is_paused}
+        healthy = self._healthy()
+        self._excuses.lost_steps |= bool(healthy) and healthy <= paused and len(healthy) < len(self._all)
+
     def notice(self, fault: job.Notice) -> None:
         """Send SIGTERM to all processes, as Slurm does, or only to the first, as Kubernetes does."""
+        self._excuse_if_only_paused()
         self._excuses.is_preempted = not self._excuses.failure
         self._ends_job()
         self._excuses.lost_steps |= fault.seconds < NOTICE_S
@@ -261,6 +271,7 @@ class Effects:
 
     def drain(self, fault: operation.Drain) -> None:
         """Send SIGTERM to a node of the replica, or without nodes to its ranks."""
+        self._excuse_if_only_paused()
         self._fails([fault.replica])
         warned = [rank.process for rank in self._ranks(fault)]
         if self._launch.way == "nodes":
@@ -309,6 +320,8 @@ class Effects:
 
     def store_away(self, fault: store.StoreAway) -> None:
         self._freeze("store", fault.duration)
+        if fault.duration > HANG_LIMIT_S:  # only a replica that has joined waits for ever
+            self._excuses.restart(set(self._all) - self._healthy(), fault.duration)
 
     def store_restart(self, fault: Fault) -> None:
         if any(save.step >= self._launch.until for save in self._judge.witness.saves):

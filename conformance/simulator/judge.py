@@ -70,7 +70,13 @@ class Judge:
         self._exports, self._mains = {}, []
         self.must_stop_at = math.inf
         self.excuses.second_end = False
-        disk.on_rename = partial(self.witness.renamed, ranks=launch.ranks)
+        disk.on_rename = partial(self._renamed, ranks=launch.ranks)
+
+    def _renamed(self, path: str, ranks: int) -> None:
+        # A start also gives the seal of another experiment its final name.
+        others = (witness for witness in self._witnesses.values() if witness is not self.witness)
+        if not any(path.startswith(f"{save.path}/") for witness in others for save in witness.saves):
+            self.witness.renamed(path, ranks)
 
     def submitted(self) -> None:
         self._submitted_s = kernel.now + (LATE_NODES_S if self.cluster.launch.elastic else 0.0)
@@ -97,7 +103,7 @@ class Judge:
             excuses.failure = True
         if self._has_lost_its_origin(rank):
             excuses.restart([rank.replica])
-        excuses.failure |= is_unsaved or self._has_lost_quorum_at_end()
+        excuses.failure |= (is_unsaved and bool(rank.process.status)) or self._has_lost_quorum_at_end()
         excuses.must_save |= is_unsaved
         if rank.process.status and not (excuses.may_fail(rank) or is_unsaved or self._is_given_up()):
             self.report("restart", f"{rank.process.name} exits with {rank.process.status} without a fault")

@@ -56,7 +56,9 @@ class Probe:
     def evaluate(self) -> None:
         seconds, self.rank.evaluation_s = self.rank.evaluation_s, 0.0
         self._judge.excuses.stall(seconds)
+        self.rank.is_paused = True
         self._work(seconds)
+        self.rank.is_paused = False
 
     def updated(self, step: int, before: Weights, samples: Sequence[int], after: Weights) -> None:
         self._judge.witness.updated(self.rank, step, before, samples, after)
