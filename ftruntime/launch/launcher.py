@@ -154,6 +154,7 @@ class Launcher:
         self._withdrawals: dict[Blame, Callable[[], None]] = {}
         self.on_first_join: Callable[[], object] | None = None  # called when the first replica has a lease
         self.min_replicas = len(replicas)  # while so many have hosts, it is no problem that others lack them
+        self._leased: set[MemberId] = set()
         self.earlier_stop: EarlierStop = EarlierStop(loop, self._ask, lambda: self._client.reason)
         callbacks = StoreCallbacks(self.earlier_stop.answered, self._watched, self._found_leaders)
         self._client = connect(loop, store, token, PeerIdentity("launcher", job), callbacks)
@@ -653,6 +654,7 @@ class Launcher:
                 self._replicas[rank.replica].leader = rank
 
     def _lease_changed(self, replica: _Replica, change: s.LeaseChanged) -> None:
+        (self._leased.add if change.live else self._leased.discard)(change.member)
         if change.member.incarnation != self.incarnation(replica.number):
             return
         if change.live and self.on_first_join is not None:
@@ -670,6 +672,8 @@ class Launcher:
             if replica.state is not ProcessState.RUNNING:
                 continue
             self._report_progress(replica)
+            if replica.status.is_leased and MemberId(number, self.incarnation(number)) not in self._leased:
+                supervisor.leased(number, False)  # an adopted life may have lost it before
             works = supervisor.may_be_idle(number) and self._hosts.computes(number)
             if (end := supervisor.look(number, works, self._client.up)) is not None:
                 if (

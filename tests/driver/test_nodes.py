@@ -8,6 +8,7 @@ import time
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from fthsdp.cli import main
 from ftruntime.failure_record import FailureRecord, write_failure
@@ -16,8 +17,11 @@ from ftruntime.launch.nodes import node, node_pool
 from ftruntime.launch.nodes.node_pool import SILENT_TICKS
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.ids import MemberId
+from ftruntime.protocol.store import HeadChanged, LeaseChanged
 from ftruntime.stores import where
 from ftruntime.wire import Endpoint, Loop
+from tests.driver.test_job_progress import FIRST
 from tests.stores.served import TOKEN
 from tests.wire.pair import turn_until
 
@@ -245,6 +249,20 @@ def test_a_restarted_launcher_adopts_the_ranks_and_sees_them_fail(site):
     assert [process.poll() for _, _, process in site.started] == [None] * 8
     site.ranks_on("a")[0].kill()
     site.expect("eebb", "ccdd")
+
+
+def test_a_restarted_launcher_knows_which_adopted_replica_has_lost_its_lease_before(site):
+    """The store's first view lists the leases that it has, and says nothing of those that have ended."""
+    site.pool.close()
+    site.launcher.close()
+    site.start_launcher(site.pool.endpoint, lambda *life: site.launcher.adopt(*life))
+    site.wait_out_silence()
+    new = site.launcher
+    lives = tuple((1, f"{number}/{new.life(number)}/") for number in (0, 1))
+    new._watched(HeadChanged(replace(FIRST, incarnations=lives)))
+    new._watched(LeaseChanged(MemberId(0, 1), live=True))
+    new._end_hung_lives()
+    assert [new.supervisor[number].life.has_lost_lease for number in (0, 1)] == [False, True]
 
 
 def test_the_record_of_a_failed_rank_reaches_the_launcher_through_its_node(site, monkeypatch):
