@@ -153,6 +153,18 @@ def test_the_limit_doubles_only_while_hangs_come_at_the_same_step():
     assert [idle_looks(step) for step in (5, 5, 5, 9, 12)] == [5, 10, 20, 40, 10]
 
 
+def test_a_finished_job_still_allows_a_start_that_was_always_slow():
+    deadlines = JoinDeadlines(600.0)
+
+    def joins(idle_looks, is_over):
+        deadlines.started(0)
+        is_ended = any(deadlines.look(0, computes=False, is_over=is_over) for _ in range(idle_looks))
+        deadlines.ended(0) if is_ended else deadlines.joined(0)
+        return not is_ended
+
+    assert [joins(8, is_over) for is_over in (False, False, True)] == [False, True, True]
+
+
 @pytest.fixture
 def counter(monkeypatch):
     monkeypatch.setenv(step_count.VARIABLE, step_count.new_slot(3))

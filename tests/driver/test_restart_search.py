@@ -298,12 +298,13 @@ def test_only_an_exit_that_crosses_an_order_to_go_on_ends_the_job_at_once(goal):
     assert not pair.policy.cannot_go_on(1, 0.0)
 
 
+@pytest.mark.parametrize("until", [1, 9], ids=["last step", "break"])
 @pytest.mark.parametrize(("first", "state"), [(0, ProcessState.DONE), (1, ProcessState.AWAY)])
-def test_a_finished_job_has_failed_if_its_main_replica_finds_no_hosts_to_export(first, state):
+def test_a_finished_job_has_failed_if_its_main_replica_finds_no_hosts_to_export(first, state, until):
     pair = TrainerJob(2, 2, Limits())
     pair.start(0, joins=True)
     last = Commit(1, "1", 1, (MemberId(first, 1),))
-    pair.policy.see_head(replace(FIRST, until=1, chain=(FIRST.chain[0], last)), 0.0)
+    pair.policy.see_head(replace(FIRST, until=until, chain=(FIRST.chain[0], last)), 0.0)
     pair.policy.gone(0)
     pair.policy.lacks_hosts(1, 0.0)
     verdicts = (pair.policy.stop_waiting(1, now) for now in (1.0, 601.0))

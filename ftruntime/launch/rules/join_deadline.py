@@ -12,7 +12,7 @@ does a wait for a GPU, so work only postpones the deadline:
 
 Each missed deadline doubles the replica's next one, so a start that is merely slow succeeds in the end. For
 a script without a Trainer, which never joins, the doubling begins anew with a hang at another step. Once the
-others have finished the job, the first deadline applies, or all hosts could be idle as long as they trained.
+others have finished, it ends at twice the longest start, or all hosts could idle as long as they trained.
 """
 
 from __future__ import annotations
@@ -89,7 +89,9 @@ class JoinDeadlines:
         ``computes`` says whether it has worked since the last call, ``is_over`` that the others are done."""
         self._looks[replica] += 1
         self._idle[replica] = 0 if computes else self._idle[replica] + 1
-        patience = LOOKS if is_over else LOOKS << min(self._missed[replica], MOST_DOUBLINGS)
+        patience = LOOKS << min(self._missed[replica], MOST_DOUBLINGS)
+        if is_over:
+            patience = min(patience, max(LOOKS, 2 * (self._longest or 0)))
         step = self._counts[replica].step
         if self._longest is None:
             most = FIRST_WORK * patience

@@ -247,7 +247,10 @@ class Supervisor:
     def is_needless(self, number: Replica) -> bool:
         """Whether another replica has finished, and this one need not return to export the model."""
         head = self._head
-        return self._one_is_done and not (head is not None and head.finished and main_replica(head) == number)
+        exports = (
+            head is not None and (head.finished or head.end.contributors) and main_replica(head) == number
+        )
+        return self._one_is_done and not exports
 
     def stop_waiting(self, number: Replica, now: float = 0.0) -> Verdict | None:
         """End the wait of a replica that has no hosts, if the others have finished the job."""
