@@ -197,7 +197,7 @@ class Effects:
     def pause(self, fault: processes.Pause) -> None:
         ranks = self._ranks(fault)
         self._is_silent([ranks[0].replica], fault.duration)
-        is_at_end = self._judge.witness.newest.step + 1 >= self._launch.until or self._excuses.early_end
+        is_at_end = self._judge.witness.newest.step >= self._launch.until or self._excuses.early_end
         self._excuses.failure |= is_at_end and fault.duration > HANG_LIMIT_S  # it is idle after its loop
         for process in self._on([self._host(fault)]) if fault.host else [rank.process for rank in ranks]:
             signals.suspend(process, fault.duration)
@@ -253,15 +253,15 @@ class Effects:
             signals.send(process, signal.SIGTERM)
         kernel.after(seconds, partial(self._cluster.kill, killed))
 
-    def _excuse_if_only_paused(self) -> None:
+    def _excuse_if_only_paused(self, warned: Collection[int]) -> None:
         """A replica in a pause is no backup of the others, and leaves at SIGTERM without a save."""
-        paused = {rank.replica for rank in self._cluster.living_ranks() if rank.is_paused}
+        paused = {rank.replica for rank in self._cluster.living_ranks() if rank.is_paused} & {*warned}
         healthy = self._healthy()
         self._excuses.lost_steps |= bool(healthy) and healthy <= paused and len(healthy) < len(self._all)
 
     def notice(self, fault: job.Notice) -> None:
         """Send SIGTERM to all processes, as Slurm does, or only to the first, as Kubernetes does."""
-        self._excuse_if_only_paused()
+        self._excuse_if_only_paused(self._all)
         self._excuses.is_preempted = not self._excuses.failure
         self._ends_job()
         self._excuses.lost_steps |= fault.seconds < NOTICE_S
@@ -271,7 +271,7 @@ class Effects:
 
     def drain(self, fault: operation.Drain) -> None:
         """Send SIGTERM to a node of the replica, or without nodes to its ranks."""
-        self._excuse_if_only_paused()
+        self._excuse_if_only_paused([fault.replica])
         self._fails([fault.replica])
         warned = [rank.process for rank in self._ranks(fault)]
         if self._launch.way == "nodes":

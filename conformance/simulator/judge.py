@@ -110,7 +110,8 @@ class Judge:
 
     def _has_lost_its_origin(self, rank: Rank) -> bool:
         """Whether ``tell go-back`` has overtaken a rank that was to resize the job from a later step."""
-        is_resized = len({(one.replicas, one.ranks) for one in self.history.launches}) > 1
+        so_far = self.history.launches[: self.history.launches.index(self.cluster.launch) + 1]
+        is_resized = len({(one.replicas, one.ranks) for one in so_far}) > 1
         is_starting = rank.process.status == RESTART and not rank.has_trained
         return is_resized and is_starting and bool(self.witness.ordered)
 

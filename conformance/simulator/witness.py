@@ -191,7 +191,8 @@ class Witness:
     def damaged(self, newest: Save) -> None:
         """Note that ``newest`` is lost. Checkpoints that it has made obsolete cannot take its place."""
         kept = self._history.settings.get("checkpoints_kept", 3)
-        steps = sorted({save.step for save in self.saves if save.counts})[-kept:]
+        listed = (save for save in self.saves if save.counts or (save.backup and not save.is_forgotten))
+        steps = sorted({save.step for save in listed})[-kept:]
         for save in self.saves:
             save.counts &= save.path != newest.path and (save.step in steps or "-milestone" in save.path)
 
