@@ -56,6 +56,7 @@ class Cluster(Processes):
         disk = folder / "disk"
         super().__init__(folder, FTHSDP_TOKEN=secrets.token_hex(16), TMPDIR=str(disk), TRITON_HOME=str(disk))
         self.variables = {name: value for name, value in self.variables.items() if "_CACHE_DIR" not in name}
+        self.variables["OMP_NUM_THREADS"] = "1"
         self.nodes: dict[str, subprocess.Popen[bytes]] = {}
         self.port = free_port()
         disk.mkdir()

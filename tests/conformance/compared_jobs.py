@@ -262,7 +262,7 @@ class TorchFT(Job):
 
     def __init__(self, shape: Shape, python: str) -> None:
         super().__init__(shape)
-        self._python = python
+        self._python = os.path.abspath(python) if os.sep in python else python  # ranks run in the folder
         self._ranks: dict[int, subprocess.Popen[bytes]] = {}
         self._lives = dict.fromkeys(range(shape.replicas), 0)
         self._due: dict[int, float] = {}
