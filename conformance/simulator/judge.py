@@ -211,7 +211,8 @@ class Judge:
         state = self._exports[self._mains[-1]]
         is_short = state.step < launch.until
         if witness.ordered or (is_short and self.excuses.early_end):
-            self.excuses.early_end &= not is_short  # a stop that came too late holds for the next launch
+            # A stop that came too late, or after a go-back that did, holds for the next launch.
+            self.excuses.early_end &= not is_short or bool(witness.ordered)
             self._exports, self._mains = {}, []
             return bool(witness.ordered)
         if is_short and self.history.script == "driver":

@@ -59,6 +59,8 @@ class EarlierStop:
                 inform(f"the job was told to stop after step {head.end.step}, and now continues")
             self._ask(s.Cas(*head.order, proceed(head)))
             return
+        if head and head.steering.goal is not None:  # the job has not carried it out, so it stands
+            inform(f"the job was told to stop after step {head.until}")
         self._is_lifted = True
         for then in self._waiting:
             then()
