@@ -373,6 +373,8 @@ class Launcher:
         status = replica.processes[position].poll()
         if not replica.running:
             self._ended(replica)
+        elif status == FOR_GOOD and self.supervisor.may_export(replica.number):
+            pass  # the last exit, another failure or the hang limit ends the life
         elif status and replica.state is ProcessState.RUNNING:
             if self._gpu_loss is None or self._inquest.has_lost_gpu(replica.number, position, status):
                 self._ended(replica)

@@ -76,3 +76,16 @@ def test_a_replica_that_raises_leaves_the_state_to_no_dead_one_that_has_a_lease(
     error = fault("out_of_memory", follows=True, at=0.0, rank=[1, 0])
     shape = {"way": "nodes", "replicas": 2, "step_s": 0.35, "settings": {"checkpoint_every": 2}}
     assert not times_of(check(simulator, job(lost, *notice, error, **shape)), "continues from")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("late_s", "status"), [(5, 0), (5000, -9)], ids=["slow", "frozen"])
+def test_a_rank_may_finish_its_export_when_its_leader_has_failed_for_the_last_save(simulator, late_s, status):
+    full = fault("disk_full", rank=[0, 0], duration=150)
+    shape = {"script": "trainer", "replicas": 1, "ranks": 2, "until": 4, "requeues": False}
+    first = check(simulator, job(full, **shape))
+    export_s = times_of(first, "the script goes on")[0] - times_of(first, "submits")[0] + 0.2
+    outcome = check(simulator, job(full, fault("pause", at=export_s, rank=[0, 1], duration=late_s), **shape))
+    (leader_s,) = times_of(outcome, r"rank 0/0.0 +\[exits with 76")
+    (other_s,) = times_of(outcome, rf"rank 0/1.0 +\[exits with {status}")
+    assert 4 < other_s - leader_s < 1000 and times_of(outcome, r"launcher +\[exits with 3")

@@ -366,6 +366,12 @@ class Supervisor:
     def end_job(self) -> None:
         self.is_ending = True
 
+    def may_export(self, number: Replica) -> bool:
+        """Whether the replica's other ranks run on when one has left for good. After a failed last save its
+        leader does so, and what they export is the only copy of their shards."""
+        replica = self[number]
+        return replica.registered and (replica.life.has_left_loop or self._is_finished) and not self.is_ending
+
     def succeeded(self, lost_host: bool) -> LifeEnd | None:
         """Return why a life whose ranks have all exited with 0 has not trained to the end, if it has not.
         A script that saves at SIGTERM may exit so."""
