@@ -313,8 +313,7 @@ class Driver:
             # After a break, rank 0 may still be changing its weights for an export, so it alone asks at exit.
             if damage or not (at_exit and self.address[1]):
                 self.loop.call(lambda: self._hand_over.begin(damage))
-            with contextlib.suppress(TimeoutError):  # the control thread hangs too
-                self._hand_over.over.result(self._hand_over.limit_s + REPORT_S)
+            self._hand_over.wait(REPORT_S)  # the control thread may hang too
 
     def wait_for_readers(self) -> None:
         """Block the training thread until the copies and checksums of the state that have begun are
@@ -466,7 +465,14 @@ class Driver:
         """End the rank because one of its threads hangs. This runs on the watchdog's thread and cannot rely
         on the control thread, which may be the one that hangs, even while writing to standard error."""
         can_save = (busy := self.watchdog.busy()) is None or busy.name != "control"
-        threading.Timer(2 * REPORT_S + can_save * self._hand_over.limit_s, os._exit, [AGAIN]).start()
+
+        def exit_anyway() -> None:
+            if can_save:
+                self._hand_over.wait(0.0)
+            time.sleep(2 * REPORT_S)
+            os._exit(AGAIN)
+
+        threading.Thread(target=exit_anyway).start()
         step = self.device.state.step
         found = self._waits.holdups.found
         reason += " (FTHSDP_HANG_SECONDS)"

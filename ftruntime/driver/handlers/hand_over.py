@@ -6,7 +6,8 @@ ends as it would have without the wait, so the launcher sees the same exit of th
 
 from __future__ import annotations
 
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
+from functools import partial
 from typing import Final
 
 from ftruntime.limits import notice_seconds
@@ -47,7 +48,7 @@ class HandOver:
         if (damage and not self._writer.is_writing) or not self._parts.me.incarnation:
             self.end()
         if not self.over.done():
-            self._parts.loop.after(self.limit_s, self._give_up)
+            self._give_up_after(waited_s=0.0)
             self._parts.handle(e.TrainingStopped())
 
     def saved(self, seconds: float = 0.0) -> None:
@@ -60,8 +61,17 @@ class HandOver:
         if not self.over.done():
             self.over.set_result(None)
 
-    def _give_up(self) -> None:
-        if not self.over.done():
+    def wait(self, extra_s: float) -> None:
+        """Block until the rank may exit, or for ``extra_s`` beyond the limit, which may grow meanwhile."""
+        waited_s = 0.0
+        while not self.over.done() and (end_s := self.limit_s + extra_s) > waited_s:
+            wait([self.over], end_s - waited_s)
+            waited_s = end_s
+
+    def _give_up_after(self, waited_s: float) -> None:
+        if self.limit_s > waited_s:  # at first, and when a slow save has raised it
+            self._parts.loop.after(self.limit_s - waited_s, partial(self._give_up_after, self.limit_s))
+        elif not self.over.done():
             self._say(f"its state is not saved after {self.limit_s:.0f} s (FTHSDP_NOTICE_SECONDS)")
             self.end()
 
