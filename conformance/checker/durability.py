@@ -6,7 +6,8 @@ state. The committing replica and the next one in the ring hold the step even be
 both have all summed gradients when the committing replica votes (design 3.3).
 
 A replica that cannot reach the store is rightly presumed lost. So the check ignores a replica if a fault has
-affected it or the store during the recovery, or in the ``stall_bound_s`` seconds before.
+affected it or the store during the recovery, or in the ``stall_bound_s`` seconds before. A log without
+faults, as of a real job, shows no partition. There it ignores one that was silent for ``rollback_grace_s``.
 
 - A rollback must follow a head with the status "recovering", and list the steps that it discards.
 - A rollback must use the record of every reachable live replica, and go to the newest state in those records.
@@ -58,7 +59,7 @@ class Durability(Invariant):
             self._bad("the chain is cut without a recovering head before", e, head)
         self._says(e, head, lost)
         for life in list(self.world.lives.values()):
-            if life.crashed is None and self._reachable(life):
+            if life.crashed is None and self._reachable(life) and not self._was_awaited(e, head, life):
                 self._holder(e, head, life, lost)
         self._asked(e, head)
         self._records(e, head)
@@ -73,6 +74,15 @@ class Durability(Invariant):
 
     def _reachable(self, life: Life) -> bool:
         return self.world.faults.clean_since(life.key[0], self._settled_since())
+
+    def _was_awaited(self, e: Entry, head: HeadView, life: Life) -> bool:
+        """Whether ``life`` has sent no record in a long recovery, for a reason that the log cannot show."""
+        assert head.rollback is not None
+        world, grace_s = self.world, self.world.config.rollback_grace_s
+        # The two times may come from different clocks.
+        is_long = grace_s is not None and world.recovering and e[1] - world.recovering_since > 0.9 * grace_s
+        has_answered = any((record[0], record[1]) == life.key for record in head.rollback["live"])
+        return is_long and not (world.faults.seen or has_answered)
 
     def _settled_since(self) -> float:
         """Return the time ``stall_bound_s`` before the recovery began. A replica that has been reachable
@@ -101,7 +111,8 @@ class Durability(Invariant):
         for life in self.world.lives.values():
             current = life.key[1] == self.world.registered[life.key[0]]
             settled = life.crashed is None and life.since < self._settled_since()
-            if current and settled and life.key not in asked and self._reachable(life):
+            is_missed = life.key not in asked and not self._was_awaited(e, head, life)
+            if current and settled and is_missed and self._reachable(life):
                 self._bad(f"{life} is live, yet the rollback was made without its record", e, head, life)
 
     def _records(self, e: Entry, head: HeadView) -> None:

@@ -31,6 +31,7 @@ class Config(msgspec.Struct, frozen=True):
     positions, counts: in a folded run, the positions that are run, and how many each stands for
     origin_step, origin_ledger: the steps and samples that the initial state was already trained on, if any
     on_unreadable: "wait" if the job promises to wait for a checkpoint that nobody can read
+    rollback_grace_s: how long a rollback waits for a silent replica, if the log may lack faults
     timed: whether differences between times are real durations; if not, times only order the entries
     """
 
@@ -63,6 +64,7 @@ class Config(msgspec.Struct, frozen=True):
     origin_ledger: list[int] | None = None
     timed: bool = True
     on_unreadable: str = "skip"
+    rollback_grace_s: float | None = None
 
 
 class Closed(msgspec.Struct, frozen=True):

@@ -290,4 +290,5 @@ def meta_of(config: JobConfig, hangs: bool = False) -> dict[str, Any]:
         "convergence_bound_s": SLACK_S + stall,
         "progress_bound_s": SLACK_S + stall,
         "stall_bound_s": stall,
+        "rollback_grace_s": t.rollback_grace,
     }

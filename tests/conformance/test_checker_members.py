@@ -130,6 +130,13 @@ def test_a_rollback_past_a_partitioned_holder_is_no_violation(log):
     assert "durability" not in broken(log)
 
 
+@pytest.mark.parametrize(("grace_s", "is_violated"), [(0.0, False), (120.0, True)])
+def test_in_a_log_without_faults_a_holder_must_have_been_awaited(log, grace_s, is_violated):
+    rollback_head(log)[9]["live"] = []
+    log[0][2]["rollback_grace_s"] = grace_s
+    assert ("durability" in broken([e for e in log if e[0] not in ("fault", "heal")])) == is_violated
+
+
 def test_a_rollback_without_a_recovering_head_is_a_violation(log):
     i = next(n for n in where(log, "head") if log[n][5] == "recovering")
     del log[i]
