@@ -47,6 +47,7 @@ class Judge:
         self.must_begin_at: int | None = None
         self.stops = 0
         self.must_stop_at = math.inf
+        self._experiment = 0
         self._witnesses: dict[int, Witness] = {}
         self._exports: dict[Rank, State] = {}
         self._mains: list[Rank] = []
@@ -66,6 +67,8 @@ class Judge:
             self._witnesses[launch.experiment] = Witness(
                 self.history, launch.experiment, self.excuses, self.report
             )
+        if launch.experiment != self._experiment:  # the order was for a job that did not start
+            self._experiment, self.must_begin_at = launch.experiment, None
         self.witness = self._witnesses[launch.experiment]
         self._exports, self._mains = {}, []
         self.must_stop_at = math.inf
