@@ -33,6 +33,7 @@ HANG_LIMIT_S: Final = 600.0  # FTHSDP_HANG_SECONDS
 HANG_S: Final = 700.0  # FTHSDP_HANG_SECONDS, and the interval at which it is checked
 HUNG_START_S: Final = 840.0  # FTHSDP_HANG_SECONDS, and two of the intervals at which a start is checked
 HANG_UP_S: Final = 0.01  # until a killed process has closed its connections
+NODE_SILENCE_S: Final = 11.0  # until the launcher gives up the ranks of a node that is gone
 NOTICE_S: Final = 30.0  # until a scheduler kills a node
 REBOOT_S: Final = 8.0
 START_S: Final = 0.1, 1.0  # between the starts of a replica's ranks, on one host and on several
@@ -286,6 +287,7 @@ class Effects:
         if self._launch.spares and not self._failures:
             self._cluster.keep_away(host, CLOSE_S)
         self._loses([fault.rank[0]])
+        self._excuses.stall(0.0, NODE_SILENCE_S)  # until then its lease holds, and its save is waited for
         self._cluster.kill(process for process in self._on([host]) if process.name.startswith("node"))
 
         def excuse_if_unheard() -> None:

@@ -108,6 +108,8 @@ class Judge:
             excuses.restart([rank.replica])
         excuses.failure |= (is_unsaved and bool(rank.process.status)) or self._has_lost_quorum_at_end()
         excuses.must_save |= is_unsaved
+        if rank.hangs and self._is_over():  # the others have waited for it until now
+            excuses.stall(0.0)
         if rank.process.status and not (excuses.may_fail(rank) or is_unsaved or self._is_given_up()):
             self.report("restart", f"{rank.process.name} exits with {rank.process.status} without a fault")
 
@@ -138,11 +140,13 @@ class Judge:
             self.excuses.second_end = True
             self.excuses.stall(0.0, CLOSE_S)
 
+    def _is_over(self) -> bool:
+        return self.witness.saved_step >= min(self.cluster.launch.until, self.must_stop_at)
+
     def check_progress(self) -> None:
         """Report a job that neither trains nor ends, although its faults are over."""
         idle_s = kernel.now - max(self.witness.progress_s, self.excuses.calm_s, self._submitted_s)
-        is_over = self.witness.saved_step >= min(self.cluster.launch.until, self.must_stop_at)
-        if is_over and any(rank.hangs for rank in self.cluster.living_ranks()):
+        if self._is_over() and any(rank.hangs for rank in self.cluster.living_ranks()):
             idle_s -= CLOSE_S  # timeouts.linger: the others keep the last state for the hung replica
         # A restart may save, write the initial state and restore, and then warms up and proves itself.
         if idle_s > STALL_S + 4 * self.history.save_s + 6 * self.history.step_s:
