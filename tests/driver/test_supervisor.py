@@ -55,9 +55,9 @@ def test_a_replica_that_waits_until_the_end_has_failed_unless_its_gpu_was_broken
     made = supervisor()
     made.started(1, 0.0)
     live(made, 0, end), live(made, 0, end)
-    assert made.stop_waiting(0) is None
+    assert made.stop_waiting(0, now=0.0) is None
     made.gone(1)
-    assert made.stop_waiting(0).state is state
+    assert made.stop_waiting(0, now=0.0).state is state
 
 
 def test_a_gpu_error_that_the_job_does_not_get_past_is_never_blamed_on_the_node():

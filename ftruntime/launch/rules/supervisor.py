@@ -252,7 +252,7 @@ class Supervisor:
         )
         return self._one_is_done and not exports
 
-    def stop_waiting(self, number: Replica, now: float = 0.0) -> Verdict | None:
+    def stop_waiting(self, number: Replica, now: float) -> Verdict | None:
         """End the wait of a replica that has no hosts, if the others have finished the job."""
         states = {replica.state for replica in self._replicas.values()}
         if ProcessState.DONE not in states or not states.isdisjoint(ALIVE):
