@@ -80,7 +80,7 @@ class RankState:
         self._record_change()
 
     def sample_commits(self) -> None:
-        """Sample each later state, so that ``begin_checked_copy`` can verify it."""
+        """Sample each state from the warm-up on, so that ``begin_checked_copy`` can verify it."""
         self._sampled = self.trainee if isinstance(self.trainee, SamplesState) else None
 
     def before_each_change(self, callback: Callable[[], object]) -> None:
@@ -89,7 +89,12 @@ class RankState:
 
     def warm_up(self, done: Callable[[], object]) -> None:
         """Queue a warm-up step that changes no state, and call ``done`` on the event loop after it."""
-        self.worker.put(Order(self.trainee.warm_up, lambda: self._loop.call(done)))
+
+        def on_training_thread() -> None:
+            self._mark()  # a script can spoil the initial state in its first step, like any other
+            self._loop.call(done)
+
+        self.worker.put(Order(self.trainee.warm_up, on_training_thread))
 
     # -- readers -------------------------------------------------------------------------------
 
@@ -235,13 +240,17 @@ class RankState:
         self.worker.put(Order(change, on_training_thread, readers, changes_state=True))
 
     def _record_change(self) -> None:
-        """Record a device event that marks the latest change of the state, and hash the state if the job is
-        audited. Call this on the thread that made the change."""
+        """Mark the latest change of the state, and hash the state if the job is audited. Call this on the
+        thread that made the change."""
+        self._mark()
+        if self._audit:
+            self.hash_for_audit()
+
+    def _mark(self) -> None:
+        """Sample the state, and record a device event that follows its last change and that sample."""
         if self._sampled is not None:
             self._sample = self._sampled.sample_state()
         self.last_change = self.memory.mark()
-        if self._audit:
-            self.hash_for_audit()
 
     def hash_for_audit(self) -> None:
         """Copy each part of the state to the host, and set ``digest`` and ``part_digests``."""
