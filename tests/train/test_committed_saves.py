@@ -13,7 +13,7 @@ from ftruntime.checkpoints.rotation import seal
 from ftruntime.driver.device.rank_state import RankState, Uncommitted
 from ftruntime.driver.device.snapshots import Snapshots
 from ftruntime.driver.device.threads import DeviceThreads
-from ftruntime.driver.worker import Worker
+from ftruntime.driver.worker import Worker, carry_out
 from ftruntime.launch.orders.candidates import failed_at
 from ftruntime.protocol.head import Checkpoint, Written
 from ftruntime.protocol.plan import Base
@@ -26,9 +26,11 @@ def committed_state():
     model[1].bias.requires_grad_(False)
     average = torch.nn.Linear(8, 8)
     trainee = TorchTrainee(model, torch.optim.AdamW(model.parameters()), state={"average": average})
-    state = RankState(None, trainee, Worker(), trainee.place, None, Base(0, "", ()), audit=False)
+    loop = SimpleNamespace(call=lambda act: act())
+    state = RankState(loop, trainee, Worker(), trainee.place, None, Base(0, "", ()), audit=False)
     state.sample_commits()
-    state._record_change()
+    state.warm_up(lambda: None)
+    carry_out([state.worker._inbox.get()])
     return state, model, average
 
 
@@ -58,7 +60,6 @@ def test_a_changed_state_is_not_copied_and_later_steps_wait_for_the_copy(change)
 
 def test_an_update_waits_until_a_late_copy_has_what_it_changes():
     state, model, _ = committed_state()
-    state._loop = SimpleNamespace(call=lambda act: act())
     committed = b"".join(state.trainee.state())
 
     def update(sums, plan, scalars, free=lambda view: None):
@@ -89,7 +90,7 @@ def test_weights_that_are_put_back_in_other_memory_are_saved_and_followed():
 @pytest.mark.parametrize("trains_on", [False, True])
 def test_perturbed_weights_are_not_served_to_a_recovering_replica(trains_on):
     state, model, _ = committed_state()
-    state._loop = loop = SimpleNamespace(call=lambda act: act())
+    loop = state._loop
     snapshots = Snapshots(loop, state, DeviceThreads(loop, pytest.fail, inline=True), ranges=1)
     committed = b"".join(state.trainee.state())
     served = []
