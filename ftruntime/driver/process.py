@@ -192,11 +192,16 @@ class Driver:
             landing=self._landing,
             heard=self._on_message,
             lost=self._lost,
-            reconnected=lambda peer, reason: self.chunks.reconnected(peer, reason),
+            reconnected=self._reconnected,
             settled=self._settled,
         )
         links.on_guest = self._accept_guest
+        links.on_redial = lambda peer: self.handle(e.RangesLost(peer[0]))
         return links
+
+    def _reconnected(self, peer: Address, reason: str) -> None:
+        self.chunks.reconnected(peer, reason)
+        self.handle(e.RangesLost(peer[0]))  # their requests share the connection of the chunks
 
     def _external_sums(self, dtype: str, place: ComputeMemory) -> ExternalSums | None:
         """Create the external all-reduce, if one is configured. Raises ConfigError if it is unavailable."""

@@ -93,6 +93,12 @@ class Reconnected(Event, frozen=True, array_like=True, tag=True, gc=False):
     peer: Replica
 
 
+class RangesLost(Event, frozen=True, array_like=True, tag=True, gc=False):
+    """A connection to or from ``peer`` was replaced, so the ranges that it was asked for may never come."""
+
+    peer: Replica
+
+
 class PeerLost(Event, frozen=True, array_like=True, tag=True, gc=False):
     """The connection to this position's rank in ``peer`` is gone for good (reset, host down)."""
 

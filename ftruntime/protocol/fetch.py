@@ -197,6 +197,13 @@ class Fetch:
             self._take_back(source, tuple(source.asked))
             self._settle(now, out)
 
+    def ask_again(self, replica: Replica, out: list[Effect]) -> None:
+        """Repeat the requests that a reset connection may have lost. They keep their deadlines, so a donor
+        whose connection keeps breaking is still struck out."""
+        for source in self._usable() if self._running() else ():
+            for index in source.asked if source.member.replica == replica else ():
+                self._request(source, index, out)
+
     def donors_changed(self, donors: tuple[MemberId, ...], now: float, out: list[Effect]) -> None:
         """Go on with the ``donors`` that a new plan names for the same target. What has arrived is kept.
 
@@ -221,7 +228,7 @@ class Fetch:
     def timer(self, tag: int, now: float, out: list[Effect]) -> None:
         """Handle the fetch's timer: ask another donor for the ranges that are overdue.
 
-        If there is no other donor, keep waiting, because links do not drop messages. A late donor gets one
+        If there is no other donor, keep waiting, because only a reset drops messages. A late donor gets one
         strike for each timeout, however many of its ranges are overdue.
         """
         if tag != self.tag:
@@ -315,8 +322,11 @@ class Fetch:
                 room.remove(source)
                 continue
             source.asked[index] = now + self._range_timeout
-            request = RangeRequest(self.target.lineage, index, self._me.replica, self._me.incarnation)
-            out.append(Send((source.member.replica, self._position), request))
+            self._request(source, index, out)
+
+    def _request(self, source: _Source, index: int, out: list[Effect]) -> None:
+        request = RangeRequest(self.target.lineage, index, self._me.replica, self._me.incarnation)
+        out.append(Send((source.member.replica, self._position), request))
 
     def _pick(self, source: _Source, alone: bool) -> int | None:
         """Choose the next range to request from ``source``, or None. A range that it has just failed to

@@ -165,6 +165,9 @@ class Rank:
         self.member.each_ring(lambda ring: ring.reconnected(event.peer, now, out), None, out)
         self.member.tell_again(event.peer, out)
 
+    def _ranges_lost(self, event: e.RangesLost, now: float, out: list[Effect]) -> None:
+        self.member.ask_again(event.peer, out)
+
     def _peer_lost(self, event: e.PeerLost, now: float, out: list[Effect]) -> None:
         self.member.peer_lost(event.peer, event.incarnation, event.reason, now, out)
 
@@ -257,6 +260,7 @@ _EVENTS: Final[dict[type[e.Event], Callable[..., None]]] = {
     e.Sent: Rank._sent,
     e.Transient: Rank._transient,
     e.Reconnected: Rank._reconnected,
+    e.RangesLost: Rank._ranges_lost,
     e.PeerLost: Rank._peer_lost,
     e.LocalError: Rank._local_error,
     e.Applied: Rank._applied,

@@ -194,6 +194,10 @@ class Shard(Branch):
             self._fetch.not_here(message, now, out)
             self._fetch_progress(out)
 
+    def ask_again(self, donor: Replica, out: list[Effect]) -> None:
+        if self._fetch is not None:
+            self._fetch.ask_again(donor, out)
+
     def _fetch_progress(self, out: list[Effect]) -> None:
         """Tell the leader, once, that the whole shard is fetched, or that no donor is available."""
         fetch = self._fetch

@@ -49,9 +49,9 @@ def meet(*ranks):
     turn_until(loop, lambda: all(a.links.up(b.address) for a in ranks for b in ranks if a is not b))
 
 
-def reset(rank, peer):
+def reset(rank, peer, lane="ring"):
     """The connection that ``rank`` owns to ``peer`` is reset, as by a box in between."""
-    connection = rank.links._links[peer.address, "ring"]._connection
+    connection = rank.links._links[peer.address, lane]._connection
     connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
     connection.sock.shutdown(socket.SHUT_RDWR)
 
@@ -121,6 +121,19 @@ def test_a_reset_connection_is_reestablished():
     a.links.send(b.address, m.Ack(1, 1, 7))
     turn_until(loop, lambda: b.heard)
     assert a.mended == [(1, 0)] and a.lost == b.lost == []
+
+
+def test_the_receiver_of_catch_up_data_hears_of_a_reset_but_not_of_the_first_connection():
+    loop, redials = Loop(), []
+    a, b = Rank(loop, 0), Rank(loop, 1)
+    b.links.on_redial = redials.append
+    meet(a, b)
+    a.links.send(b.address, m.NotHere("lineage", 0, 1))
+    turn_until(loop, lambda: b.heard)
+    assert redials == []
+    reset(a, b, "bulk")
+    turn_until(loop, lambda: redials)
+    assert redials == [a.address] and a.lost == b.lost == []
 
 
 def test_late_bytes_of_an_earlier_connection_overwrite_nothing():

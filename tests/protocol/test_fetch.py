@@ -60,6 +60,17 @@ def staged(out: list[Effect]) -> list[int]:
     return [effect.index for effect in out if isinstance(effect, Stage)]
 
 
+def test_a_reset_repeats_the_open_requests_to_that_donor_and_keeps_their_deadlines():
+    fetch, _ = started(max_strikes=1)
+    fetch.data(answer(A, 0), 1.0, [])
+    fetch.ask_again(A.replica, out := [])
+    assert asked(out) == [(1, 2), (1, 4)]
+    fetch.timer(TAG, TIMEOUT, [])
+    assert A in fetch.struck
+    fetch.ask_again(A.replica, out := [])
+    assert not out
+
+
 def test_start_spreads_ranges_over_the_donors_and_sets_one_timer():
     fetch, out = started()
     assert asked(out) == [(1, 0), (2, 1), (1, 2), (2, 3)]

@@ -95,6 +95,7 @@ def test_every_event_type_has_a_handler():
         e.Sent(99, 1),
         e.Transient(99, 1, "flap"),
         e.Reconnected(1),
+        e.RangesLost(1),
         e.PeerLost(1, 1, "reset"),
         e.Measured(99, (1.0,)),
         e.Restored("L9", True),

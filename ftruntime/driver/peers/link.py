@@ -238,7 +238,8 @@ class Link:
         connection.on_message = lambda said, _: self._registered(who, said)
         connection.on_lost = lambda reason: self._ended(connection, reason)
         if reconnected:
-            self._waiting.clear()  # the protocol resends what was lost, in order
+            if self._me().lane != "bulk":  # its frames may already answer the catcher's repeated requests
+                self._waiting.clear()  # the protocol resends what was lost, in order
             self._callbacks.reconnected(self.address, "the connection was reset")
         while self._waiting:
             connection.send(self._waiting.popleft())

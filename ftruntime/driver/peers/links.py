@@ -82,6 +82,7 @@ class Links:
     lost:         is called when a peer's process is gone
     reconnected:  is called when a peer is alive, but frames in flight were lost
     on_guest:     gets each connection that is not from a rank, with the peer's identity
+    on_redial:    is called when a peer has replaced the connection on which it sends catch-up data
     room:         the most bytes that may be queued per peer and lane; applies to later connections
     card:         the card of this rank's external all-reduce; empty while there is none
     Raises OSError if it cannot listen on ``host``.
@@ -116,6 +117,8 @@ class Links:
         self._links: dict[tuple[Address, str], Link] = {}
         self._incoming: dict[int, tuple[Connection, PeerIdentity]] = {}
         self._met = 0
+        self._bulk_lives: dict[Address, int] = {}  # of the peers that have connected for catch-up data
+        self.on_redial: Callable[[Address], object] = lambda peer: None
         self.room = QUEUED
         self.on_guest: Callable[[Connection, PeerIdentity], object] = lambda connection, who: (
             connection.close()
@@ -232,6 +235,10 @@ class Links:
         connection.on_lost = lambda reason: self._left(number, reason)
         if me.incarnation:
             connection.send(Frame(Registration(me.incarnation, self.card, joined=True)))
+        if who.lane == "bulk":
+            if self._bulk_lives.get(source) == who.life:
+                self.on_redial(source)
+            self._bulk_lives[source] = who.life
 
     def _close_earlier_connection(self, who: PeerIdentity) -> None:
         """Close any earlier connection from ``who``, whose late bytes could overwrite chunks that are already
@@ -272,5 +279,5 @@ def _turn(lane: str) -> int:
 
 
 def _ignore_reconnection(peer: Address, reason: str) -> None:
-    """Ignore a reset of the connection for catch-up data. The catcher either requests the lost data again, or
-    fetches a newer state that makes it unnecessary."""
+    """Ignore a reset of the connection for catch-up data. The catcher sees the new connection, and either
+    requests the lost data again or fetches a newer state that makes it unnecessary."""
