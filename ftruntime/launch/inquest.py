@@ -17,7 +17,7 @@ from ftruntime.observe.report import host_name
 from ftruntime.protocol.ids import Position, Replica
 
 from .ranks.processes import Hosts, rank_of
-from .rules.blame import Charge, RankEnd, charge, describe_exit
+from .rules.blame import NO_ANSWER, Charge, RankEnd, charge, describe_exit
 from .rules.gpu_loss import GpuLoss, is_gpu_error, is_gpu_loss
 from .rules.supervisor import Ended, LifeEnd
 
@@ -83,6 +83,15 @@ class Inquest:
             lost_host=self._hosts.is_reclaimed(replica),
             terminated=-signal.SIGTERM in failed.values(),
         )
+
+    def with_silence(self, replica: Replica, ranks: Collection[Position], reason: str) -> str:
+        """Return the ``reason`` for an exit as the journal has it. It names a node whose ``ranks`` were given
+        up, also if another rank failed first, because ``fthsdp check`` must expect more entries from them."""
+        if not self._hosts.is_reclaimed(replica):
+            return reason
+        errors = (self._error(replica, position) for position in ranks)
+        silence = next((error for error in errors if error.endswith(NO_ANSWER)), "")
+        return reason if silence in reason else f"{reason}; {silence}"
 
     def charge(
         self,

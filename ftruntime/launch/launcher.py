@@ -483,7 +483,8 @@ class Launcher:
         incarnation = self.incarnation(number)
         if incarnation:
             self._ask(s.Expire(MemberId(number, incarnation)))
-        self._log("exit", number, incarnation, verdict.reason, restarts)
+        reason = self._inquest.with_silence(number, replica.processes, verdict.reason)
+        self._log("exit", number, incarnation, reason, restarts)
         self._note_failure(replica, verdict, LEFT if has_left else "")
         self._withdraw_blames()
         replica.processes.clear()

@@ -38,7 +38,7 @@ import msgspec
 from ftruntime.failure_record import FailureRecord
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.launch.ranks.processes import Process, rank_of
-from ftruntime.launch.rules.blame import Charge
+from ftruntime.launch.rules.blame import NO_ANSWER, Charge
 from ftruntime.observe import inform, say, short
 from ftruntime.observe.holdup import Activity
 from ftruntime.observe.status_text import hosts_text
@@ -702,7 +702,7 @@ class NodePool:
             say(f"ranks on node {part.node} do not end: the node is not used until they do")
             self._unseat(part)
         part.is_lost = True
-        error = f"node {part.node or '(unknown)'} does not answer"
+        error = f"node {part.node or '(unknown)'} {NO_ANSWER}"
         for position in part.ranks:
             self._exited(part, RankExit(position, -signal.SIGKILL, error))
 

@@ -29,6 +29,8 @@ from ftruntime.protocol.ids import Position
 
 from .supervisor import ProcessState, Verdict
 
+NO_ANSWER = "does not answer"  # said of the node of a rank that was given up, and may still run
+
 Cause = Literal["hardware", "hang", "wrong bits", "crash"]
 
 
