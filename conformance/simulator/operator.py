@@ -15,7 +15,7 @@ from .judge import Judge
 from .system import processes
 from .system.console import console, output_of
 from .system.disk import disk
-from .system.kernel import Process, kernel
+from .system.kernel import BOOT_S, Process, kernel
 from .witness import Save
 
 REFUSED: Final = 2  # exit status
@@ -66,7 +66,10 @@ class Operator:
 
         def accepted() -> None:
             is_saved = any(save.step >= step for save in witness.saves) or not step
-            if not (is_saved or witness.ordered or len(witness.rollbacks) > rollbacks):
+            # The witness sees a rollback only when a script continues from it.
+            said = (line.text for line in console.lines if BOOT_S + line.at_s > witness.progress_s)
+            has_rolled_back = len(witness.rollbacks) > rollbacks or any("rolls back" in text for text in said)
+            if not (is_saved or witness.ordered or has_rolled_back):
                 self._judge.report("status", f"tell save has succeeded at step {step}, but that is not saved")
 
         self._tell("save", *kernel.random.choice(((), ("--keep",))), accepted=accepted)
