@@ -21,6 +21,12 @@ from .witness import Save
 REFUSED: Final = 2  # exit status
 
 
+def _says_rollback(since_s: float, writer: str = "") -> bool:
+    """Return whether a process whose name begins with ``writer`` has reported a rollback."""
+    lines = (line for line in console.lines if BOOT_S + line.at_s > since_s)
+    return any(line.writer.startswith(writer) and "the job rolls back" in line.text for line in lines)
+
+
 class Operator:
     def __init__(self, judge: Judge) -> None:
         self._judge = judge
@@ -67,8 +73,7 @@ class Operator:
         def accepted() -> None:
             is_saved = any(save.step >= step for save in witness.saves) or not step
             # The witness sees a rollback only when a script continues from it.
-            said = (line.text for line in console.lines if BOOT_S + line.at_s > witness.progress_s)
-            has_rolled_back = len(witness.rollbacks) > rollbacks or any("rolls back" in text for text in said)
+            has_rolled_back = len(witness.rollbacks) > rollbacks or _says_rollback(witness.progress_s)
             if not (is_saved or witness.ordered or has_rolled_back):
                 self._judge.report("status", f"tell save has succeeded at step {step}, but that is not saved")
 
@@ -81,7 +86,14 @@ class Operator:
         step = kernel.random.choice([step for step in steps if step < witness.newest.step] or [0])
         witness.ordered.append(step)
         process = self._tell("go-back", step, accepted=accepted)
-        process.on_exit.append(lambda: witness.take_back(step) if process.status == REFUSED else None)
+
+        def exited() -> None:
+            if process.status == REFUSED:
+                witness.take_back(step)
+            elif step not in witness.ordered and _says_rollback(witness.rolled_back_s, "operator"):
+                witness.ordered.append(step)  # a fault's rollback to that step has come before the order
+
+        process.on_exit.append(exited)
         return process
 
     def submit_again(self) -> None:
