@@ -18,7 +18,7 @@ from faultinject.live.injector import DEVICE_ERRORS
 from faultinject.vocabulary import devices, job, network, operation, processes, store, transfer
 from faultinject.vocabulary.base import Fault
 
-from .cluster import CHECKPOINTS, RUN, Rank
+from .cluster import CHECKPOINTS, NODE_RESTART_S, RUN, Rank
 from .excuses import CLOSE_S
 from .judge import Judge
 from .operator import Operator
@@ -279,6 +279,9 @@ class Effects:
             warned = [process for process in self._on([self._host(fault)]) if process.name.startswith("node")]
             self._cluster.keep_away(self._host(fault), fault.duration)
             self._excuses.stall(fault.duration)
+            has_spare = self._launch.spares and self._failures == 1
+            # The job ends if it has waited so long for the node, which needs a moment to start.
+            self._excuses.failure |= fault.duration + 2 * NODE_RESTART_S > HANG_LIMIT_S and not has_spare
         self._preempt(warned, warned, NOTICE_S)
 
     def node_lost(self, fault: job.NodeLost) -> None:
