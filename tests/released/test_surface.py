@@ -23,6 +23,7 @@ SURFACES = {
         ("ba86b44e", "surface-ba86b44e.json"),
         ("57def889", "surface-57def889.json"),
         ("2782de28", "surface-2782de28.json"),
+        ("e153df53", "surface-e153df53.json"),
     )
 }
 RELEASED = SURFACES["033fc3d"]
