@@ -1,0 +1,157 @@
+"""What release e153df53 stored opens completely, and its jobs continue from the right step to the weights of
+a plain loop. ``store_e153df53.py`` wrote it, and describes the jobs."""
+
+import json
+import shutil
+import tarfile
+
+import msgspec
+import pytest
+import torch
+from click.testing import CliRunner
+
+from conformance.checker import LogReader
+from fthsdp.cli import main
+from fthsdp.selftest.fuzz.replay import read_case
+from tests.released import training_e153df53 as script
+from tests.released.store_2782de28 import updates
+from tests.released.store_e153df53 import (
+    COMMANDS,
+    EMULATIONS,
+    HISTORIES,
+    LAUNCHED,
+    SKIPPED_STEPS,
+    WITHOUT_PLAIN_LOOP,
+    finish,
+    places_in,
+)
+from tests.released.test_stored import said
+from tests.released.test_stored_4eab3f2 import HERE, read_json
+
+REPORTED = read_json(HERE / "stored-e153df53.json")
+STREAMS = 8  # of a job that began with one replica
+
+
+def unpack(folder):
+    """Extract the archive into ``folder``. A copy of that would lack the hard links between checkpoints."""
+    with tarfile.open(HERE / "stored-e153df53.tar.xz") as archive:
+        archive.extractall(folder, filter="data")
+    return folder
+
+
+@pytest.fixture(scope="module")
+def stored(tmp_path_factory):
+    return unpack(tmp_path_factory.mktemp("stored"))
+
+
+def plain_loop(kind, penalty):
+    model = script.Model(COMMANDS[kind][-1])
+    optimizer, scheduler = script.optimizer_and_scheduler(model)
+    two_epochs = torch.stack([script.sample(index) for index in range(script.ROWS)] * 2)
+    replicas = 2 if kind == "unlisted" else 1
+    batches = two_epochs.split(replicas * script.BATCH)
+    for number in range(script.STEPS):
+        # The next batch of the same data stream takes the place of a skipped one.
+        is_skipped = kind == "rollback" and number + 1 in SKIPPED_STEPS
+        rows = batches[number + STREAMS if is_skipped else number]
+        optimizer.zero_grad()
+        script.loss_of(model, rows, penalty).backward()
+        optimizer.step()
+        scheduler.step()
+    return script.weights_of(model)
+
+
+def expected_weights(kind):
+    if kind in WITHOUT_PLAIN_LOOP:
+        return REPORTED[kind]["weights"]
+    return [plain_loop(kind, penalty) for penalty in (script.PENALTIES if kind == "sweep" else [0.0])]
+
+
+def assert_continues(folder):
+    trials = expected_weights(folder.name)
+    # Another processor may round differently. One wrong sample changes parameters a hundred times more.
+    assert finish(folder) == [pytest.approx(weights, abs=2e-6, rel=1e-5) for weights in trials]
+    # The weights alone would not show lost work, since an earlier checkpoint leads to the same ones.
+    assert updates(folder) == list(range(REPORTED[folder.name]["step"] + 1, len(trials) * script.STEPS + 1))
+
+
+def assert_contains(now, then):
+    """Assert that the JSON value ``now`` equals ``then``, except for further keys."""
+    if isinstance(then, dict):
+        for key, value in then.items():
+            assert_contains(now[key], value)
+    elif isinstance(then, list):
+        for pair in zip(now, then, strict=True):
+            assert_contains(*pair)
+    else:
+        assert now == then
+
+
+@pytest.mark.parametrize("kind", [*LAUNCHED, "rehearsal"])
+def test_stored_journals_are_read_completely_and_pass(stored, kind):
+    then = REPORTED[kind]
+    folder = stored / kind / "run" if kind in LAUNCHED else stored / kind
+    now = json.loads(said("check", "--json", folder))
+    assert now["ok"] and now["steps_committed"] == then["steps_committed"]
+    assert then["invariants"].keys() <= now["invariants"].keys()
+    journals = folder / "journals"
+    assert {file: len(list(LogReader(journals / file))) for file in then["entries"]} == then["entries"]
+
+
+@pytest.mark.parametrize("kind", COMMANDS)
+def test_stored_checkpoints_are_listed_in_the_same_states_and_are_intact(stored, kind):
+    text = "".join(said("checkpoints", "--verify", "--json", place) for place in places_in(stored / kind))
+    now = {one["path"].removeprefix(f"{stored}/"): one for one in map(json.loads, text.splitlines())}
+    then = {one["path"]: one for one in REPORTED[kind]["checkpoints"]}
+    assert now.keys() == then.keys()
+    for path, one in then.items():
+        assert now[path]["step"] == one["step"] and not now[path]["damage"]
+        assert now[path]["state"] == one["state"]
+
+
+@pytest.mark.parametrize("kind", [*LAUNCHED, "unchanged"])
+def test_the_status_of_a_stored_job_keeps_its_step_rollback_and_lost_time(stored, tmp_path, kind):
+    # Another process may listen at the stored port by now.
+    folder = shutil.copytree(stored / kind, tmp_path / kind, ignore=shutil.ignore_patterns("connect.json"))
+    now = json.loads(CliRunner().invoke(main, ["status", "--json", str(folder / "run")]).stdout)
+    then = REPORTED[kind]["status"]
+    assert then.keys() <= now.keys()
+    for key in ("step", "lineage", "rollback", "update", "lost_seconds", "goodput"):
+        assert now.get(key) == then.get(key), key
+
+
+@pytest.mark.slow
+def test_stored_emulations_replay_to_the_same_traces(stored, monkeypatch):
+    monkeypatch.chdir(stored)
+    for name in EMULATIONS:
+        assert REPORTED[name]["trace_hash"] in said("replay", name, "-q")
+    assert REPORTED["rehearsal"]["emulated"]["trace_hash"] in said("replay", "emulated", "-q")
+    ((*_, trace),) = read_json(stored / "validation/summary.json")["seeds"]
+    assert trace in said("replay", "validation/seed-0", "-q")
+
+
+@pytest.mark.parametrize("number", range(HISTORIES))
+def test_a_stored_history_is_read_with_all_its_values(stored, number):
+    file = stored / f"histories/{number}/case.json"
+    then = read_json(file)
+    then.pop("format", None)
+    assert_contains(msgspec.to_builtins(read_case(file)), then)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", COMMANDS)
+def test_a_stored_job_continues_from_its_last_step(tmp_path, kind):
+    folder = unpack(tmp_path) / kind
+    assert_continues(folder)
+    if kind in LAUNCHED:
+        assert json.loads(said("check", "--json", folder / "run"))["ok"]
+    if kind == "stream":
+        assert (folder / "bookmark-loaded").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["unlisted", "rollback"])
+def test_a_stored_job_that_has_lost_its_store_continues_from_the_same_step(tmp_path, kind):
+    folder = unpack(tmp_path) / kind
+    shutil.rmtree(folder / "run/store")
+    assert_continues(folder)
