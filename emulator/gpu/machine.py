@@ -110,6 +110,7 @@ class Machine:
 
     races:       one data race for each pair of source lines, and for each line that frees memory too early
     ignores:     given the description of a race, returns whether to leave it out
+    is_withdrawn: returns whether an all-reduce whose result is discarded may be reading the gradients
     on_finding:  called with a line about each race
     on_folded_peer: called with the ranks that a call needs and that have no process, before the call fails
     flops:       the FLOPs of matrix products and convolutions, whether computed or skipped
@@ -140,6 +141,7 @@ class Machine:
         self._freed_early: set[str] = set()
         self._checks_races = True
         self.ignores: Callable[[str], bool] = lambda line: False
+        self.is_withdrawn: Callable[[], bool] = lambda: False
         self.on_finding: Callable[[str], object] = lambda line: print(line, file=sys.stderr, flush=True)
         self.on_folded_peer: Callable[[list[int]], object] = lambda ranks: None
         self.on_substitute: Callable[[str, str], object] = lambda part, instead: None
@@ -366,6 +368,8 @@ class Machine:
             self.trend.backward_flops.add(flops)
 
     def _report(self, race: Race) -> None:
+        if self.is_withdrawn():
+            return
         places = frozenset((race.first.place, race.second.place))
         if places in self._race_places or (race.reused and race.first.place in self._freed_early):
             return

@@ -84,6 +84,7 @@ class MockGroup(_Group):  # type: ignore[misc]
         self._senders: defaultdict[int, ThreadPoolExecutor] = defaultdict(partial(ThreadPoolExecutor, 1))
         self._receives: defaultdict[int, deque[Finish]] = defaultdict(deque)
         self._in_flight = InFlight()
+        self._collectives = 0
         machine.in_flight.add(self._in_flight)
 
     # -- what torch asks of a group ------------------------------------------------------------
@@ -117,7 +118,10 @@ class MockGroup(_Group):  # type: ignore[misc]
         self.exchange.timeout = timeout
 
     def _set_sequence_number_for_group(self) -> None:
-        """Do nothing. The mock needs no sequence numbers, because it compares the ranks' calls directly."""
+        """Do nothing: the count of collectives begins at 0, as NCCL's does."""
+
+    def _get_sequence_number_for_group(self) -> int:
+        return self._collectives
 
     def eager_connect_single_device(self, device: torch.device) -> None:
         """Do nothing: the group has been connected since it was made."""
@@ -142,6 +146,7 @@ class MockGroup(_Group):  # type: ignore[misc]
         device = tensors[0].device if tensors else torch.device("cpu")
         if tensors and device.type not in self.backends:
             raise RuntimeError(f"No backend type associated with device type {device.type}")
+        self._collectives += 1
         gpu = ""
         if self.backends.get(device.type) == "nccl" and device.type == "cuda":
             with PlainTorch():

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 import reprlib
+import weakref
 import zlib
 from collections.abc import Iterator
 from functools import partial
@@ -123,6 +124,8 @@ class RehearsedExecution(Execution):
     def watch(self, body: Body, layout: ReplicaLayout, feed: Feed) -> None:
         """Prepare the witnesses of the gradients, and the check of the samples that the ranks are fed."""
         machine, trainee = self.machine, self.trainee
+        gradients = weakref.ref(body.gradients)  # the machine outlives the model
+        machine.is_withdrawn = lambda: (found := gradients()) is not None and found.is_stale
         if self._full_size is None:
             self._witnessed = WitnessedTrainee(machine, trainee, self._note_unexamined)
         else:

@@ -163,6 +163,8 @@ class Work:
                    which replicas compare. The fingerprint covers all samples, but with ``attests_early`` it
                    may cover only the first microbatch. ``attests_state`` adds a checksum of the state
     before_ready:  a hook of the training loop that reads each finished bucket and returns the event to await
+    withdraw:      if not None, the training loop may call it before it reports the last bucket, to take back
+                   all that it has reported. It then fills and reports every bucket again, for a retry
     began_s:       when the training thread started the pass, on the monotonic clock
     waited_s:      returns how long the finished pass waited for other ranks of the replica
     """
@@ -197,6 +199,7 @@ class Work:
         self.attests_early = False
         self.attests_state = False
         self.before_ready: Callable[[int, Any], Any] | None = None
+        self.withdraw: Callable[[], object] | None = None
         self._report = ready
 
     @property

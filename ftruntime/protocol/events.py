@@ -48,6 +48,15 @@ class BucketReady(Event, frozen=True, array_like=True, tag=True, gc=False):
     finite: bool = True
 
 
+class Withdrawn(Event, frozen=True, array_like=True, tag=True, gc=False):
+    """A gradient has changed after its bucket was reported as ready, so ``round`` must not commit.
+
+    It comes before the last bucket. All buckets are then reported again, and a retry may reuse them.
+    """
+
+    round: Round
+
+
 class Computed(Event, frozen=True, array_like=True, tag=True, gc=False):
     """Forward and backward of ``samples`` in ``step`` took ``seconds``, whatever the round's outcome.
 

@@ -232,6 +232,18 @@ class Member(Voter):
         report = ErrorReport(ErrorClass.TRANSIENT, reason, (replica,))
         self._cast_vote(self.position, share.plan.round, False, (), report, out)
 
+    def withdrawn(self, round: Round, out: list[Effect]) -> None:
+        """Vote no without blaming anyone. The ring gets no further bucket, so no member can finish (!)."""
+        share = self.shares.get(round)
+        if share is None:
+            return
+        assert not share.has_everything, "gradients are withdrawn before their last bucket"
+        share.spoilt = True
+        if share.state is ShareState.WORKING and not share.said_no:
+            share.said_no = True
+            reason = f"a gradient of replica {self.me.replica} has changed after its bucket was sent"
+            self._cast_vote(self.position, round, False, (), ErrorReport(ErrorClass.TRANSIENT, reason), out)
+
     def _chunk(self, source: Address, message: m.Chunk, now: float, out: list[Effect]) -> None:
         self.chunk(source[0], message, now, out)
 

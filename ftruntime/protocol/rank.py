@@ -146,6 +146,9 @@ class Rank:
     def _bucket_ready(self, event: e.BucketReady, now: float, out: list[Effect]) -> None:
         self.member.bucket_ready(event.round, event.bucket, now, out, event.finite)
 
+    def _withdrawn(self, event: e.Withdrawn, now: float, out: list[Effect]) -> None:
+        self.member.withdrawn(event.round, out)
+
     def _computed(self, event: e.Computed, now: float, out: list[Effect]) -> None:
         self.member.computed(event.step, event.samples, event.seconds, event.waited_s, out)
 
@@ -255,6 +258,7 @@ _EVENTS: Final[dict[type[e.Event], Callable[..., None]]] = {
     e.Started: Rank._started,
     e.TimerFired: Rank._timer,
     e.BucketReady: Rank._bucket_ready,
+    e.Withdrawn: Rank._withdrawn,
     e.Computed: Rank._computed,
     e.Summed: Rank._summed,
     e.Sent: Rank._sent,

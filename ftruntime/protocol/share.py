@@ -53,7 +53,7 @@ class Share:
     scalars:   the numbers that its vote carries, from ``Measured``; None until then
     said_no:   a no was sent up; a later yes overwrites it
     sealing:   the leader is aborting the round and waits for this rank's reply
-    spoilt:    this rank's gradient is not finite, and is not summed
+    spoilt:    this rank's gradient is not finite or was withdrawn, and is not summed
     whole_at:  when the ring had every chunk; 0 unless links are timed
     """
 

@@ -23,7 +23,7 @@ PIPELINES: Final = "torch.distributed.pipelining.schedules"  # checked only if t
 # The names of each module, or of a class after a colon. Of names with a bar between them, one must exist.
 NAMES: Final = {
     "torch": "_C _foreach_add_ _foreach_copy_ _foreach_mul_ _foreach_norm _fused_adam_ _fused_adamw_",
-    "torch:Tensor": "_values _version",
+    "torch:Tensor": "_post_accumulate_grad_hooks _values _version",
     "torch:UntypedStorage": "_cdata",
     "torch._C": "_storage_Use_Count",
     f"{NODES}.AddBackward0": "_input_metadata _saved_alpha",
@@ -33,12 +33,12 @@ NAMES: Final = {
     f"{NODES}.SumBackward1": "_saved_dim",
     "torch._dynamo.utils": "counters",
     "torch.amp.grad_scaler:GradScaler": "_scale",
-    "torch.distributed:ProcessGroup": "_get_backend",
+    "torch.distributed:ProcessGroup": "_get_backend _get_sequence_number_for_group",
     "torch.distributed:ProcessGroupGloo": "set_timeout|_set_default_timeout",
     "torch.distributed:ProcessGroupGloo._Options": "_timeout",
     "torch.distributed.checkpoint.filesystem": "_StorageInfo",
     "torch.distributed.device_mesh:DeviceMesh": "_get_root_mesh",
-    "torch.distributed.distributed_c10d": "_get_object_coll_device",
+    "torch.distributed.distributed_c10d": "_get_object_coll_device _world",
     "torch.distributed.fsdp:FSDPModule": "_get_fsdp_state",
     f"{FSDP}._fsdp_common:TrainingState": "PRE_BACKWARD",
     f"{FSDP}._fsdp_param:FSDPParam": (

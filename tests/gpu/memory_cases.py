@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import gc
+from itertools import pairwise
+from unittest.mock import patch
+
 import torch
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
@@ -10,8 +14,11 @@ from emulator.rehearsal.mock_ftar import MockPlatform
 from fthsdp import Trainer, replica_mesh
 from fthsdp.validate.job_file import parse_job
 from fthsdp.validate.sizes import gpu_bytes, sizes
+from ftruntime.driver.handlers import rounds
 from ftruntime.ftar import backends
 from ftruntime.rank_memory import slot_bytes
+from ftruntime.train.loop._overlap import OverlappedGradients
+from ftruntime.train.model import bucket_groups
 
 from .cases import run_cases, sum_as_several_replicas_do
 
@@ -63,6 +70,33 @@ def case_one_replica_takes_at_most_17_bytes_a_parameter():
 
 def case_one_replica_that_accumulates_takes_at_most_17_bytes_a_parameter():
     compare(microbatches=2, reduce_dtype=torch.bfloat16, replicas=1, fused=True)
+
+
+def peak_without_fsdp(widths, rows, accumulation):
+    """Return the peak of a job's memory, and how many buckets its last backward pass has sent early."""
+    gc.collect()
+    before = torch.cuda.memory_allocated()
+    model = torch.nn.Sequential(*(torch.nn.Linear(*pair) for pair in pairwise(widths))).cuda()
+    optimizer, data = torch.optim.SGD(model.parameters()), torch.utils.data.DataLoader(range(64))
+    trainer = Trainer(model, optimizer, data, accumulation=accumulation, config={"compare_every": 0})
+    torch.cuda.reset_peak_memory_stats()
+    sent = []
+    with model[0].bias.register_hook(lambda grad: sent.append(len(trainer._body.gradients._sent))):
+        for step in trainer.steps(until=2):
+            for _ in step:
+                step.backward(model(torch.ones(rows, widths[0], device="cuda")).mean())
+    return torch.cuda.max_memory_allocated() - before, sent[-1]
+
+
+def case_buckets_that_leave_during_backward_take_no_more_memory():
+    rounds._has_all_reduce = lambda config: True
+    bucket_groups.PLAIN_BYTES = 1 << 18
+    large_head = [256] * 12 + [1024, 1024, 8]
+    for shape in [([512] * 9, 64, 1), ([512] * 9, 2048, 2), (large_head, 512, 1)]:
+        peak_bytes, sent = peak_without_fsdp(*shape)
+        with patch.object(OverlappedGradients, "suits", return_value=False):
+            usual_bytes, _ = peak_without_fsdp(*shape)
+        assert sent and peak_bytes <= usual_bytes + (32 << 10)  # the checksums take a block each
 
 
 if __name__ == "__main__":

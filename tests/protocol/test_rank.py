@@ -91,6 +91,7 @@ def test_every_event_type_has_a_handler():
         e.TimerFired("round", 99),
         e.TimerFired("order", 99),
         e.BucketReady(99, 0),
+        e.Withdrawn(99),
         e.Summed(99, True),
         e.Sent(99, 1),
         e.Transient(99, 1, "flap"),

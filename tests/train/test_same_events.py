@@ -20,6 +20,7 @@ ONLY_REAL = {
     "Reading": "emulated ranks have no loader that must seek",
     "SelfTested": "emulated ranks have no script; tests/train/test_admission.py has real ones",
     "TrainingStopped": "emulated ranks have no script; the explorer sends it",
+    "Withdrawn": "emulated ranks have no script; tests/train/test_overlap.py has real ones",
 }
 SCRIPT = """
 import torch

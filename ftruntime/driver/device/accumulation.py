@@ -40,6 +40,11 @@ class Accumulation:
         for bucket, (block, event, scale) in self._earlier.items():
             self._earlier[bucket] = self._memory.fetch(block, event), None, scale
 
+    def forget(self) -> None:
+        """Forget the buckets so far, so that they can be reported again."""
+        assert self._earlier is None, "an earlier part is added only once"
+        self._totals.clear()
+
     def __call__(self, work: Work, bucket: int, event: Any) -> None:
         if bucket in self._totals:
             return

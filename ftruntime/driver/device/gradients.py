@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -33,12 +34,14 @@ class GradientCallbacks(NamedTuple):
     timed:    gets the time at which the last bucket was finished; None if the work is not timed
     differs:  gets a bucket whose two results differ. Passing this callback makes the computation run twice
     attest:   gets a fingerprint of the computation, if one was requested to check that a catcher agrees
+    withdrawn: gets the work whose reported buckets were wrong. Passing it allows ``Work.withdraw``
     """
 
     ready: Callable[[Work, range], object]
     timed: Callable[[Work, float], object] | None = None
     differs: Callable[[int], object] | None = None
     attest: Callable[[Result], object] = lambda result: None
+    withdrawn: Callable[[Work], object] | None = None
 
 
 class Gradients:
@@ -104,7 +107,8 @@ class Gradients:
             self._forget_work()
         self.launched = task.ranges
         ranges = task.ranges[kept:]
-        finished = partial(self._bucket_finished, callbacks, set())
+        buckets: set[int] = set()
+        finished = partial(self._bucket_finished, callbacks, buckets)
         dtype = self._state.trainee.dtype
         self._accumulation = Accumulation(self._memory, dtype, finished, self._accumulation)
         if kept and not self._memory.on_cpu:
@@ -121,6 +125,11 @@ class Gradients:
         self.work.plan = plan
         self.work.scales = {} if self._scaled else None
         self.work.lent = not (self._memory.on_cpu or self._audit)
+        if callbacks.withdrawn is not None and differs is None and not kept:
+            # Weakly, since a cycle would keep the gradients' memory until the next garbage collection.
+            self.work.withdraw = partial(
+                self._withdraw, weakref.ref(self.work), self._accumulation, buckets, callbacks.withdrawn
+            )
         if task.attest is not Attest.NOTHING:
             self.work.attest = partial(self._attest, callbacks.attest)
             self.work.attests_early = task.attest is Attest.MICROBATCH
@@ -129,6 +138,40 @@ class Gradients:
         self.reported = 0
         self._state.worker.put(self.work)
         return False
+
+    def _withdraw(
+        self,
+        reference: weakref.ref[Work],
+        accumulation: Accumulation,
+        finished: set[int],
+        withdrawn: Callable[[Work], object],
+    ) -> None:
+        """Take back the buckets that a work has reported. The training thread calls this."""
+        work = reference()
+        assert work is not None and len(finished) < len(work.grads), "the round cannot have committed (!)"
+        finished.clear()
+        accumulation.forget()
+        # The ring sends from the buckets, with checksums. A GPU sends copies, and has no room for new ones.
+        blocks = GradientBlocks(self._memory, self.bucket_bytes) if self._memory.on_cpu else None
+        if blocks is not None:
+            work.grads = blocks.gradients()
+
+        def begin_again() -> None:
+            if work is self.work:
+                self.blocks = blocks or self.blocks
+                self._events = {}
+                self.reported = 0
+                work.events = []  # a running all-reduce keeps the old list, and so never finishes (!)
+                withdrawn(work)
+
+        def after_reports() -> None:
+            work.not_finite.clear()
+            self._loop.call(begin_again)
+
+        if self._check_finite:
+            self._threads.gradient_check(after_reports)
+        else:
+            after_reports()
 
     def recompute(self, plan: Plan, ranges: Ranges, done: Callable[[bytes], object]) -> None:
         """Queue an extra gradient computation for the samples ``ranges``, and pass ``done`` its checksums."""

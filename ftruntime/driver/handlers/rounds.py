@@ -9,6 +9,7 @@ from ftruntime.driver.worker import Work
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol.batch import sample_count
+from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ErrorClass, ErrorReport, passes_differ
 from ftruntime.protocol.ids import Round
 from ftruntime.protocol.plan import Plan
@@ -18,6 +19,10 @@ from .bulk_pause import BulkPause
 from .chunks import Chunks
 from .driver_parts import DriverParts, Handlers
 from .external_sums import ExternalSums
+
+
+def _has_all_reduce(config: JobConfig) -> bool:
+    return config.replicas * config.ranks_per_replica > 1
 
 
 class Rounds:
@@ -63,6 +68,7 @@ class Rounds:
             if config.duplicates(plan.base.step)
             else None,
             attest=lambda result: self._parts.handle(e.Sketched(result, tried=False)),
+            withdrawn=self._withdrawn if _has_all_reduce(config) else None,
         )
         reused = gradients.launch(plan, effect.task, effect.reuse, effect.kept, callbacks)
         self._open(plan, effect.task, zeros=False)
@@ -85,6 +91,9 @@ class Rounds:
         event delivered at once would overtake them."""
         for bucket in buckets:
             self._parts.soon(e.BucketReady(round, bucket, self._gradients.is_finite(bucket)))
+
+    def _withdrawn(self, work: Work) -> None:
+        self._parts.soon(e.Withdrawn(work.round))
 
     def _timed(self, work: Work, finished_s: float) -> None:
         samples = sample_count(work.ranges)

@@ -12,21 +12,26 @@ jobs can continue.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from ftruntime.driver import Work
+from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.feeds import Batch
+from ftruntime.train.model.bucket_groups import Group
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.state.buffers import Buffers
+from ftruntime.train.state.named_losses import NamedLosses
 from ftruntime.train.state.seeds import seed_all, seed_torch
 from ftruntime.train.state.totals import TotalsFormat
 
+from ._overlap import OverlappedGradients
+from ._overlap_on_device import OverlappedOnDevice
 from .gradients import Gradients
 from .step import Microbatches, Step, WeightedStep, needs_data
 from .submitted import SubmittedGradients
@@ -56,11 +61,11 @@ class LoopForm(Protocol):
 
     totals:        the format of the extra buckets that sum losses, metrics and buffers, or None without them
     adopts_state:  whether replicas that were initialised differently load the first one's state
-    collector:     the class that collects the gradients
+    collector:     makes the object that collects the gradients
     """
 
     totals: TotalsFormat | None
-    collector: type[SubmittedGradients]
+    collector: Callable[..., SubmittedGradients]
     adopts_state: bool
 
     def begin(self, attempt: Attempt) -> Step:
@@ -74,11 +79,24 @@ class LoopForm(Protocol):
         it."""
 
 
+def _collector(
+    model: nn.Module,
+    groups: Sequence[Group],
+    place: ComputeMemory,
+    layout: ReplicaLayout,
+    losses: NamedLosses | None = None,
+) -> Gradients:
+    overlapped = OverlappedGradients if place.on_cpu else OverlappedOnDevice
+    if losses is None and overlapped.suits(model, groups, layout):
+        return overlapped(model, groups, place, layout)
+    return Gradients(model, groups, place, layout, losses)
+
+
 class DataForm:
     """Supports the usual training loop, which reports each loss with its weight, as by ``step.backward``."""
 
     adopts_state = True
-    collector: type[SubmittedGradients] = Gradients
+    collector: Callable[..., SubmittedGradients] = staticmethod(_collector)
 
     def __init__(
         self, layout: ReplicaLayout, buffers: Buffers, device: torch.device, names: Sequence[str]
@@ -132,7 +150,7 @@ class SourceForm:
 
     totals: TotalsFormat | None = None
     adopts_state = False
-    collector: type[SubmittedGradients] = Gradients
+    collector: Callable[..., SubmittedGradients] = staticmethod(_collector)
 
     def __init__(
         self, layout: ReplicaLayout, buffers: Buffers, device: torch.device, names: Sequence[str]

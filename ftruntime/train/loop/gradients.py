@@ -2,7 +2,8 @@
 
 A parameter without a gradient counts as zeros (``unused``). FSDP's buckets are sent to the other replicas
 during the step's last backward pass. That pass may reduce a bucket several times (a chunked loss, a layer
-that runs twice), so a process's first step counts the reductions and sends nothing early.
+that runs twice), so a process's first step counts the reductions and sends nothing early. A subclass does
+the same for a model without FSDP (``_overlap``).
 
 Gradients are multiplied by a common scale factor, called the *unit*, when they are added to their bucket
 (``loss_scale``).
@@ -16,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from itertools import groupby
-from typing import Final
+from typing import Any, Final
 
 import torch
 import torch.distributed as dist
@@ -34,7 +35,7 @@ from ftruntime.train.model.tensor_memory import bytes_of, parameter_tensors
 from ftruntime.train.model.unused import UNUSED, markable
 from ftruntime.train.state.named_losses import Loss, NamedLosses
 
-from .loss_scale import Number, add_scaled, copy_scaled, is_one, mean_weight, not_zero
+from .loss_scale import Number, add_scaled, copy_scaled, is_one, mean_weight, not_zero, ratio
 from .submitted import SubmittedGradients
 
 HEAP_BYTES: Final = 32 << 20  # glibc gives a larger block a mapping of its own
@@ -69,6 +70,7 @@ class Gradients(SubmittedGradients):
         self._unit: Number = 1.0
         self._weight: Number = 0.0  # the sum of the mean weights of the step's passes
         self.around_named_pass: Callable[[], AbstractContextManager[object]] = nullcontext
+        self.on_moved: Callable[[Tensor], object] = lambda param: None  # its ``grad`` is now another tensor
         # Whether a pass needs no other rank, so that ranks may have different named losses.
         self._is_local = not any(isinstance(param, DTensor) for param in model.parameters())
         self._loss: Loss | None = None  # the named loss whose pass is running
@@ -201,16 +203,36 @@ class Gradients(SubmittedGradients):
         if not self.in_backward:
             self._change_unit(1.0)
 
+    def own_backward(self, root: Any) -> AbstractContextManager[None]:
+        """Return the context for any call of ``torch.autograd.backward`` in the loop's body."""
+        self.before_own_backward()
+        return nullcontext()
+
+    def arrived(self, param: Tensor) -> None:
+        """Note that a backward pass has added to ``param.grad``."""
+
+    def close(self) -> None:
+        """Release what only the training loop needs."""
+
+    @property
+    def _common_unit(self) -> Number:
+        """A unit that all ranks have. ``_unit`` is 1 only at those that ended with a pass of their own."""
+        if self._layout.data_ranks == 1:
+            return self._unit
+        return self._weight if isinstance(self._weight, Tensor) else self._weight or 1.0
+
     @property
     def in_unit_of_sums(self) -> bool:
         """Whether the accumulated gradients have scale 1, so a summed loss's gradients can be added."""
         return is_one(self._unit)
 
     def _change_unit(self, unit: Number) -> None:
-        factor = self._unit / unit
+        factor = ratio(self._unit, unit)
         self._unit = unit
-        if is_one(factor):
-            return
+        if not is_one(factor):
+            self._rescale(factor)
+
+    def _rescale(self, factor: Number) -> None:
         held = [param.grad for param in self._plain if param.grad is not None]
         held += [gradient for sharded in self._sharded for gradient in sharded.unreduced_gradients()]
         if held:  # through ``.data``, since the guards take a new version for a change by the script
@@ -303,11 +325,20 @@ class Gradients(SubmittedGradients):
             check_schedules(self._model, self._layout)  # the body may have made one
             if 1 in self._reductions.values():  # or else there were several passes, and next time maybe more
                 self._expected = self._reductions
+        self._send_rest(work)
+        self.reshard()
+        super().complete(work)
+        self._first_step = False
+        self._being_read = {}
+        if self._place.on_cpu:
+            self._top_of_heap = self._highest_gradient()
+
+    def _send_rest(self, work: Work) -> None:
         for bucket in range(self.buckets):
             group = self._groups[bucket % len(self._groups)]
             factor = self._unit
             if self.has_one_scale and self.losses is None and (scales := self._scales_of(work)) is not None:
-                factor = self._unit / self._scale(scales, bucket, self._unit)
+                factor = self._unit / self._scale(scales, bucket, self._common_unit)
             if group.module is None and self.losses is None:
                 self._hand_in(work, bucket, self._taken(group), factor)
             elif group.module is None:
@@ -316,12 +347,6 @@ class Gradients(SubmittedGradients):
                 if bucket not in self._being_read and self.losses is None:
                     self._clear(group, self._floats(work, bucket))
                 self._send(work, bucket)
-        self.reshard()
-        super().complete(work)
-        self._first_step = False
-        self._being_read = {}
-        if self._place.on_cpu:
-            self._top_of_heap = self._highest_gradient()
 
     def _highest_gradient(self) -> Tensor | None:
         """Return the gradient with the highest address in the heap, to be held during the next step.

@@ -29,7 +29,7 @@ from ftruntime.train.state.trainee import TorchTrainee
 from .body import Body
 from .forgotten import ForgottenState
 from .gradients import Gradients, elements_of
-from .loss_graphs import before_backward, is_mean
+from .loss_graphs import around_backward, before_backward, is_mean
 from .pipeline_loss import pipeline_means_refused
 from .step import Step, WeightedStep
 
@@ -130,6 +130,7 @@ class Guards(StateGuards):
         named = body.gradients.losses is not None
         self._collected = {p.param for g in groups if named or g.module is not None for p in g.pieces}
         body.gradients.around_named_pass = self._around_named_pass
+        body.gradients.on_moved = self._remember
         self._compares_norms = bool(self._collected) or not alone
         self._norms: Tensor | None = None  # of ``_grads`` after the step's last loss
         tables = enumerate(one.param_groups for one in trainee.optimizers.all)
@@ -174,7 +175,11 @@ class Guards(StateGuards):
             self._check_accumulated(param)
             if param not in self._grads and param not in self._collected and _is_part(param.grad):
                 param.grad = param.grad.data  # the same memory with a version counter of its own
-            self._grads[param] = param.grad, param.grad._version
+            self._remember(param)
+            self._gradients.arrived(param)
+
+    def _remember(self, param: Any) -> None:
+        self._grads[param] = param.grad, param.grad._version
 
     def _check_second_loss(self, first: bool) -> None:
         """Raise ConfigError if a later loss of a microbatch trains other optimizers than the first loss did.
@@ -211,7 +216,7 @@ class Guards(StateGuards):
             # Its foreach kernels leave the version of a DTensor as it is.
             stack.enter_context(_replaced(clip_grad, "_clip_grads_with_norm_", _refuse_clipping))
             stack.enter_context(_replaced(nn.utils, "clip_grads_with_norm_", _refuse_clipping))
-            stack.enter_context(before_backward(lambda root: self._gradients.before_own_backward()))
+            stack.enter_context(around_backward(self._gradients.own_backward))
             if self._forgotten is not None:
                 stack.enter_context(self._forgotten.watching(step.first_attempt))
             if self._attempts < ATTEMPTS_COMPARED:
@@ -312,6 +317,7 @@ class Guards(StateGuards):
     def close(self) -> None:
         for handle in self._handles:
             handle.remove()
+        self._gradients.close()
 
 
 def _is_part(grad: Tensor) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Final
 
 import torch
@@ -17,14 +17,19 @@ COMBINING: Final = ("AddBackward0", "SubBackward0", "NegBackward0", "ToCopyBackw
 MAX_NODES: Final = 1000
 
 
+def before_backward(callback: Callable[[Any], object]) -> AbstractContextManager[None]:
+    """Call ``callback`` with the root of each backward pass inside the block."""
+    return around_backward(lambda root: nullcontext(callback(root)))
+
+
 @contextmanager
-def before_backward(callback: Callable[[Any], object]) -> Iterator[None]:
-    """Call ``callback`` with the root of each backward pass inside the block. torch has no hook for that."""
+def around_backward(context: Callable[[Any], AbstractContextManager[object]]) -> Iterator[None]:
+    """Run each backward pass of the block inside ``context(root)``. torch has no hook for that."""
     backward = torch.autograd.backward
 
     def announced(tensors: Any, *args: Any, **kwargs: Any) -> None:
-        callback(tensors)
-        backward(tensors, *args, **kwargs)
+        with context(tensors):
+            backward(tensors, *args, **kwargs)
 
     torch.autograd.backward = announced
     try:

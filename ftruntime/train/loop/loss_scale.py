@@ -43,6 +43,11 @@ def is_one(factor: Number) -> bool:
     return not isinstance(factor, Tensor) and factor == 1
 
 
+def ratio(one: Number, other: Number) -> Number:
+    """Return ``one / other``. For a tensor and itself it is the number 1, which ``is_one`` recognises."""
+    return 1.0 if one is other else one / other
+
+
 def add_scaled(total: Tensor, addend: Tensor, factor: Number) -> None:
     """Add ``addend`` x ``factor`` to ``total`` in one pass."""
     if isinstance(factor, Tensor):

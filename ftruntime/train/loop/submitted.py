@@ -31,6 +31,7 @@ class SubmittedGradients:
     """
 
     has_one_scale = False  # whether all buckets of a step must have the same factor in ``Work.scales``
+    is_stale = False  # whether this step has sent a bucket too early, so that its round is withdrawn
 
     def __init__(
         self,

@@ -1,0 +1,304 @@
+"""Reduces the gradients of a model without FSDP during the step's last backward pass.
+
+A bucket is *taken* when it is full: its gradients are copied into it, all-reduced within the replica, and
+handed to the driver as FSDP's are. Which pass is the last, and when a bucket is full, are predictions from
+earlier steps. No result depends on them:
+
+    after a bucket was taken                    this step    later steps
+    ------------------------------------------  -----------  -------------------------------
+    another backward pass begins                withdrawn    wait for that many passes
+    a nested pass adds to one of its gradients  withdrawn    wait for that many gradients
+    the script writes to one of its gradients   withdrawn    take all buckets after the body
+
+The ranks agree on this before the round's last bucket is sent (!). To *withdraw* is to fail the round, and to
+take all buckets again for its retry. The body does not run again. What a script does in every step is learned
+in the process's first one, which takes nothing early.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+
+from ftruntime.driver import Work
+from ftruntime.driver.compute_memory import ComputeMemory
+from ftruntime.observe import inform
+from ftruntime.train.model.bucket_groups import Group
+from ftruntime.train.model.layout import ReplicaLayout
+
+from ._bucket_queue import BucketQueue
+from .gradients import Gradients, elements_of
+from .loss_scale import Number, is_one, ratio
+
+MAX_WITHDRAWALS: Final = 4  # each costs an all-reduce
+# A rank may take its buckets before a long pause, and another after it. A hang shows in the default group.
+GROUP_TIMEOUT: Final = timedelta(days=7)
+
+
+class OverlappedGradients(Gradients):
+    """Takes buckets early on a CPU. ``param.grad`` and all results stay bitwise those of ``Gradients``."""
+
+    @classmethod
+    def suits(cls, model: nn.Module, groups: Sequence[Group], layout: ReplicaLayout) -> bool:
+        """Return whether all ranks have a plain copy of ``model``, and it has several buckets."""
+        if len(groups) == 1 or len(layout.dims) > 1 or layout.data_ranks < layout.ranks:
+            return False
+        if any(isinstance(param, DTensor) for param in model.parameters()):
+            return False
+        return all(type(piece.param) is nn.Parameter for group in groups for piece in group.pieces)
+
+    def __init__(
+        self, model: nn.Module, groups: Sequence[Group], place: ComputeMemory, layout: ReplicaLayout
+    ) -> None:
+        super().__init__(model, groups, place, layout)
+        self._queue = BucketQueue(groups)
+        self._group = self._group_for_buckets() if layout.ranks > 1 else None
+        self._reducing: deque[tuple[int, dist.Work | None]] = deque()
+        self._most_passes = 0  # that any rank has run for the last microbatch of a step
+        self._withdrawals = 0
+        self._is_off = False
+        self._is_unsafe = False  # what this rank knows; ``_is_off`` follows at all ranks
+        self._in_pass = self._is_watching = self._is_taking = False
+        self._is_last_microbatch = self._is_first_loss = False
+
+    def _group_for_buckets(self) -> Any:
+        """Return a process group that the script does not use. Ranks with different branches fill a bucket at
+        different times, so its all-reduce has no fixed place among those of SyncBatchNorm (!)."""
+        return dist.new_group(timeout=GROUP_TIMEOUT)
+
+    def close(self) -> None:
+        # After a break, other ranks may still need the group. The script may also have destroyed all groups.
+        if self._work is None and self._group in dist.distributed_c10d._world.pg_map:
+            dist.destroy_process_group(self._group)
+            self._group = None
+
+    def _allows_overlap(self, work: Work) -> bool:
+        return work.withdraw is not None
+
+    def begin(self, work: Work) -> None:
+        super().begin(work)
+        self._overlaps = self._allows_overlap(work)
+        self._passes = 0
+        self._early: set[int] = set()  # the buckets that were taken in a pass
+        self.is_stale = False
+        self._checksums: dict[Tensor, Tensor | None] = {}
+        self._writes: list[Tensor] = []  # whether any checksum had changed, for each comparison
+
+    def set_last(self, last: bool) -> None:
+        super().set_last(last)
+        self._passes = 0
+
+    # -- backward passes -----------------------------------------------------------------------
+
+    def backward(
+        self,
+        loss: Tensor,
+        weight: Number,
+        accumulation: int,
+        *,
+        first: bool,
+        last: bool,
+        name: str | None = None,
+        retain_graph: bool = False,
+    ) -> None:
+        """Count this pass, and run it as ``Gradients.backward`` does."""
+        self._before_pass(last, first)
+        super().backward(loss, weight, accumulation, first=first, last=last, retain_graph=retain_graph)
+
+    def _run(self, loss: Tensor, weight: Number, retain_graph: bool) -> None:
+        with self._pass(loss, self._weight):
+            super()._run(loss, weight, retain_graph)
+
+    @contextmanager
+    def own_backward(self, root: Any) -> Iterator[None]:
+        if self._in_pass:
+            yield
+            return
+        self._before_pass(last=True, first=False)
+        with super().own_backward(root), self._pass(root, 1.0):
+            yield
+
+    def _before_pass(self, last: bool, first: bool) -> None:
+        self._is_last_microbatch = last and self._last
+        self._is_first_loss = first
+        self._passes += self._is_last_microbatch
+        self.is_stale |= bool(self._early)
+        self._checksums = {}
+
+    def _is_last_pass(self) -> bool:
+        return self._passes == self._most_passes
+
+    @contextmanager
+    def _pass(self, root: Any, final_unit: Number) -> Iterator[None]:
+        """Wrap a backward pass, after which the gradients are rescaled to ``final_unit``."""
+        is_open = self._is_last_microbatch and not (self._is_off or self._early)
+        takes = is_open and self._overlaps and self._is_last_pass()
+        self._in_pass = True
+        try:
+            if takes or (is_open and self._first_step):
+                self._final_unit = final_unit
+                self._to_final = ratio(self._unit, final_unit)
+                with self._watched_pass(root, takes):
+                    yield
+            else:
+                yield
+        finally:
+            self._in_pass = self._is_watching = self._is_taking = False
+
+    @contextmanager
+    def _watched_pass(self, root: Any, takes: bool) -> Iterator[None]:
+        """Wrap a pass that may be the last. If it ``takes`` buckets, it has taken all when it ends. A new
+        operator may do anything, so its first pass is only observed."""
+        is_known = self._queue.begin_pass(root)
+        self._is_watching = True
+        self._is_taking = takes and is_known
+        if not self._is_taking:
+            self._note_checksums(self._plain)
+        yield
+        if takes:
+            if not is_known:
+                self._compare_checksums()
+            for bucket in self._queue.order[len(self._early) :]:
+                self._take_early(bucket)
+
+    def arrived(self, param: Tensor) -> None:
+        """Take the buckets that this gradient completes, or note that it comes too late."""
+        is_late = self._queue.bucket_of[param] in self._early
+        self.is_stale |= is_late
+        if not self._is_watching:
+            return
+        self._queue.arrived(param)
+        if is_late:
+            self._checksums.pop(param, None)
+        elif self._is_taking:
+            order = self._queue.order
+            while len(self._early) < len(order) and self._can_take(bucket := order[len(self._early)]):
+                self._take_early(bucket)
+            self._send_reduced(wait=False)
+        else:
+            self._note_checksums([param])
+
+    # -- buckets -------------------------------------------------------------------------------
+
+    def _can_take(self, bucket: int) -> bool:
+        return self._queue.is_full(bucket)
+
+    def _take_early(self, bucket: int) -> None:
+        self._early.add(bucket)
+        self._copy(bucket, self._to_final, self._final_unit)
+        self._note_checksums(piece.param for piece in self._groups[bucket].pieces)
+
+    def _take_after_body(self, bucket: int) -> None:
+        self._copy(bucket, 1.0, self._unit)
+
+    @torch.no_grad()
+    def _copy(self, bucket: int, first: Number, second: Number) -> None:
+        """Fill and reduce ``bucket``. Its gradients are multiplied by two factors in turn, so that they are
+        rounded as if they had been rescaled before."""
+
+        def scaled(grad: Tensor | None) -> Tensor | None:
+            if grad is None:
+                return None
+            return (grad if is_one(first) else grad * first).to_dense().reshape(-1)
+
+        assert self._work is not None
+        gradients = [(piece, scaled(piece.param.grad)) for piece in self._groups[bucket].pieces]
+        self._lacking[bucket] = len(gradients)
+        self._hand_in(self._work, bucket, gradients, second)
+
+    def _filled(self, work: Work, bucket: int) -> None:
+        if not self._overlaps:
+            super()._filled(work, bucket)
+            return
+        handle = None
+        if self._layout.ranks > 1:
+            handle = dist.all_reduce(self._floats(work, bucket), group=self._group, async_op=True)
+        self._reducing.append((bucket, handle))
+        self._send_reduced(wait=False)
+
+    def _send_reduced(self, wait: bool) -> None:
+        """Send the buckets that the replica has reduced. Only ``wait`` sends the last of the round (!)."""
+        work = self._work
+        assert work is not None
+        while self._reducing and (wait or len(self._sent) < len(work.grads) - 1):
+            bucket, handle = self._reducing[0]
+            if handle is not None:
+                if not (wait or handle.is_completed()):
+                    return
+                handle.wait()
+            self._reducing.popleft()
+            self._send(work, bucket)
+
+    def _send_rest(self, work: Work) -> None:
+        self._compare_checksums()
+        if self._overlaps:
+            for bucket in self._queue.order[len(self._early) :]:
+                self._take_after_body(bucket)
+        else:
+            super()._send_rest(work)
+        if (self._overlaps or self._first_step) and not self._is_off and self._agree():
+            self._withdraw(work)
+        self._send_reduced(wait=True)
+
+    def _withdraw(self, work: Work) -> None:
+        while self._reducing:
+            if (handle := self._reducing.popleft()[1]) is not None:
+                handle.wait()
+        assert work.withdraw is not None
+        self.is_stale = True
+        work.withdraw()
+        self._sent = set()
+        for bucket in self._queue.order:
+            self._take_after_body(bucket)
+
+    def _agree(self) -> bool:
+        """Learn from this step with all ranks, and return whether any has taken a bucket too early."""
+        is_written = any(map(bool, self._writes))
+        is_stale = self.is_stale or (is_written and bool(self._early))
+        facts = [int(is_stale), int(is_written or self._is_unsafe), self._passes, *self._queue.finished_at]
+        if self._layout.ranks > 1:
+            largest = torch.tensor(facts, device=self._device)
+            dist.all_reduce(largest, dist.ReduceOp.MAX)
+            facts = largest.tolist()
+        stale, unsafe, passes, *finished_at = facts
+        self._queue.reorder(finished_at)
+        self._most_passes = max(self._most_passes, passes)
+        self._withdrawals += stale
+        self._is_off = bool(unsafe) or self._withdrawals == MAX_WITHDRAWALS
+        if self._is_off and self._overlaps and not self._layout.position:
+            inform("the all-reduce now waits for the backward pass (docs/layouts.md in fthsdp's sources)")
+        return bool(stale)
+
+    # -- writes by the script ------------------------------------------------------------------
+
+    def _note_checksums(self, params: Iterable[Tensor]) -> None:
+        self._checksums.update((param, _checksum(param)) for param in params)
+
+    def _compare_checksums(self) -> None:
+        """Note whether a gradient has changed without autograd, as through ``.data`` in a hook."""
+        pairs = [(before, _checksum(param)) for param, before in self._checksums.items()]
+        self._checksums = {}
+        if any((before is None) != (now is None) for before, now in pairs):
+            self._writes.append(torch.tensor(True, device="cpu"))
+        elif both := [checksum for pair in pairs for checksum in pair if checksum is not None]:
+            sums = torch.stack(both).nan_to_num()
+            self._writes.append((sums[::2] != sums[1::2]).any())
+
+    def _rescale(self, factor: Number) -> None:
+        noted = list(self._checksums)
+        self._compare_checksums()
+        super()._rescale(factor)
+        self._note_checksums(noted)
+
+
+def _checksum(param: Tensor) -> Tensor | None:
+    """Return the sum of a gradient's elements, which unlike their norm shows a change of sign."""
+    return None if param.grad is None else elements_of(param.grad).detach().sum(dtype=torch.float32)

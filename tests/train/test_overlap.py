@@ -1,0 +1,66 @@
+"""Buckets leave during the backward pass, and the weights are the plain loop's whatever the script does."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+import pytest
+
+from tests.processes import Processes
+
+from . import drawn_habits
+from .drawn_habits import STEPS, SURPRISES
+
+pytestmark = pytest.mark.slow
+SCRIPT = drawn_habits.__file__
+TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
+MOCK = ["-m", "fthsdp", "run", "--mock-gpu=h100:2", "--order-seed=1"]
+
+
+def counts_of(folder, *command):
+    """Run a job, whose ranks compare their weights, and return one rank's counts for each model."""
+    with Processes(folder) as job:
+        job.start(sys.executable, *command)
+        assert job.statuses() == [0], job.diagnosis()
+    return {row["name"]: row for row in map(json.loads, (folder / "counts.jsonl").read_text().splitlines())}
+
+
+def test_overlap_changes_no_bit_and_only_a_surprise_repeats_an_all_reduce(tmp_path):
+    steady = [
+        "unused+tied+branches+collective+weights+hook+reentrant",
+        "reversed+checkpoint+chunks+own_backward",
+    ]
+    surprises = [f"weights+{habit}" for habit in SURPRISES]
+    counts = counts_of(tmp_path, *TORCHRUN, SCRIPT, "--twice", *steady, *surprises, "write")
+    assert {row["bodies"] for row in counts.values()} == {STEPS}
+    assert [(counts[name]["early"], counts[name]["withdrawals"]) for name in steady] == [(STEPS, 0)] * 2
+    assert all(counts[name]["withdrawals"] for name in surprises)
+    assert counts["write"]["early"] == counts["write"]["withdrawals"] == 0
+
+
+def test_drawn_models_train_like_the_plain_loop(tmp_path):
+    counts = counts_of(tmp_path, *TORCHRUN, SCRIPT, *range(20))
+    assert sum(bool(row["withdrawals"]) for row in counts.values()) > 10
+
+
+@pytest.mark.parametrize(("seed", "ranks", "sums"), [(20, 1, "ring"), (21, 2, "ring"), (22, 1, "nccl")])
+def test_drawn_models_train_like_the_plain_loop_through_a_kill(tmp_path, monkeypatch, seed, ranks, sums):
+    monkeypatch.setenv("FTHSDP_SUMS", sums)
+    counts_of(
+        tmp_path, "-m", "fthsdp", "launch", "--replicas=2", "--ranks", ranks, "--", SCRIPT, "--kill", seed
+    )
+    rows = list(map(json.loads, (tmp_path / "counts.jsonl").read_text().splitlines()))
+    assert (tmp_path / "killed").exists() and len(rows) == 2 * ranks
+    assert any(row["withdrawals"] for row in rows)
+
+
+def test_a_replica_of_gpus_overlaps_unless_its_backward_pass_has_collectives(tmp_path):
+    late = ["branches+weights+late_reentry", "unused+branches+late_own_pass", "weights+late_write"]
+    counts = counts_of(tmp_path, *MOCK, "--", SCRIPT, *late, "branches+collective+late_own_pass")
+    assert [bool(row["early"] and row["withdrawals"]) for row in counts.values()] == [True] * 3 + [False]
+
+
+def test_replicas_of_one_gpu_withdraw_buckets_from_ftar(tmp_path):
+    name = "branches+weights+chunks+late_reentry+late_pass"
+    assert counts_of(tmp_path, *MOCK, "--replicas=2", "--ranks=1", "--", SCRIPT, name)[name]["withdrawals"]
