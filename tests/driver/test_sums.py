@@ -1,4 +1,4 @@
-"""Tests that a reported death ends the round of an all-reduce back end that cannot detect it itself."""
+"""Tests that a reported death ends the round of an all-reduce back end, since RDMA sends no reset."""
 
 from __future__ import annotations
 
@@ -29,8 +29,10 @@ class BackEnd:
         pass
 
 
+@pytest.mark.parametrize("notices", [False, True])
 @pytest.mark.parametrize("here", [frozenset(), frozenset({PEER})])
-def test_a_peer_wrongly_reported_lost_takes_part_in_later_sums(here):
+def test_a_lost_peer_ends_the_round_unless_it_is_connected_again(monkeypatch, here, notices):
+    monkeypatch.setattr(BackEnd, "notices", notices)
     loop, ended = Loop(), []
     callbacks = SumCallbacks(
         lambda: None, lambda summed: (ended.append(summed), loop.stop()), lambda report: loop.stop()

@@ -168,8 +168,8 @@ class ExternalSums:
         members = wanted.members
 
         def given_up() -> bool:
-            gone = not back_end.notices and not self._lost.isdisjoint(members)
-            return gone or self._over >= round
+            # Even a back end that notices deaths may not notice this one: RDMA sends no reset.
+            return self._over >= round or not self._lost.isdisjoint(members)
 
         wanted = wanted._replace(given_up=given_up)
         try:
