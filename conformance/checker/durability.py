@@ -6,8 +6,8 @@ state. The committing replica and the next one in the ring hold the step even be
 both have all summed gradients when the committing replica votes (design 3.3).
 
 A replica that cannot reach the store is rightly presumed lost. So the check ignores a replica if a fault has
-affected it or the store during the recovery, or in the ``stall_bound_s`` seconds before. A log without
-faults, as of a real job, shows no partition. There it ignores one that was silent for ``rollback_grace_s``.
+affected it or the store during the recovery, or in the ``stall_bound_s`` seconds before. The log of a
+real job need not show a partition. There it ignores one that was silent for ``rollback_grace_s``.
 
 - A rollback must follow a head with the status "recovering", and list the steps that it discards.
 - A rollback must use the record of every reachable live replica, and go to the newest state in those records.
@@ -82,7 +82,7 @@ class Durability(Invariant):
         # The two times may come from different clocks.
         is_long = grace_s is not None and world.recovering and e[1] - world.recovering_since > 0.9 * grace_s
         has_answered = any((record[0], record[1]) == life.key for record in head.rollback["live"])
-        return is_long and not (world.faults.seen or has_answered)
+        return is_long and not has_answered
 
     def _settled_since(self) -> float:
         """Return the time ``stall_bound_s`` before the recovery began. A replica that has been reachable
