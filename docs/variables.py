@@ -135,6 +135,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
     "Set by fthsdp for its own processes": {
         "FTHSDP_CRASHTEST": ("", "The file with the settings of the probe that observes a crash-tested job."),
         "FTHSDP_STEP_COUNT": ("", "Where a script without a Trainer counts its optimizer steps."),
+        "FTHSDP_HEARTBEAT": ("", "Where a rank shows its launcher that it advances."),
         "FTHSDP_EARLIER_WORK": ("", "What a restarted script without a Trainer has to continue."),
         "FTHSDP_BARE_LINE": (
             "",

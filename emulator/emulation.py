@@ -37,7 +37,7 @@ from .devices.hardware import ComputeConfig, MemoryConfig, NetworkConfig, slots_
 from .engine.kernel import Kernel, settled_heap
 from .faults.injector import Injector
 from .faults.kinds import ON_RANKS, ON_THE_HUB
-from .job.commands import COMMAND_S, SEES_DEATH_S, Command, Died, Inject, Left, Report
+from .job.commands import COMMAND_S, SEES_DEATH_S, Command, Inject, Report
 from .job.hosts import Hosts
 from .job.hub import APPLY_S, Hub
 from .job.interface import Crossing, WorkersOfHub, WorkersWithHub
@@ -381,13 +381,13 @@ class Emulation:
         A launcher acts on the first exit report from a replica. Simultaneous reports are therefore sorted by
         sender across all workers, so that the same report always comes first.
         """
-        if isinstance(message, Died | Left):
+        if isinstance(message, Report):
             self.kernel.afar(time, (message.life[0], message.position, message.life[1]), self.hear, message)
         else:
             self.kernel.at(time, self.hear, message)
 
     def hear(self, message: Command | Report, now: float) -> None:
-        if not isinstance(message, Died | Left):
+        if not isinstance(message, Report):
             self.hosts.hear(message, now)
         elif self.hub is not None:
             self.hub.hear(message, now)

@@ -127,7 +127,7 @@ _DRIVER = {
     "launcher.start": "a launcher starts a life of its replica",
     "launcher.death": "a launcher sees that a process has died",
     "launcher.end": "a launcher ends what is left of its replica",
-    "launcher.no_lease": "a launcher finds that its leader lives without a lease",
+    "launcher.no_lease": "a launcher finds that a rank lives, but is frozen",
 }
 _SHRUNK_LEADER = {
     "shrunk.registered": "has registered a life that lacks GPUs",

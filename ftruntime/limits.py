@@ -29,6 +29,11 @@ def hang_seconds(variables: Mapping[str, str] = os.environ) -> float:
     return _amount(variables, "FTHSDP_HANG_SECONDS", HANG_S, "seconds") or math.inf
 
 
+def full_limit_s(hang_s: float, step_s: float) -> float:
+    """Return the limit ``hang_s`` for a job with steps of ``step_s``. Only the default grows with them."""
+    return max(hang_s, 2 * step_s) if hang_s == HANG_S else hang_s
+
+
 def log_bytes(variables: Mapping[str, str] = os.environ) -> float:
     """The size at which a log or journal is rotated. The value 0 gives infinity."""
     return _amount(variables, "FTHSDP_LOG_MB", LOG_MB, "megabytes") * 1e6 or math.inf

@@ -35,7 +35,7 @@ BEFORE_JOINING = {
 
 def evidence(hang: Hang) -> str:
     """Shorten the line that named the rank to what differs between hangs."""
-    if "silent" in hang.cause:
+    if "silent" in hang.cause or "frozen" in hang.cause:
         return "silence"
     places = re.findall(r"(?:in|from) (\w+) \(", hang.cause)
     reason = re.search(r"it has (not reached|called|gone astray in) \w+:(\w+)", hang.cause)

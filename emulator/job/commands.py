@@ -102,5 +102,13 @@ class Left(HubMessage, frozen=True, array_like=True, tag=True):
     restart: bool
 
 
+class Frozen(HubMessage, frozen=True, array_like=True, tag=True):
+    """Reports that the heartbeat of a process has stopped, or that it is back."""
+
+    life: Life
+    position: Position
+    is_frozen: bool
+
+
 Command = Start | End | Inject | Detach | AskToLeave | AskToGrow | Forget
-Report = Died | Left
+Report = Died | Left | Frozen

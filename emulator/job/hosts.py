@@ -17,7 +17,20 @@ from ftruntime.protocol.ids import Address, Incarnation, Position, Replica
 from ftruntime.protocol.rank import Rank
 from ftruntime.protocol.save_turns import SaveLimits
 
-from .commands import AskToGrow, AskToLeave, Detach, Died, End, Forget, HubMessage, Inject, Left, Life, Start
+from .commands import (
+    AskToGrow,
+    AskToLeave,
+    Detach,
+    Died,
+    End,
+    Forget,
+    Frozen,
+    HubMessage,
+    Inject,
+    Left,
+    Life,
+    Start,
+)
 from .earlier_saving import EarlierLeader
 from .interface import EmulatedJob
 from .process import Process
@@ -141,6 +154,11 @@ class Hosts:
             self._job.report(
                 Left(process.life, process.address[1], process.member.incarnation, reason, restart), now
             )
+
+    def report_heartbeat(self, process: Process, now: float) -> None:
+        """Tell the launcher that ``process`` has frozen, or runs again."""
+        if process.alive and self._job.config.revision > 4:
+            self._job.report(Frozen(process.life, process.address[1], process.deaf), now)
 
     def kill(self, process: Process, now: float) -> None:
         """End ``process``. Its connections are reset, so the other ranks of its ring learn of it at once."""

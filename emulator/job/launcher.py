@@ -1,8 +1,8 @@
 """Emulated launchers, one per replica. They start processes and detect deaths. After a death they end the
 rest of the replica, expire its lease, and restart it after a modelled delay.
 
-Whether and when a replica is restarted, and whether the job is given up, is decided by the real launcher's
-``Supervisor``. With ``restart_rules`` 1 it hears only of starts and ends, as in the runs of earlier releases.
+The real launcher's ``Supervisor`` decides whether a replica is stuck, whether and when it is restarted, and
+whether the job is given up. With ``restart_rules`` 1 it counts no failures, as in earlier releases' runs.
 """
 
 from __future__ import annotations
@@ -11,7 +11,9 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 import faultinject
+from ftruntime.heartbeat import Condition, Vitals
 from ftruntime.launch.rules.life_end import Cause, Ended, LifeEnd
+from ftruntime.launch.rules.stalls import POLL_S, Stuck
 from ftruntime.launch.rules.supervisor import Backoff, Limits, ProcessState, Supervisor
 from ftruntime.log.eventlog import Entry
 from ftruntime.protocol import store as s
@@ -22,9 +24,9 @@ from ftruntime.protocol.ids import Address, Incarnation, MemberId, Position, Rep
 from ..cluster.consensus_store import EmulatedStore
 from ..config.settings import RunSettings
 from ..engine.kernel import Kernel
-from .commands import COMMAND_S, Command, Died, End, HubMessage, Left, Life, Start
+from .commands import COMMAND_S, Command, Died, End, Frozen, HubMessage, Left, Life, Start
 
-LOOKS_EVERY_S = 30.0  # between checks of the replica's lease, the only way to detect a hung leader
+LOOKS_EVERY_S = 30.0  # between checks of the replica's lease, by which revisions up to 4 found a hang
 RENEWALS_MISSED = 2  # tolerated: the store may lose leases, which live leaders soon renew
 # These delays come on top of the modelled time for allocating hosts and starting processes.
 BACKOFF = Backoff(rest_s=0.0, first_s=10.0, longest_s=640.0, short_s=120.0)
@@ -69,6 +71,7 @@ class Launcher:
         self._ending: dict[Life, tuple[str, bool]] = {}  # why, and whether it is to start again
         self.supervisor = Supervisor(range(replicas), BACKOFF, Limits())
         self._tells_all = hub.settings.restart_rules > 1
+        self._frozen: dict[Life, set[Position]] = {}  # the lives that are being polled
         self.given_up = ""
         self._delay = [0.0] * replicas
         self._start_up_s = [0.0] * replicas  # what the latest restart takes without any delay
@@ -79,7 +82,8 @@ class Launcher:
     def start_all(self, now: float) -> None:
         for replica in range(self._hub.config.replicas):
             self._start(replica, now)
-            self._hub.kernel.at(now + LOOKS_EVERY_S, self._look, replica)
+            if self._hub.config.revision < 5:
+                self._hub.kernel.at(now + LOOKS_EVERY_S, self._look, replica)
 
     def runs(self, replica: Replica) -> bool:
         """Whether the replica has running processes that are not being ended."""
@@ -89,6 +93,8 @@ class Launcher:
         HEAR[type(report)](self, report, now)
 
     def see(self, head: Head, now: float) -> None:
+        if not self._tells_all:
+            self.supervisor.stalls.see(head)
         for replica in self.supervisor.see_head(head, now) if self._tells_all else ():
             self._restart_later(replica, now)
 
@@ -281,9 +287,39 @@ class Launcher:
         self._hub.down(replica, now)
         self._restart_later(replica, now)
 
+    def _froze(self, report: Frozen, now: float) -> None:
+        if not report.is_frozen:
+            self._frozen.get(report.life, set()).discard(report.position)
+            return
+        if report.life not in self._frozen:
+            self._hub.kernel.at(now + POLL_S, self._poll, (report.life, 1))
+        self._frozen.setdefault(report.life, set()).add(report.position)
+
+    def _poll(self, which: tuple[Life, int], now: float) -> None:
+        """Ask the supervisor about a life for as long as it has frozen processes. A healthy life is not
+        polled, since that would only cost time."""
+        life, polls = which
+        replica, hub, supervisor = life[0], self._hub, self.supervisor
+        if not (self._present(life) and self._frozen[life]):
+            del self._frozen[life]
+            if self._present(life):
+                supervisor.poll(replica, Vitals(Condition.IDLE))
+            return
+        hub.kernel.at(now + POLL_S, self._poll, (life, polls + 1))
+        if now < self._away_until[replica]:
+            return
+        found: Stuck | LifeEnd | None = supervisor.poll(
+            replica, Vitals(Condition.SUSPENDED, 0, hub.config.timeouts.round)
+        )
+        if life not in self._registered and polls * POLL_S % supervisor.look_s == 0:
+            found = supervisor.look(replica, works=False, has_store=True)
+        if found is not None:
+            hub.reached("launcher.no_lease", (replica, 0), now)
+            self.end(replica, found.reason, now, Ended.HUNG)
+
     def _look(self, replica: Replica, now: float) -> None:
         """Periodically check whether the leader hangs, and if so restart its replica. A leader counts as hung
-        if it has had no lease for a while, although it can reach the store."""
+        if it has had no lease for a while, although it can reach the store. Only stored runs use this."""
         hub = self._hub
         hub.kernel.at(now + LOOKS_EVERY_S, self._look, replica)
         incarnation = self._registered.get((replica, self.lives[replica] - 1), 0)
@@ -308,6 +344,7 @@ class Launcher:
 
 HEAR: dict[type[HubMessage], Callable[[Launcher, Any, float], None]] = {
     Died: Launcher._died,
+    Frozen: Launcher._froze,
     Left: Launcher._left,
 }
 

@@ -156,12 +156,14 @@ class Process(ProcessState):
         self.job.alike.settle(self.lane)
         if not self.deaf:
             self.backlog, self.deaf = [], True
+            self.job.hosts.report_heartbeat(self, self.job.kernel.now)
 
     def resume(self, now: float) -> None:
         """SIGCONT: handle the queued events in order."""
         self.job.alike.settle(self.lane)
         backlog, self.backlog = self.backlog, None
         self.deaf = not self.alive or self.stuck
+        self.job.hosts.report_heartbeat(self, now)
         for handler, event in backlog or ():
             handler(event, now)
 
@@ -172,6 +174,7 @@ class Process(ProcessState):
         if member.incarnation and self.alive and not self.stuck:
             self.job.log(["hangs", now, member.replica, member.incarnation, self.address[1]])
         self.stuck = self.deaf = True
+        self.job.hosts.report_heartbeat(self, now)
 
     def die(self) -> None:
         self.job.alike.settle(self.lane)

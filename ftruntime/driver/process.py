@@ -28,6 +28,7 @@ from ftruntime.checkpoints import PlainShelf, Shelf, folder_of
 from ftruntime.exit_status import FOR_GOOD as FOR_GOOD
 from ftruntime.failure_record import COMPUTES_DIFFERENTLY, FailureRecord, write_failure
 from ftruntime.gpu_health import gpu_fault
+from ftruntime.heartbeat import Condition
 from ftruntime.limits import NOTICE_S, hang_seconds, notice_seconds
 from ftruntime.observe import Observer, Sinks, echo, inform, reworded, say, say_error
 from ftruntime.observe.observer import NOTICES
@@ -174,9 +175,13 @@ class Driver:
         self._notice_s = notice_seconds()
         self._notice: Notice | None = None
         self._thread = RankThread(target=self._run, name="ft-control", daemon=True)
-        self._leaving = False
+        self._leaving = self._has_lost_mate = False
         self.watchdog = Watchdog(
-            {"control": self.loop.call, **self.device.threads()}, hang_seconds(), self._hung
+            {"control": self.loop.call, **self.device.threads()},
+            hang_seconds(),
+            self._hung,
+            self.config.timeouts.round,
+            self._condition,
         )
         self.state_damage: Callable[[], str] = lambda: ""  # why the state is not that of a committed step
         self.after_notice: Callable[[], object] = lambda: None
@@ -242,7 +247,9 @@ class Driver:
             self.journal,
             lambda event: self.handle(event),
         )
-        self._hand_over = HandOver(parts, self.checkpoint_writer)
+        self._hand_over = HandOver(
+            parts, self.checkpoint_writer, self.watchdog, lambda: self._waits.holdups.has_silent_rank
+        )
         self.chunks = Chunks(parts)
         self.rounds = Rounds(parts, self.chunks, self.sums)
         self.states = StateTransfers(parts, self.checkpoint_writer, self.sums, self._hand_over)
@@ -286,6 +293,8 @@ class Driver:
                 self._notice.may_exit.set()  # only a leader knows when its job is saved
         start_watch.has_joined = self._has_joined.is_set
         self.watchdog.start()
+        if self.watchdog.is_watched and self.rank.leader is not None:
+            self.rank.leader.rely_on_launcher()
         self._thread.start()
 
     def stop(self, seconds: float = 5.0) -> None:
@@ -466,22 +475,33 @@ class Driver:
         if self._notice is not None and self.rank.leader is not None:
             self._notice.wait_for_others(self._notice_s)
 
+    def _condition(self) -> Condition:
+        """Return the lowest condition of the heartbeat: a rank that trains no more may be busy for long."""
+        if not self.rank.member.over:
+            return Condition.IDLE
+        return Condition.UNWATCHED if self._hand_over.over.done() else Condition.SAVING
+
     def _hung(self, reason: str, stack: str) -> None:
-        """End the rank because one of its threads hangs. This runs on the watchdog's thread and cannot rely
+        """End the rank because one of its threads hangs. This runs on a thread of its own and cannot rely
         on the control thread, which may be the one that hangs, even while writing to standard error."""
         can_save = (busy := self.watchdog.busy()) is None or busy.name != "control"
 
         def exit_anyway() -> None:
             if can_save:
-                self._hand_over.wait(0.0)
+                self._hand_over.wait(REPORT_S)
             time.sleep(2 * REPORT_S)
             os._exit(AGAIN)
 
         threading.Thread(target=exit_anyway).start()
         step = self.device.state.step
         found = self._waits.holdups.found
-        reason += " (FTHSDP_HANG_SECONDS)"
-        verdict = self._waits.record_hang(reason if found is None else "FTHSDP_HANG_SECONDS have passed")
+        if self.watchdog.is_early:
+            limit = "no rank has advanced within timeouts.round"
+            reason += f", and {limit}"
+        else:
+            limit = "FTHSDP_HANG_SECONDS have passed"
+            reason += " (FTHSDP_HANG_SECONDS)"
+        verdict = self._waits.record_hang(reason if found is None else limit)
         # Thousands of ranks may only wait. The stack to see is the culprit's, or else the leader's.
         if found is None or self.address[1] == next(iter(found.culprits), 0):
             echo(stack.rstrip())
@@ -490,7 +510,9 @@ class Driver:
             time.sleep(REPORT_S / 2)
         if can_save:
             self.hand_over()
-        effect = f.Exit(f"at step {step}: {reason}" if step else reason, restart=True)
+        effect = f.Exit(
+            f"at step {step}: {reason}" if step else reason, restart=True, overdue=self.watchdog.is_early
+        )
         self.loop.call(lambda: self._carry_out([effect]))
         time.sleep(REPORT_S)
         self._say_exit(effect)
@@ -500,6 +522,8 @@ class Driver:
         if self.sums is not None:
             self.sums.lost(MemberId(peer[0], incarnation))
         if peer[0] == self.address[0]:
+            self._has_lost_mate = not self.rank.member.over
+            reason = f"it has lost rank {peer[0]}/{peer[1]}: {reason}"
             self._hand_over.end()  # nothing can be saved without that rank
         self.handle(e.PeerLost(peer[0], incarnation, reason))
 
@@ -572,17 +596,22 @@ class Driver:
 
     def _say_exit(self, effect: f.Exit) -> None:
         again = "it is to be started anew" if effect.restart else "it stays away"
-        again += LONG_WORK if effect.overdue else ""
+        if self._waits.holdups.has_silent_rank:
+            again += "; check that host and its network"
+        elif effect.overdue:
+            again += LONG_WORK
         replica, position = self.address
         restart = self.settings.life
-        say_error(f"rank {replica}/{position} of restart {restart} ends: {reworded(effect.reason)}; {again}")
+        # The error is that of the rank which has ended first, or else the launcher's.
+        log = say if self._has_lost_mate and self.watchdog.is_watched else say_error
+        log(f"rank {replica}/{position} of restart {restart} ends: {reworded(effect.reason)}; {again}")
 
     def exit(self, effect: f.Exit) -> None:
         """Print the reason, give up the replica's lease, and end the process. If the replica leaves on a
         termination notice, only its leader prints the reason."""
         if effect.overdue and not self._hand_over.over.done():
             self._hand_over.over.add_done_callback(lambda _: self.exit(effect))
-            self.loop.soon(self._hand_over.begin)
+            self.loop.soon(lambda: self._hand_over.begin(is_overdue=True))
             return
         if not (self._leaving and effect.restart):
             self._say_exit(effect)

@@ -3,21 +3,28 @@
 Each watched thread takes tasks from a queue. The watchdog puts an empty task there and measures how long it
 waits, so the threads need no instrumentation. Time is counted in ticks of the watchdog's own thread: a
 process that was suspended has not hung.
+
+Each tick is also the rank's heartbeat, from which a launcher can tell a hang long before the limit here.
 """
 
 from __future__ import annotations
 
+import math
 import threading
 import traceback
+from collections import deque
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import FrameType
 from typing import Final, NamedTuple
 
-from ftruntime.observe.activity import communicates, frame_of, place_of
+from ftruntime.heartbeat import Condition, Slot, Vitals
+from ftruntime.limits import full_limit_s
+from ftruntime.observe.activity import communicates, frame_of, lines_of, place_of
 from ftruntime.threads import RankThread
 
 TICK_S: Final = 1.0
+SPIN_PLACES: Final = 4  # a loop that polls is seen at no more lines than these
 Submit = Callable[[Callable[[], None]], object]  # queues a task for one thread
 
 
@@ -46,6 +53,16 @@ class _Probe:
     pending: bool = False
     waited_s: float = 0.0
     thread: int = 0
+    places: deque[object] = field(default_factory=lambda: deque(maxlen=SPIN_PLACES))
+
+    def has_moved(self) -> bool:
+        """Whether the busy thread is at a place where it has not been seen lately."""
+        frame = frame_of(self.thread)
+        place = None if frame is None else lines_of(frame)
+        if place in self.places:
+            return False
+        self.places.append(place)
+        return True
 
     def answer(self) -> None:
         self.thread = threading.get_ident()
@@ -59,22 +76,53 @@ class _Probe:
 
 
 class Watchdog:
-    """Calls ``hung(reason, stack)`` once, on its own thread, when one of ``threads`` is busy for ``limit_s``.
+    """Calls ``hung(reason, stack)`` once, on a thread of its own, when one of ``threads`` is busy for
+    ``limit_s``, or is busy when the launcher finds that the replica hangs.
 
-    paused:  the script has announced long work, so the thread named "training" is not timed
+    least:     returns the lowest condition that the heartbeat reports
+    step_s:    the usual duration of a step, with which the default limit grows
+    is_early:  the launcher has called it a hang before the limit
     """
 
     def __init__(
-        self, threads: Mapping[str, Submit], limit_s: float, hung: Callable[[str, str], object]
+        self,
+        threads: Mapping[str, Submit],
+        limit_s: float,
+        hung: Callable[[str, str], object],
+        round_s: float = 0.0,
+        least: Callable[[], Condition] = lambda: Condition.IDLE,
     ) -> None:
         self._probes = [_Probe(name, submit) for name, submit in threads.items()]
         self._limit_s = limit_s
         self._hung = hung
         self._closed = threading.Event()
         self._lock = threading.Lock()
-        self.paused = False
+        self._paused = self.is_early = False
+        self._round_s = round_s
+        self._least = least
+        self.step_s = 0.0
+        self._slot: Slot | None = None
+        self._beats = self._advances = 0
+
+    @property
+    def paused(self) -> bool:
+        """Whether the script has announced long work, so that the thread named "training" is not timed."""
+        return self._paused
+
+    @paused.setter
+    def paused(self, paused: bool) -> None:
+        with self._lock:
+            self._paused = paused
+            self._beat()  # at once, because the work may hold the interpreter's lock
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether a launcher follows the heartbeat."""
+        return self._slot is not None
 
     def start(self) -> None:
+        if self._limit_s < math.inf:
+            self._slot = Slot.claim()
         self._tick()
         RankThread(target=self._run, name="ft-watchdog", daemon=True).start()
 
@@ -82,10 +130,14 @@ class Watchdog:
         """Stop watching. No task is queued after this returns."""
         with self._lock:
             self._closed.set()
+            if self._slot is not None:
+                self._slot.release()
+                self._slot = None
 
     def note_progress(self) -> None:
         """Time the training thread anew, because its long task has made progress."""
         with self._lock:
+            self._advances += 1
             for probe in self._probes:
                 if probe.name == "training":
                     probe.waited_s = 0.0
@@ -94,6 +146,9 @@ class Watchdog:
     def busy_s(self) -> float:
         """How long the slowest thread has been busy."""
         return self._slowest().waited_s
+
+    def busy_s_of(self, name: str) -> float:
+        return max((probe.waited_s for probe in self._probes if probe.name == name), default=0.0)
 
     def busy(self) -> BusyThread | None:
         """Describe the thread that has been busy longest, if any is."""
@@ -108,21 +163,50 @@ class Watchdog:
         return max(self._probes, key=lambda probe: probe.waited_s)
 
     def _run(self) -> None:
+        has_hung = False
         while not self._closed.wait(TICK_S):
             try:
-                self._tick()
-            except RuntimeError:  # executors take no tasks while the interpreter exits
-                return
-            if (probe := self._slowest()).waited_s >= self._limit_s:
-                frame = frame_of(probe.thread)
-                self._hung(str(probe.describe()), "".join(traceback.format_stack(frame)) if frame else "")
-                return
+                is_told = self._tick()
+                probe = self._slowest()
+                is_overdue = probe.waited_s >= full_limit_s(self._limit_s, self.step_s)
+                if not has_hung and (is_overdue or (is_told and probe.waited_s)):
+                    has_hung = True
+                    self._report(probe)
+            except RuntimeError:  # no task or thread starts while the interpreter exits
+                self.close()
 
-    def _tick(self) -> None:
+    def _report(self, probe: _Probe) -> None:
+        self.is_early = probe.waited_s < self._limit_s
+        frame = frame_of(probe.thread)
+        found = str(probe.describe()), "".join(traceback.format_stack(frame)) if frame else ""
+        # The heartbeat goes on while the rank saves.
+        RankThread(target=self._hung, args=found, name="ft-hung", daemon=True).start()
+
+    def _tick(self) -> bool:
+        """Time the threads, and send a heartbeat. Return whether the launcher has told the rank to stop."""
         with self._lock:
             for probe in [] if self._closed.is_set() else self._probes:
-                timed = probe.pending and not (self.paused and probe.name == "training")
-                probe.waited_s = probe.waited_s + TICK_S if timed else 0.0
+                if probe.pending and not (self.paused and probe.name == "training"):
+                    probe.waited_s += TICK_S
+                    self._advances += self.is_watched and probe.has_moved()
+                elif probe.waited_s:
+                    probe.waited_s = 0.0
+                    probe.places.clear()
+                    self._advances += 1
                 if not probe.pending:
                     probe.pending = True
                     probe.submit(probe.answer)
+            self._beat()
+            return self._slot is not None and self._slot.take_stop()
+
+    def _beat(self) -> None:
+        if self._slot is None:
+            return
+        if self._paused:
+            condition = Condition.PAUSED
+        elif not self.busy_s:
+            condition = Condition.IDLE
+        else:
+            condition = Condition.BLOCKED if self.busy_s_of("control") else Condition.BUSY
+        self._beats += 1
+        self._slot.write(self._beats, Vitals(max(condition, self._least()), self._advances, self._round_s))

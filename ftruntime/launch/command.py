@@ -146,7 +146,7 @@ class LaunchCommand(click.Command):
 @click.option(
     "--max-restarts",
     type=click.IntRange(0),
-    help="Restart a replica at most this often in all, preemptions included. By default without limit.",
+    help="Restart a replica at most this often in all. A Trainer's preemptions are free. Default: no limit.",
 )
 @click.option(
     "--ranks-per-node",

@@ -82,6 +82,7 @@ class Inquest:
             gpu_error=is_gpu_error(error) or (record is not None and record.kind == BROKEN_GPU),
             lost_host=self._hosts.is_reclaimed(replica),
             terminated=-signal.SIGTERM in failed.values(),
+            was_killed=status == -signal.SIGKILL,
         )
 
     def with_silence(self, replica: Replica, ranks: Collection[Position], reason: str) -> str:

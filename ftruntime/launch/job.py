@@ -14,7 +14,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -191,6 +191,8 @@ class LaunchedJob:
             start_note=ranks.take_start_note,
             steps=ranks.steps,
             limits=_limits(options),
+            vitals=ranks.vitals,
+            order_stop=ranks.order_stop,
         )
 
     def _open_folder(self) -> str:
@@ -212,7 +214,7 @@ class LaunchedJob:
         """Print the script's ``min_replicas``, which ranks write to the job's folder before they register."""
         self._config = _noted_config(self._options)
         if self._options.replicas > 1:
-            inform(f"min_replicas is {self._config.min_replicas}: with fewer replicas nobody trains")
+            inform(f"min_replicas is {self._config.min_replicas}: so many are enough to train")
 
     def run(self) -> bool:
         """Supervise the job until it ends or is interrupted. Returns whether every replica trained to the
@@ -341,8 +343,8 @@ class LaunchedJob:
     def _earlier(self) -> Earlier | None:
         return self._supervisor.script.earlier(self._launched_at)
 
-    def _grace_s(self, replica: Replica) -> float:
-        return self._config.timeouts.rollback_grace if self._supervisor.holds_only_copy(replica) else 0.0
+    def _grace_s(self, replica: Replica, silent: Collection[Replica], is_heard: bool) -> float:
+        return self._supervisor.grace_s(replica, silent, is_heard, self._config.timeouts)
 
     def _spawn(self, replica: Replica, position: Position, life: int) -> Process:
         missing = self._launcher.missing(replica)
@@ -381,9 +383,10 @@ class LaunchedJob:
 
     def _absent(self) -> list[Replica]:
         """Return the replicas that others must not wait for at the job's start, at a rollback or at the end.
-        These are the replicas that will not be restarted and, if ``min_replicas`` is set, those that lack
-        hosts."""
-        absent = self._given_up()
+        These are the replicas that will not be restarted, those that are awaited in vain and, if
+        ``min_replicas`` is set, those that lack hosts."""
+        replicas, now = range(self._options.replicas), self._loop.now()
+        absent = self._given_up() + [one for one in replicas if self._supervisor.is_awaited_in_vain(one, now)]
         if self._pool is not None and self._options.min_replicas:  # only then is it usual to lack hosts
             absent += sorted(self._pool.without_hosts)
         return absent
@@ -411,6 +414,21 @@ class LaunchedJob:
             if state in FINAL:  # a later phase of the script may need another number
                 self._config = _noted_config(self._options)
             self._end_if_stuck()
+            if state is ProcessState.AWAY and not self._supervisor.is_ending:
+                self._offer_revival(replica)
+
+    def _offer_revival(self, replica: Replica) -> None:
+        """Say how to get back a replica that has failed for good, while the others train on."""
+        head, failure = self._launcher.head, self._supervisor[replica].life.failure
+        if head is None or head.finished or failure is None:
+            return
+        tell = f"fthsdp tell {shlex.quote(str(self._options.folder))}"
+        remedy = "When the cause is mended, run"
+        if failure.samples:
+            step = failure.step + 1
+            log_failed_step(self._options.folder / "journals", step, failure.samples)
+            remedy = f"If {describe_samples(failure.samples)} are the cause, run `{tell} skip {step}` and"
+        say_error(f"the job trains on without replica {replica}. {remedy} `{tell} revive {replica}`")
 
     def _doubt_candidate(self, replica: Replica) -> None:
         """Hold a script's exit status against a candidate, as its ranks do with an exception."""

@@ -20,8 +20,9 @@ from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver.journal import Journal
 from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.failure_record import FailureRecord
+from ftruntime.heartbeat import Vitals
 from ftruntime.limits import hang_seconds, notice_seconds
-from ftruntime.observe import Failure, Report, inform, reworded, say
+from ftruntime.observe import Failure, Report, inform, reworded, say, say_error
 from ftruntime.observe.holdup import Activity
 from ftruntime.observe.report import HOSTS, JOB, LEFT, PLAIN, STOPPED, short, spares_report
 from ftruntime.protocol import store as s
@@ -38,9 +39,10 @@ from .lost_time import LostTime
 from .orders.earlier_stop import EarlierStop
 from .orders.leader_requests import tell_leader
 from .ranks.processes import KILL_S, Hosts, Process, ThisMachine, kill_all
-from .rules.blame import describe_exit, explained
+from .rules.blame import Charge, describe_exit, explained, with_remedy
 from .rules.gpu_loss import GpuLoss
 from .rules.life_end import Cause, Ended, LifeEnd
+from .rules.stalls import POLL_S
 from .rules.supervisor import ALIVE, Backoff, Blame, Limits, Supervisor, Verdict
 from .rules.supervisor import FINAL as FINAL
 from .rules.supervisor import ProcessState as ProcessState
@@ -102,6 +104,7 @@ class Launcher:
     steps:    returns the optimizer steps of a replica's newest life, if that has no Trainer
     max_restarts:  a replica is given up at the next failure after so many
     limits:   all limits of the restart policy, in place of ``tries`` and ``max_restarts``
+    vitals, order_stop:  return whether a replica's ranks advance, and tell those that hang to save and exit
     """
 
     def __init__(
@@ -128,6 +131,8 @@ class Launcher:
         steps: Callable[[Replica], StepCount] = lambda replica: StepCount(),
         max_restarts: int | None = None,
         limits: Limits | None = None,
+        vitals: Callable[[Replica], Vitals] = lambda replica: Vitals(),
+        order_stop: Callable[[Replica], object] = lambda replica: None,
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._loop = loop
@@ -142,6 +147,8 @@ class Launcher:
         self._tell = partial(tell_leader, loop, token, job)
         self._prepare = prepare
         self._steps = steps
+        self._vitals = vitals
+        self._order_stop = order_stop
         self._has_given_notice = False
         delay_s = REST_S if rest_s is None else rest_s
         backoff = Backoff(delay_s, delay_s, longest_s, first_is_free=rest_s is None)
@@ -165,6 +172,7 @@ class Launcher:
         loop.after(REPORT_S, self._refresh_reports)
         if self.supervisor.look_s < math.inf:
             loop.after(self.supervisor.look_s, self._end_hung_lives)
+            loop.after(POLL_S, self._end_stuck_lives)
         if gpu_loss is not None:
             loop.after(GROW_S, partial(self._grow, gpu_loss))
 
@@ -422,6 +430,8 @@ class Launcher:
         replica.failed_at = time.time()
         self.lost_time.stalls.fault(self._loop.now())
         verdict = self.supervisor.failed(replica.number, end, self._loop.now())
+        if end.how in (Ended.KILLED, Ended.HUNG) and not self.supervisor.is_ending:  # no rank can say it
+            say_error(f"replica {replica.number} ends: {with_remedy(end)}")
         if verdict.bad_node:
             self._hosts.exclude(
                 verdict.bad_node, f"replica {replica.number} keeps failing there: {end.reason}"
@@ -477,6 +487,8 @@ class Launcher:
         has_left = is_announced and set(replica.failed.values()) == {AGAIN}
         if verdict.state is not ProcessState.DONE and replica.processes and not has_left:
             verdict = self._charge(replica, verdict)
+        elif verdict.state is ProcessState.DONE and life.end is not None:
+            self._log("hangs", number, self.incarnation(number), life.end.culprit or 0)
         restarts = verdict.state is ProcessState.RESTING
         if verdict.state is not ProcessState.DONE or not self.supervisor.script.is_plain:
             self._hosts.sweep(number, lambda: None)  # frees the GPUs even if no further life follows
@@ -504,6 +516,8 @@ class Launcher:
         incarnation = self.incarnation(number)
         stepped = self.supervisor.script.count.step > 0
         found = self._inquest.charge(number, replica.processes, replica.failed, bool(incarnation), stepped)
+        if (end := replica.status.life.end) and end.culprit is not None and found.cause != "hardware":
+            found = Charge((end.culprit,), "hang")
         if self.supervisor.may_blame(number):
             withdrawals = self._hosts.charge(number, found, found.reason or verdict.reason)
             for blame in self.supervisor.blamed(number, withdrawals):
@@ -667,6 +681,19 @@ class Launcher:
         if self._gpu_loss and change.live and whole:
             self._gpu_loss.whole_life_joined(replica.number)
         self.supervisor.leased(replica.number, change.live)
+
+    def _end_stuck_lives(self) -> None:
+        self._loop.after(POLL_S, self._end_stuck_lives)
+        for number, replica in self._replicas.items():
+            if replica.state is not ProcessState.RUNNING:
+                continue
+            vitals = self._vitals(number)
+            if (stuck := self.supervisor.poll(number, vitals, self._client.up)) is None:
+                continue
+            if stuck.can_save:
+                self._order_stop(number)
+            else:
+                self._fail(replica, LifeEnd(stuck.reason, Ended.HUNG, culprit=stuck.culprit))
 
     def _end_hung_lives(self) -> None:
         supervisor = self.supervisor

@@ -51,6 +51,8 @@ class LostTime:
         self._steps = 0
         self._has_committed = False
         self._is_finished = False
+        self._opened_s = now  # the open round
+        self._first_step_s = 0.0  # counts as a part of the start until another step shows the usual time
         self.committed_s = now
         if earlier is not None:
             self._useful_s, self._steps = earlier.useful_s, earlier.steps
@@ -75,11 +77,16 @@ class LostTime:
                 if set(before.plan.contributors) - set(head.plan.contributors):
                     self.stalls.fault(self.committed_s)  # a hang shows only now, but has held up this round
                 self.stalls.close(now, before.round)
+                self._opened_s = now
             return
         lost_before_s = sum(self.stalls.lost.values())
         self.stalls.commit(now, head.end.contributors)
         if not self._has_committed:
             self._lose("start", now - self.committed_s)
+            self._first_step_s = now - self._opened_s
+        elif self._first_step_s:
+            self.stalls.lost["start"] -= min(self._first_step_s, self.stalls.expected)
+            self._first_step_s = 0.0
         trained_s = now - self.committed_s - (sum(self.stalls.lost.values()) - lost_before_s)
         share = len(head.end.contributors) / len(head.incarnations)
         self._lose("missing replicas", trained_s * (1 - share))

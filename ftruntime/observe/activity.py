@@ -80,6 +80,12 @@ def place_of(frame: FrameType) -> str:
 
 
 @_without_collection()
+def lines_of(frame: FrameType) -> tuple[tuple[str, int], ...]:
+    """Return the file and line of ``frame`` and of each of its callers."""
+    return tuple((caller.f_code.co_filename, line) for caller, line in traceback.walk_stack(frame))
+
+
+@_without_collection()
 def in_model_pass(frame: FrameType) -> bool:
     modules = (caller.f_globals.get("__name__") for caller, _ in traceback.walk_stack(frame))
     return not {"torch.nn.modules.module", "torch.autograd"}.isdisjoint(modules)

@@ -8,6 +8,7 @@ with the square of the number of replicas.
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -28,6 +29,7 @@ from .observed_event import ObservedEvent
 
 FORMAT: Final = 1
 WRITERS: Final = 2
+FAILED: Final = "failed"  # in place of the lineage of a step that was not committed
 
 
 class TrainedStep(msgspec.Struct, frozen=True):
@@ -73,7 +75,7 @@ def log_failed_step(folder: Path, step: Step, ranges: tuple[SampleRange, ...]) -
     """Record the samples of a ``step`` that was never committed, so that they can be skipped too."""
     try:
         with (folder / "samples-failed.jsonl").open("ab") as file:
-            file.write(msgspec.json.encode(TrainedStep(time.time(), step, "", "failed", ranges)) + b"\n")
+            file.write(msgspec.json.encode(TrainedStep(time.time(), step, "", FAILED, ranges)) + b"\n")
     except OSError as error:
         say(f"the samples of step {step} cannot be recorded: {error}")
 
@@ -90,6 +92,10 @@ def samples_of_steps(folder: Path, head: Head, first: Step, last: Step) -> list[
     commit, and the commits that led to that one.
     """
     steps = {line.lineage: line for line in _lines(folder) if first <= line.step <= last}
+    if first == last and (failed := steps.get(FAILED)):  # other replicas may have made the step without them
+        ledger = dict(enumerate(head.plan.base.ledger))
+        if all(ledger.get(one.stream, math.inf) <= one.start for one in failed.ranges):
+            return list(failed.ranges)
     committed = [commit.lineage for commit in head.chain if commit.step == last]
     logged = sorted((line for line in steps.values() if line.step == last), key=lambda line: line.time)
     if not logged and first == last == head.plan.base.step + 1 and head.plan.ranges:

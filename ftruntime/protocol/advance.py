@@ -85,7 +85,9 @@ def _commit(config: JobConfig, head: Head, by: MemberId, members: Members, finit
         head,
         round=head.round + 1,
         chain=_trim(config, head, members, (*head.chain, commit)),
-        penalties=punish(head.penalties, _accusers_among(unhappy, members), plan.round),
+        penalties=punish(
+            head.penalties, _accusers_among(unhappy, members), plan.round, _suspects(config, head, members)
+        ),
         quarrels=(),
         closes=0,
         fruitless=0,
@@ -98,6 +100,17 @@ def _commit(config: JobConfig, head: Head, by: MemberId, members: Members, finit
         {by} | _still_in(head, members, plan) | {m for m in tapping if _ready_and_level(m, plan, members)}
     )
     return _open(config, opened, base, holders, members, tapping)
+
+
+def _suspects(config: JobConfig, head: Head, members: Members) -> list[MemberId]:
+    """Return the blamed members that have not left the round which they failed. They may be frozen, and would
+    stall the ring again if their penalties were forgotten."""
+    found = []
+    for penalty in head.penalties if config.revision > 4 else ():
+        record = members.record(penalty.member)
+        if record is not None and record.as_of <= penalty.failed and members.live(head, record.member):
+            found.append(record.member)
+    return [member for member in found if member not in head.plan.contributors]
 
 
 def _still_in(head: Head, members: Members, plan: Plan) -> set[MemberId]:
@@ -192,7 +205,8 @@ def _left_out(
     guilty += [member for member in _spoilt_alone(head, members) if member not in guilty]
     if not accused_by:  # a stalled contributor stays the suspect
         guilty += [m for m in head.plan.contributors if m.replica in stalled and m not in guilty]
-    return punish(penalties, guilty, head.round), quarrels(earlier, accused_by, live)
+    penalties = punish(penalties, guilty, head.round, _suspects(config, head, members))
+    return penalties, quarrels(earlier, accused_by, live)
 
 
 def _spoilt_alone(head: Head, members: Members) -> list[MemberId]:

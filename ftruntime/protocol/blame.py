@@ -78,10 +78,12 @@ def blamed(accused_by: dict[Replica, frozenset[Replica]]) -> frozenset[Replica]:
     return frozenset(guilty)
 
 
-def punish(penalties: tuple[Penalty, ...], guilty: Iterable[MemberId], round: Round) -> tuple[Penalty, ...]:
+def punish(
+    penalties: tuple[Penalty, ...], guilty: Iterable[MemberId], round: Round, kept: Collection[MemberId] = ()
+) -> tuple[Penalty, ...]:
     """Return ``penalties`` with one more strike (offence) in ``round`` for each of ``guilty``, and without
-    those that expired ``FORGET`` rounds ago."""
-    strikes = {p.member: p for p in penalties if p.until + FORGET > round}
+    those that expired ``FORGET`` rounds ago, except for the members in ``kept``."""
+    strikes = {p.member: p for p in penalties if p.until + FORGET > round or p.member in kept}
     for member in guilty:
         old = strikes.get(member)
         count = min((old.strikes if old else 0) + 1, MAX_STRIKES)

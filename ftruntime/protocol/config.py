@@ -28,6 +28,9 @@ GradientRetention: TypeAlias = Literal["device", "host", "none"]
 Batch: TypeAlias = Literal["elastic", "constant"]
 StragglerPolicy: TypeAlias = Literal["ignore", "name", "ease", "replace"]
 SAVE_MINUTES: Final = 10.0
+OUTAGE_S: Final = (
+    1000.0  # how long the only copy of the state waits for a rank that is cut off from its leader
+)
 
 
 class Timeouts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -197,7 +200,7 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                          the same ones after it has continued from a checkpoint
     commit_wait:         the seconds that a leader waits for the last contributor's leader to commit a round,
                          before it tries to commit the round itself
-    revision:            the version of the protocol's rules; 1 to 3 only replay earlier releases' runs
+    revision:            the version of the protocol's rules; 1 to 4 only replay earlier releases' runs
     prove:               whether a newly started replica must reproduce another replica's gradients before it
                          contributes (design 3.13); None means False
     save_minutes:        a Trainer asks for a checkpoint after this long without one; 0 means never.
@@ -244,7 +247,7 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     replaces: Annotated[str, Setting(Scope.OWN, derived=True)] = ""
     random_key: Annotated[str, Setting(derived=True)] = ""
     commit_wait: Annotated[float, Setting(Scope.OWN)] = 0.5
-    revision: Annotated[Literal[1, 2, 3, 4], Setting(Scope.OWN, derived=True)] = 4
+    revision: Annotated[Literal[1, 2, 3, 4, 5], Setting(Scope.OWN, derived=True)] = 5
     prove: Annotated[bool | None, Setting(Scope.OWN)] = None
     save_minutes: Annotated[float | None, Setting(Scope.SHARED, unhashed=True)] = None
 

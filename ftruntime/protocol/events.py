@@ -57,6 +57,12 @@ class Withdrawn(Event, frozen=True, array_like=True, tag=True, gc=False):
     round: Round
 
 
+class StepTimed(Event, frozen=True, array_like=True, tag=True, gc=False):
+    """The leader's rank has taken ``seconds`` to compute and reduce the gradients of a committed step."""
+
+    seconds: float
+
+
 class Computed(Event, frozen=True, array_like=True, tag=True, gc=False):
     """Forward and backward of ``samples`` in ``step`` took ``seconds``, whatever the round's outcome.
 

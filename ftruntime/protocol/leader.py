@@ -246,7 +246,7 @@ class Leader(Orders):
         elif name == "recheck":
             self._recheck_stall(out)
         elif name == "roll" and tag == self._roll:
-            out.append(Exit("a rank does not answer the roll call", restart=True))
+            self._overdue(name, tag, Exit("a rank does not answer the roll call", restart=True), out)
         self._reconcile(out)
 
     def awaits(self, name: str, tag: int) -> bool:
@@ -312,6 +312,7 @@ class Leader(Orders):
 
     def done(self, number: int, failure: str, out: list[Effect], stalled: bool = False) -> None:
         """Handle the ranks' reply to command ``number``: all completed it, or a checkpoint write failed."""
+        self._overdue_s = 0.0
         is_save = self.saving.done(number, failure, self._standing(), out) or bool(failure)
         if not is_save and number == self._roll:
             self._roll_answered(stalled, out)
@@ -537,7 +538,7 @@ class Leader(Orders):
                 out.append(SetTimer("rest", head.round, pause))
 
     def _watch_peers(self, head: Head, out: list[Effect]) -> None:
-        """Begin to abort the round if a peer voted no. Sums that are already complete here are kept."""
+        """Begin to abort the round if a peer voted no or has ended. Sums that are complete here are kept."""
         run = self.run
         if run is None or run.state is not RunState.RUNNING or run.round != head.round:
             return
@@ -545,6 +546,10 @@ class Leader(Orders):
         for member in run.plan.ring():
             if member != self.session.me and members.said_no(member, run.round):
                 self._seal(run, without_fault(f"{member} said no"), out)
+                return
+            # Without its own lease, this leader may only be seeing that the store has lost them all.
+            if not members.live(head, member) and self._is_watched and self.session.me in members.leased:
+                self._seal(run, without_fault(f"{member} has ended"), out)
                 return
 
     # -- record and intent ---------------------------------------------------------------------------
@@ -570,7 +575,7 @@ class Leader(Orders):
             layout=self.layout,
             growing=self.leaving.grow_after is not None,
             stalled=self._stalled if suspect else 0,
-            lagging=self.tap_lag.is_awaited(head.round),
+            lagging=self.tap_lag.is_awaited(head.round) or self._replays_slowly(head),
             unsaved=self._unsaved(),
             description=self.session.description,
             proof=self.admission.proof,
@@ -578,6 +583,7 @@ class Leader(Orders):
             awaited=(self._awaited and self._paused) or self._asks_for_halt(head),
             place=self.place,
             saving=self.saving.status,
+            step_s=self.step_times.published_s,
         )
         self.session.draft = record
         said = self.session.said
@@ -593,7 +599,7 @@ class Leader(Orders):
             self.session.publish(record, out)
         if said is not None and (said.readers, said.saving) != (record.readers, record.saving):
             self.session.publish(record, out)
-        if said is not None and said.proof != record.proof:
+        if said is not None and (said.proof, said.step_s) != (record.proof, record.step_s):
             self.session.publish(record, out)
         if (
             said is None
@@ -616,7 +622,7 @@ class Leader(Orders):
         if head.round in (self._refused, self._broken) or self.way.broken(head.round):
             return Stance.NO, self._accused
         served = self.tap_lag.is_awaited(head.round) and self.way.complete(head.round)
-        return (Stance.YES if served else Stance.RUNNING), self._accused
+        return (Stance.YES if served and not self._replays_slowly(head) else Stance.RUNNING), self._accused
 
     def _gives_time(self, head: Head, out: list[Effect]) -> bool:
         """Whether to delay the commit of a complete round to give a catcher more time."""

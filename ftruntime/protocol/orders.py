@@ -18,7 +18,7 @@ from .admission import Admission
 from .advice import is_disturbed
 from .batch import passes, stretch
 from .catch_up_path import CatchUpPath
-from .config import JobConfig
+from .config import OUTAGE_S, JobConfig
 from .effects import Effect, Exit, Note, SetTimer
 from .errors import ErrorClass, ErrorReport
 from .head import Fate, Head, Status
@@ -26,8 +26,10 @@ from .ids import Replica, Round
 from .ledger import SampleRange
 from .plan import Base, Catcher, Plan, Target, beginning
 from .record import Held, held_at
+from .replay_lag import ReplayLag
 from .run import WHOLE, Run, RunState
 from .session import Session
+from .step_time import StepTimes, lateness_s, round_growth
 from .stragglers import Stragglers
 from .tap_lag import Lag, TapLag
 from .task import task_of
@@ -63,7 +65,10 @@ class Orders:
         "_enlisted",
         "_excused",
         "_fetch_number",
+        "_is_watched",
         "_lagging",
+        "_overdue_s",
+        "_replay_lag",
         "_next_order",
         "_order",
         "_outrun",
@@ -81,6 +86,7 @@ class Orders:
         "held",
         "run",
         "session",
+        "step_times",
         "updates",
         "tap_lag",
         "way",
@@ -95,6 +101,10 @@ class Orders:
         self.updates = UpdateCheck()
         self.admission = Admission(config)
         self.tap_lag = TapLag()
+        self._replay_lag = ReplayLag()
+        self.step_times = StepTimes()
+        self._is_watched = False
+        self._overdue_s = 0.0  # for how long the ranks have been awaited beyond their deadline
         self.down: list[m.Message] = []
         self._begun: Round = 0  # the newest plan that was passed on to the ranks
         self._refused: Round = 0  # the newest plan refused because this replica lacks its base
@@ -123,6 +133,37 @@ class Orders:
         other.admission = self.admission.clone()
         other.updates = self.updates.clone()
         other.down = list(self.down)
+
+    def rely_on_launcher(self) -> None:
+        """Note that a launcher ends this replica if it is stuck. So the first steps may take long, and a rank
+        that stays silent is only cut off."""
+        self._is_watched = True
+        self.step_times = StepTimes(published_s=None)
+
+    @property
+    def _round_s(self) -> float:
+        timeouts = self._config.timeouts
+        return timeouts.round * round_growth(timeouts, self.session.client.members.step_s)
+
+    def _overdue(self, timer: str, tag: int, exit: Exit, out: list[Effect]) -> None:
+        """End the replica because a rank has missed the deadline ``timer``, unless that may lose steps."""
+        if self._overdue_s < self._outage_s():
+            self._overdue_s += self._config.timeouts.seal
+            out.append(SetTimer(timer, tag, self._config.timeouts.seal))
+        else:
+            out.append(exit)
+
+    def _outage_s(self) -> float:
+        """Return how long an overdue rank is awaited because this replica may hold the only copy."""
+        head, me = self.session.client.head, self.session.me
+        if not self._is_watched or head is None or head.stored(head.end.lineage):
+            return 0.0
+        if me not in head.end.contributors and self.held.lineage != head.end.lineage:
+            return 0.0
+        grace_s = self._config.timeouts.rollback_grace
+        others = (record for record in self.session.client.members.live_records(head) if record.member != me)
+        is_replaceable = any(record.accuses and head.plan.catcher(record.member) for record in others)
+        return grace_s if is_replaceable or head.status is Status.RECOVERING else max(grace_s, OUTAGE_S)
 
     @property
     def heeds_a_yes(self) -> bool:
@@ -242,7 +283,8 @@ class Orders:
         """Exit if a rank has not confirmed the abort of ``round``. The launcher restarts the replica."""
         run = self.run
         if run is not None and run.round == round and run.state is RunState.SEALING:
-            out.append(Exit(f"a rank did not answer the seal of round {round}", restart=True))
+            reason = f"a rank did not answer the seal of round {round}"
+            self._overdue("silent", round, Exit(reason, restart=True), out)
 
     def _as_of(self, head: Head) -> Round:
         """Return the highest round such that all ranks have applied or dropped every earlier one (!)."""
@@ -272,6 +314,7 @@ class Orders:
         if entry is not None and self.admission.awaits_witness(head, held.lineage):
             return False
         if entry is not None:
+            self._replay_lag = self._replay_lag.begun(head)
             leads_to = held_at(entry.plan.result())
             self._command(m.Verdict.APPLY, entry.plan.round, entry.scalars, leads_to, out)
             return True
@@ -323,6 +366,12 @@ class Orders:
         is_short = self._window < self._config.catch_up.window
         return is_short and bool(last) and head.round <= last[0] + HALT_ROUNDS
 
+    def _replays_slowly(self, head: Head) -> bool:
+        """Whether the commit of the open round should wait until this replica has applied its held rounds."""
+        return (
+            head.round <= self._replay_lag.until and self.way.applicable(head, self.held.lineage) is not None
+        )
+
     def _fetching(self, head: Head) -> Target | None:
         way = self.way
         if way.target is not None:
@@ -355,7 +404,7 @@ class Orders:
         assert self._order is None, "the ranks carry out one order at a time"
         self._next_order += 1
         self._order = Order(self._next_order, what, leads_to, round)
-        out.append(SetTimer("order", self._next_order, self._config.timeouts.round))
+        out.append(SetTimer("order", self._next_order, self._round_s))
         return self._next_order
 
     def _undone(self, number: int, out: list[Effect]) -> None:
@@ -363,10 +412,10 @@ class Orders:
             return
         if self._paused or self._excused:
             self._excused = False
-            out.append(SetTimer("order", number, self._config.timeouts.round))
+            out.append(SetTimer("order", number, self._round_s))
         else:
             reason = f"a rank did not carry out order {number} ({self._order.what})"
-            out.append(Exit(reason, restart=True, overdue=True))
+            self._overdue("order", number, Exit(reason, restart=True, overdue=True), out)
 
     def _call_roll(self, out: list[Effect]) -> None:
         """Ask all ranks to respond, to detect a hung rank in a replica that is not training. In training a
@@ -414,7 +463,7 @@ class Orders:
         if self._config.catch_up.mode != "zeros" or self._paused or not (self._stalled and behind):
             self._stalled_rolls = 0
             return
-        if self._stalled_rolls * timeouts.lease / 3 >= timeouts.round:  # a roll is called at each renewal
+        if self._stalled_rolls * timeouts.lease / 3 >= self._round_s:  # a roll is called at each renewal
             out.append(Exit(f"a rank still computes round {self._stalled}", restart=True, overdue=True))
         self._stalled_rolls += 1
 
@@ -428,6 +477,9 @@ class Orders:
             self.way.stop_fetch()
         elif order.round in self.way.rounds:
             self.way.done(order.round)
+            head = self.session.client.head
+            if head is not None and order.leads_to is not None and self._config.revision > 4:
+                self._replay_lag = self._replay_lag.applied(head, out)
         elif run is not None and run.round == order.round and run.state is not RunState.DROPPED:
             self.run = None
 
@@ -465,7 +517,7 @@ class Orders:
         self.down.append(m.Begin(plan, task))
         if self.session.me in plan.contributors:
             self.run, self._outrun = Run(plan), 0
-            self.tap_lag = TapLag()
+            self.tap_lag, self._replay_lag = TapLag(), ReplayLag()
             share = self._config.timeouts.round / self._config.timeouts.close
             out.append(SetTimer("round", plan.round, plan.durations.close_after * share))
         catcher = plan.catcher(self.session.me)
@@ -479,6 +531,8 @@ class Orders:
         layouts = self.session.client.members.layouts(plan.contributors)
         longer = stretch(config, plan.ranges_by_replica(), layouts) * passes(config, plan.base.step)
         seconds = 2 * config.timeouts.chunk * (longer - 1)
+        is_ahead = head.closes > 0 or self.session.me not in plan.contributors
+        seconds += longer * lateness_s(config.timeouts, self.session.client.members.step_s, is_ahead)
         if config.stragglers == "ignore":
             return seconds
         found = Stragglers(config, plan.base.step, self.session.client.members.live_records(head))

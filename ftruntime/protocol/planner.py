@@ -22,6 +22,7 @@ from .record import Record, Stance
 from .restoring import is_spreading, taking_turns
 from .shrink import ShrunkLayout
 from .skips import Gaps
+from .step_time import round_growth, usual_step_s
 from .stragglers import Stragglers
 from .vetting import Founding
 
@@ -55,6 +56,10 @@ class Members(msgspec.Struct, frozen=True, dict=True):
     def has_unproven(self) -> bool:
         """Whether any new replica has yet to show that its gradients match the job's. The check is cheap."""
         return any(record.proof is not None and not record.proof.admitted for record in self.records)
+
+    @cached_property
+    def step_s(self) -> float | None:
+        return usual_step_s(self.records)
 
     def live_records(self, head: Head) -> list[Record]:
         """Return the records of the live members, sorted by member."""
@@ -187,6 +192,7 @@ def make_plan(
     samples = sum(map(sample_count, ranges))
     divisor, lr_factor = _divisor(config, samples), _lr_factor(config, samples)
     longer = stretch(config, owned, layouts) * passes(config, base.step)
+    longer *= round_growth(config.timeouts, members.step_s)
     longer += stragglers.lateness_s(owned) / config.timeouts.round
     zeros = tuple(c.member for c in catchers if c.zeros)
     after = lineage_after(base.lineage, head.round, contributors, ranges, divisor, lr_factor, zeros)

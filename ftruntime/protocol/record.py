@@ -92,7 +92,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     unsaved:   not 0 if it can save no more, because a rank may have exited
     stalled:   a dropped round whose gradients one of its ranks is still computing; 0 if there is none
     description: the settings of its process (``description.py``); empty in an emulation
-    lagging:   its tap is slower than the steps, so commits wait until its ``stance`` is yes (``tap_lag.py``)
+    lagging:   it catches up too slowly, so commits wait until its ``stance`` is yes (``tap_lag.py``,
+               ``replay_lag.py``)
     done:      its script has left its loop or hangs, so it stays ``paused`` until it exits
     proof:     its status in the gradient test for new replicas (``admission.py``); None if that is off
     readers:   the data streams of other replicas that it can train without a seek; None if it can train all
@@ -100,6 +101,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
                the state and has no room for more sums
     place:     where its replica lies in the network (``proximity.py``); empty if that is unknown
     saving:    its part in the job's saves
+    step_s:    how long its steps take; 0 if they are short, None until that is known (``step_time.py``)
     """
 
     member: MemberId
@@ -128,6 +130,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     awaited: bool = False
     place: Place = ()
     saving: SaveStatus = SaveStatus()
+    step_s: float | None = 0.0
 
     def holds(self, lineage: Lineage) -> bool:
         return self.held.lineage == lineage

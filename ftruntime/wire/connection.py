@@ -35,6 +35,7 @@ KEEPALIVE: Final = {
     socket.TCP_KEEPINTVL: 10,  # seconds between probes
     socket.TCP_KEEPCNT: 3,
 }
+MAX_PROBES: Final = 127  # that Linux allows
 
 Decode = Callable[[Buffer], Any]
 Landing = Callable[[Any, int], memoryview | None]
@@ -141,6 +142,13 @@ class Connection:
         default is 15 minutes, which is too long unless another timeout already detects the loss of this
         peer."""
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1000 * seconds))
+
+    def outlast(self, seconds: float) -> None:
+        """Keep the connection through an outage of ``seconds``. The probes still find a rebooted host."""
+        probes = round(seconds / KEEPALIVE[socket.TCP_KEEPINTVL])
+        with contextlib.suppress(OSError):  # it is closed already
+            self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, min(probes, MAX_PROBES))
+            self.lose_after(seconds)
 
     def _flush(self) -> None:
         """Send queued frames without blocking. Frames that completion callbacks send meanwhile are queued."""

@@ -15,7 +15,7 @@ def test_the_hosts_of_a_hung_start_a_hung_stage_and_a_frozen_leader_are_charged(
     assert (start.verdict, stage.verdict, leader.verdict) == ("right", "right", "right")
     assert "its start waits for rank 2: it is in deadlocked (hanging_job.py:" in start.cause
     assert "waits for rank 1: " in stage.cause and " in stuck (hanging_job.py:" in stage.cause
-    assert "waits for rank 0: it has been silent" in leader.cause
+    assert "rank 0 is frozen" in leader.cause
     lines = PREFIX.sub("", (tmp_path / "output.txt").read_text()).splitlines()
     named = {line.partition(":")[0] for line in lines if line.startswith("replica 0 waits for rank")}
     assert named == {"replica 0 waits for rank 1", "replica 0 waits for rank 0"}

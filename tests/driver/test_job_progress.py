@@ -140,9 +140,9 @@ def test_lost_time_covers_the_start_rollbacks_stalls_and_earlier_launches(tmp_pa
     account.store(136.0)
     totals = LostTime(tmp_path, 0.0).totals(0.0)
     assert totals.lost.pop("between launches") > 0
-    expected = {"start": 5, "rollback": 49.5, "other": 10, "missing replicas": 0.2, "no progress": 20}
+    expected = {"start": 4, "rollback": 50, "other": 10, "missing replicas": 0.2, "no progress": 20}
     assert {cause: seconds for cause, seconds in totals.lost.items() if seconds} == pytest.approx(expected)
-    assert totals.useful_s == pytest.approx(50.3)
+    assert totals.useful_s == pytest.approx(50.8)
 
 
 def test_the_wait_for_a_hung_replica_is_detection_and_the_time_after_the_last_step_is_not_lost(tmp_path):
@@ -153,7 +153,7 @@ def test_the_wait_for_a_hung_replica_is_detection_and_the_time_after_the_last_st
     account.see(at(10), without, 20.0)
     account.see(without, replace(at(11, range(4)), until=11), 21.0)
     lost = {cause: seconds for cause, seconds in account.totals(99.0).lost.items() if seconds}
-    assert lost == pytest.approx({"start": 1, "detect": 9, "reconfigure": 1, "missing replicas": 0.2})
+    assert lost == pytest.approx({"detect": 9, "reconfigure": 1, "missing replicas": 0.2})
 
 
 def test_a_record_is_read_once_and_a_damaged_one_counts_as_none(tmp_path, monkeypatch):

@@ -163,10 +163,10 @@ def test_a_silent_node_is_replaced_and_kills_its_old_ranks_when_it_returns(site)
     site.wait_out_silence()
     assert len(site.started) == 8, "it is kept while its replica commits"
     site.pool.commits = lambda replica: False
-    site.pool._grace_s = lambda replica: 120.0
+    site.pool._grace_s = lambda *facts: 120.0
     site.wait_out_silence()
     assert len(site.started) == 8, "and while it may return with the only copy of the state"
-    site.pool._grace_s = lambda replica: 1.0
+    site.pool._grace_s = lambda *facts: 1.0
     site.expect("aabb", "eedd")
     assert not site.launcher.supervisor.progress.open, "a lost host does not count against the job"
     assert site.ranks_on("c")

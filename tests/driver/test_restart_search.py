@@ -54,6 +54,7 @@ class TrainerJob:
         self.replicas, self.needed = range(replicas), needed
         self.now = self.step = self.highest = 0
         self.joined, self.setbacks, self.ends = {}, Counter(), Counter()
+        self.failures = Counter()
 
     def in_state(self, state):
         return [replica for replica in self.replicas if self.policy[replica].state is state]
@@ -89,6 +90,7 @@ class TrainerJob:
             self.policy.gone(replica)
             self.joined.pop(replica, None)
             self.setbacks[replica] += is_setback
+            self.failures[replica] += is_setback
             self.ends[replica] += 1
 
     def suffer(self, doom, failure):
@@ -206,7 +208,7 @@ class Trainers(RuleBasedStateMachine):
     @invariant()
     def only_failures_without_progress_end_anything(self):
         job = self.job
-        beyond = {r for r in job.replicas if self.most is not None and job.ends[r] > self.most}
+        beyond = {r for r in job.replicas if self.most is not None and job.failures[r] > self.most}
         spent = {r for r in job.replicas if job.setbacks[r] >= self.tries} | beyond
         assert beyond <= set(job.in_state(ProcessState.AWAY)) <= spent
         assert spent or not job.policy.cannot_go_on(job.needed, job.now)
@@ -240,7 +242,8 @@ class ResumingScript(RuleBasedStateMachine):
     def fail(self, steps, saves, end):
         if self.policy.may_start(0):
             self.train(self.policy, steps + 4 * saves)
-            assert not any(self.policy.look(0, True, True) for _ in range(70)), "it still works"
+            is_ended = any(self.policy.look(0, True, True) for _ in range(60 if self.most else 70))
+            assert not is_ended, "it still works"
             is_over = self.end(self.policy, end)
             self.ends += 1
             self.setbacks += 1
@@ -330,7 +333,7 @@ def test_the_same_in_as_many_histories_as_the_planted_bugs_get(machine):
         (Trainers, Supervisor, "_cause", "if end.lost_host", "if False"),
         (Trainers, Supervisor, "_cause", "announced is not None", "announced is Cause.PLANNED"),
         (Trainers, Supervisor, "_count_start", "Cause.PREEMPTED", "Cause.PLANNED"),
-        (Trainers, Supervisor, "_count_restart", "Cause.PLANNED", "Cause.PREEMPTED"),
+        (Trainers, Supervisor, "_count_restart", "Cause.PREEMPTED", "Cause.PLANNED"),
         (Trainers, Supervisor, "_waited_s", "if since is None", "if True"),
         (Trainers, Supervisor, "may_blame", "Cause.JOB_ENDS", "None"),
         (Trainers, Supervisor, "look", "life.is_paused or ", ""),
@@ -344,7 +347,7 @@ def test_the_same_in_as_many_histories_as_the_planted_bugs_get(machine):
         (Trainers, JobProgress, "failed", "if at_start or", "if True or"),
         (Trainers, JobProgress, "cannot_start", "> self._patience_s", "< 0"),
         (Trainers, JoinDeadlines, "look", "self._looks[replica] += 1", "return ''"),
-        (ResumingScript, JoinDeadlines, "look", " and not is_plain", ""),
+        (ResumingScript, JoinDeadlines, "look", "self._wants_restarts or", "True or"),
         (ResumingScript, JobProgress, "see_steps", "count.loaded_at", "0"),
         (ResumingScript, JobProgress, "see_steps", "> self._furthest", ">= self._furthest"),
         (ResumingScript, Supervisor, "failed", "end.of_plain_script()", "end"),

@@ -18,8 +18,9 @@ def test_the_others_train_on_while_a_replica_is_cut_off_and_it_returns_without_a
     assert not restarted(outcome) and longest_stall_s(outcome) < 100
 
 
-def test_a_replica_that_is_stopped_past_its_lease_returns_without_a_restart(simulator):
-    outcome = check(simulator, job(fault("pause", replica=1, duration=100), replicas=2, ranks=2, step_s=10))
+def test_a_host_that_is_stopped_past_its_lease_returns_without_a_restart(simulator):
+    stop = fault("pause", host=[1, 0], duration=100)
+    outcome = check(simulator, job(stop, way="nodes", replicas=2, ranks=2, step_s=10))
     assert not restarted(outcome) and longest_stall_s(outcome) < 100
 
 

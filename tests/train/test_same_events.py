@@ -19,6 +19,7 @@ ONLY_REAL = {
     "RangesLost": "it comes from real connections, which the simulator resets during a fetch",
     "Reading": "emulated ranks have no loader that must seek",
     "SelfTested": "emulated ranks have no script; tests/train/test_admission.py has real ones",
+    "StepTimed": "an emulation fits its timeouts to its steps beforehand; the simulator has long steps",
     "TrainingStopped": "emulated ranks have no script; the explorer sends it",
     "Withdrawn": "emulated ranks have no script; tests/train/test_overlap.py has real ones",
 }

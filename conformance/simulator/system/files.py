@@ -292,6 +292,8 @@ def _by_path(real: Callable[..., Any], virtual: Callable[..., Any], changes: boo
             return _Listing(given) if virtual is _Listing else virtual(path, *more, **named)
         if path == "/proc" and virtual is _listdir:
             return procfs.listing()
+        if path.startswith(procfs.ROOTS) and virtual is _open_descriptor:
+            return procfs.reopen(path)
         if path.startswith(procfs.ROOTS):
             raise failure(errno.ENOENT, path)
         if changes and path not in ("", os.devnull):

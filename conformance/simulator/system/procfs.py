@@ -17,12 +17,21 @@ def listing() -> list[str]:
     return [str(pid) for pid, one in kernel.processes.items() if one.host is host and one.status is None]
 
 
+def reopen(path: str) -> int:
+    """Open the memory file of another process. Such files are real, so all processes share their numbers."""
+    if found := re.fullmatch(r"/proc/\d+/fd/(\d+)", path):
+        return os.dup(int(found[1]))
+    raise failure(errno.ENOENT, path)
+
+
 def read(path: str) -> bytes:
     """Return the content of the file ``path``. Raises FileNotFoundError."""
     if path == "/proc/sys/kernel/random/boot_id":
         return b"simulated"  # all hosts have one clock
-    if (found := re.fullmatch(r"/proc/(\d+)/stat", path)) and int(found[1]) in kernel.processes:
+    if (found := re.fullmatch(r"/proc/(\d+)(?:/task/\1)?/stat", path)) and int(found[1]) in kernel.processes:
         process = kernel.processes[int(found[1])]
         ticks = int(process.cpu_s * os.sysconf("SC_CLK_TCK"))
-        return f"{process.pid} (python) S {'0 ' * 10}{ticks}{' 0' * 38}".encode()
+        state = "T" if process.stops else "S"
+        faults = ticks  # work touches new memory
+        return f"{process.pid} (python) {state} {'0 ' * 6}{faults} 0 0 0 {ticks}{' 0' * 38}".encode()
     raise failure(errno.ENOENT, path)

@@ -2,15 +2,21 @@
 
 The leader decides when that is, and has the state saved if no other replica holds it. Afterwards the rank
 ends as it would have without the wait, so the launcher sees the same exit of the same rank.
+
+No scheduler is waiting, since SIGTERM has a limit of its own. So the wait goes on while the storage works on
+a save or the network is out, and it ends as soon as the save needs what cannot come.
 """
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
 from concurrent.futures import Future, wait
 from functools import partial
 from typing import Final
 
-from ftruntime.limits import notice_seconds
+from ftruntime.driver.watchdog import Watchdog
+from ftruntime.limits import HANG_S, hang_seconds, notice_seconds
 from ftruntime.observe import say
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
@@ -20,6 +26,8 @@ from .checkpoint_writer import USUAL_BPS, CheckpointWriter
 from .driver_parts import DriverParts
 
 FLUSH_S: Final = 5.0
+POLL_S: Final = 1.0
+SLOWEST_COPY_BPS: Final = 500e6  # from a device that works
 
 
 class HandOver:
@@ -28,18 +36,35 @@ class HandOver:
     over:  completes when the rank may exit; any thread may wait for it
     """
 
-    def __init__(self, parts: DriverParts, writer: CheckpointWriter) -> None:
+    def __init__(
+        self,
+        parts: DriverParts,
+        writer: CheckpointWriter,
+        watchdog: Watchdog,
+        has_silent_rank: Callable[[], bool],
+    ) -> None:
         self._parts = parts
         self._writer = writer
-        self._has_stopped = False
-        # No scheduler is waiting, so there is time for a large state, and for a second writer.
-        self.limit_s = notice_seconds() + 2 * parts.device.snapshots.state_bytes / USUAL_BPS
+        self._watchdog = watchdog
+        self._has_silent_rank = has_silent_rank
+        self._has_stopped = self._is_overdue = self._has_written = self._was_cut_off = False
+        state_bytes = parts.device.snapshots.state_bytes
+        self._usual_s = notice_seconds() + 2 * state_bytes / USUAL_BPS  # leaves time for a second writer
+        self._copy_s = notice_seconds() + state_bytes / SLOWEST_COPY_BPS
+        self._extra_s = hang_seconds() if hang_seconds() < math.inf else HANG_S
         self.over: Future[None] = Future()
         if not (writer.keeps and notice_seconds()):
             self.end()
 
-    def begin(self, damage: str = "") -> None:
-        """Tell the leader that this rank trains no more. ``damage`` says why its state must not be saved."""
+    @property
+    def limit_s(self) -> float:
+        is_under_way = self._writer.is_writing or self._has_written or self._was_cut_off
+        return self._usual_s + (self._extra_s if is_under_way else 0.0)
+
+    def begin(self, damage: str = "", is_overdue: bool = False) -> None:
+        """Tell the leader that this rank trains no more. ``damage`` says why its state must not be saved,
+        and ``is_overdue`` that a rank has already missed a deadline."""
+        self._is_overdue = is_overdue
         self._has_stopped = True
         self._writer.refusal = self._writer.refusal or damage
         if damage and self._parts.me.incarnation and not self._parts.settings.position:
@@ -51,9 +76,10 @@ class HandOver:
             self._give_up_after(waited_s=0.0)
             self._parts.handle(e.TrainingStopped())
 
-    def saved(self, seconds: float = 0.0) -> None:
+    def saved(self, seconds: float = 0.0, is_written: bool = False) -> None:
         """Take in that a save has ended after ``seconds``, whether or not it has succeeded."""
-        self.limit_s = max(self.limit_s, notice_seconds() + 2 * seconds)
+        self._usual_s = max(self._usual_s, notice_seconds() + 2 * seconds)
+        self._has_written = is_written and self._has_stopped  # other ranks may take longer
         if self._writer.refusal or (self._has_stopped and self._parts.device.state.is_altered):
             self.end()  # no retry could succeed
 
@@ -64,16 +90,25 @@ class HandOver:
     def wait(self, extra_s: float) -> None:
         """Block until the rank may exit, or for ``extra_s`` beyond the limit, which may grow meanwhile."""
         waited_s = 0.0
-        while not self.over.done() and (end_s := self.limit_s + extra_s) > waited_s:
-            wait([self.over], end_s - waited_s)
-            waited_s = end_s
+        while not self.over.done() and waited_s < self.limit_s + extra_s:
+            wait([self.over], POLL_S)
+            waited_s += POLL_S
 
     def _give_up_after(self, waited_s: float) -> None:
-        if self.limit_s > waited_s:  # at first, and when a slow save has raised it
-            self._parts.loop.after(self.limit_s - waited_s, partial(self._give_up_after, self.limit_s))
-        elif not self.over.done():
-            self._say(f"its state is not saved after {self.limit_s:.0f} s (FTHSDP_NOTICE_SECONDS)")
-            self.end()
+        if self.over.done():
+            return
+        # A launcher ends a frozen rank, so one that stays silent under it is only cut off.
+        self._was_cut_off |= self._has_silent_rank() and self._watchdog.is_watched
+        if self._is_overdue and self._has_silent_rank() and not self._was_cut_off:
+            self._say("its state cannot be saved without the rank that is silent")
+        elif self._watchdog.busy_s_of("copying") > self._copy_s:
+            self._say(f"its state cannot be saved: the device has not copied it in {self._copy_s:.0f} s")
+        elif waited_s >= self.limit_s:
+            self._say(f"its state is not saved after {waited_s:.0f} s (FTHSDP_NOTICE_SECONDS)")
+        else:
+            self._parts.loop.after(POLL_S, partial(self._give_up_after, waited_s + POLL_S))
+            return
+        self.end()
 
     def note(self, note: f.Note) -> None:
         """Act on those notes of the protocol that concern the last save."""

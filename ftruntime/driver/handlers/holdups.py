@@ -31,6 +31,7 @@ class Holdups:
 
     found:     why the replica's own ranks make no progress, if that is known
     late:      whether the lack of progress has lasted long enough to be reported
+    has_silent_rank:  whether a rank of the replica has sent no report for that long
     workload:  the share of each step in which this rank works, if it is measured
     busiest:   the highest workloads among this rank and those below it in the tree
     """
@@ -47,7 +48,7 @@ class Holdups:
         self._inquiry_tick = 0
         self._candidate: Holdup | None = None
         self.found: Holdup | None = None
-        self.late = False
+        self.late = self.has_silent_rank = False
         self.workload: Workload | None = None
         self.busiest: tuple[Workload, ...] = ()
         store.children.on_answer = self._answered
@@ -108,6 +109,7 @@ class Holdups:
         if now is None or survey.silent or (before is not None and before.culprits == now.culprits):
             self.found = now
         self.late = survey.late
+        self.has_silent_rank = survey.late and bool(survey.silent)
 
     def _follow(self, inquiry: Inquiry, connected: bool, patience_s: float) -> None:
         """Adopt the leader's list of hung ranks from ``inquiry``, or blame the parent rank if it is
@@ -117,10 +119,10 @@ class Holdups:
         assert above is not None
         if self._inquiry is None or not connected or silent_s <= SILENT_TICKS:
             self.found = inquiry.found
-            self.late = False
+            self.late = self.has_silent_rank = False
         else:
             self.found = holdup(Survey(silent=(_silent(above, inquiry.host, silent_s),)), 0)
-            self.late = silent_s > patience_s
+            self.late = self.has_silent_rank = silent_s > patience_s
 
 
 def _silent(position: Position, host: str, seconds: int) -> Activity:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from functools import partial
 
 from ftruntime.driver.device.gradients import GradientCallbacks
@@ -40,6 +41,7 @@ class Rounds:
         self._sums = parts.device.sums
         self._snapshots = parts.device.snapshots
         self._bulk_pause = BulkPause(parts.loop, self._pause_bulk, lambda: self._snapshots.serving)
+        self._launched_s = self._step_s = 0.0
         self.handlers: Handlers = {
             f.Launch: self.launch,
             f.Hold: self.hold,
@@ -61,6 +63,7 @@ class Rounds:
         config = self._parts.settings.config
         gradients = self._gradients
         self._bulk_pause.launched()
+        self._launched_s = self._parts.loop.now()
         callbacks = GradientCallbacks(
             ready=self._buckets_ready,
             timed=self._timed if config.stragglers != "ignore" and not effect.kept else None,
@@ -83,6 +86,7 @@ class Rounds:
                 self._parts.journal.computed(part)
             self._gradients.earlier_parts.clear()
             self._bulk_pause.computed()
+            self._step_s = time.monotonic() - work.began_s if work.began_s else 0.0
         self._tell_ready(work.round, buckets)
 
     def _tell_ready(self, round: Round, buckets: range) -> None:
@@ -132,6 +136,7 @@ class Rounds:
     def measure(self, effect: f.Measure) -> None:
         round = effect.round
         handle = self._parts.handle
+        self._step_s = max(self._step_s, self._parts.loop.now() - self._launched_s)  # with the all-reduce
         self._sums.measure(round, lambda *found: handle(e.Measured(round, *found)))
 
     def checksum(self, effect: f.Checksum) -> None:
@@ -163,6 +168,8 @@ class Rounds:
 
         def changed() -> None:
             entry()
+            if self._parts.rank.leader is not None and self._parts.me in plan.contributors:
+                self._parts.handle(e.StepTimed(self._step_s))
             self._parts.handle(e.Applied(plan.round))
 
         base = (self._state.lineage, self._state.digest)

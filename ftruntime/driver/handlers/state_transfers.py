@@ -153,7 +153,7 @@ class StateTransfers:
             if not reason:
                 entry()
             self._parts.handle(e.Saved(effect.name, not reason, reason, seconds))
-            self._hand_over.saved(seconds)
+            self._hand_over.saved(seconds, is_written=not reason)
 
         self._checkpoint_writer.save(effect.name, written, None if writing is None else writing[1])
 

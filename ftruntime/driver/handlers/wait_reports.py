@@ -13,9 +13,10 @@ import msgspec
 
 from ftruntime.driver.watchdog import Watchdog
 from ftruntime.failure_record import HANG, FailureRecord, withdraw_failure, write_failure
-from ftruntime.limits import hang_seconds
-from ftruntime.observe import Observer, say
+from ftruntime.limits import HANG_S, hang_seconds
+from ftruntime.observe import Observer, inform, say
 from ftruntime.protocol import effects as f
+from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head, Status
 from ftruntime.protocol.ids import Replica
@@ -112,7 +113,8 @@ class WaitReports:
         if self._waiting_ticks % REPEAT_TICKS:
             return
         if reason:
-            say(f"replica {self._parts.settings.replica} {reason}")
+            log = inform if kind != "connection" and self._is_first_step() else say
+            log(f"replica {self._parts.settings.replica} {reason}")
         if self._observer is not None:
             self._observer.waiting(reason)
 
@@ -136,11 +138,26 @@ class WaitReports:
         self._step_ticks += 1
         if step != self._step:
             self._earlier_steps_ticks = [*self._earlier_steps_ticks[-2:], self._step_ticks]
+            self._watchdog.step_s = min(self._earlier_steps_ticks[-2:]) * TICK_S
             self._step = step
             self._step_ticks = 0
 
+    def _is_first_step(self) -> bool:
+        """Whether the job trains undisturbed, and this replica has yet to learn how long a step takes."""
+        leader = self._parts.rank.leader
+        head = None if leader is None else leader.session.client.head
+        if leader is None or head is None or leader.step_times.last or self.holdups.has_silent_rank:
+            return False
+        return head.status is Status.RUNNING and head.plan.kind is Kind.TRAIN and not head.closes
+
     def _late_ticks(self) -> float:
-        return LATE_TICKS + 1.1 * min(self._earlier_steps_ticks[-2:])
+        leader = self._parts.rank.leader
+        known_s = 0.0
+        if leader is not None:
+            known_s = max(
+                leader.session.client.members.step_s or 0.0, min(leader.step_times.last, default=0.0)
+            )
+        return LATE_TICKS + 1.1 * max(known_s / TICK_S, min(self._earlier_steps_ticks[-2:]))
 
     def _patience_s(self) -> float:
         """Return how long a rank may be busy or silent before it counts as late. The limit normally follows
@@ -148,8 +165,12 @@ class WaitReports:
         the life.
         """
         round_s = self._parts.settings.config.timeouts.round
-        timed = len(self._earlier_steps_ticks) > 2
-        return min(self._late_ticks() * TICK_S if timed else round_s / 2, round_s, self._limit_s / 2)
+        late_s = self._late_ticks() * TICK_S
+        if len(self._earlier_steps_ticks) <= 2:
+            late_s = max(round_s / 2, 1.1 * self._earlier_steps_ticks[-1] * TICK_S)
+        if (round_s, self._limit_s) == (Timeouts().round, HANG_S):  # the defaults grow with the steps
+            return late_s
+        return min(late_s, round_s, self._limit_s / 2)
 
     def _ranks_wait(self) -> str:
         """Return a line that names the ranks which hold the replica up, or "". If the hang lasts, also record

@@ -26,11 +26,14 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from ftruntime.protocol.config import OUTAGE_S
 from ftruntime.protocol.ids import Address, Incarnation, MemberId, Replica
 from ftruntime.stores import RankEndpoint
 from ftruntime.wire import QUEUED, TURN, Connection, Dial, Frame, Loop, PeerIdentity, decoder
 
 REST_S: Final = 1.0  # before a peer that is away is tried again
+# The loss of a connection within a replica ends it, so the leader's timeouts decide that, and not TCP's.
+MATE_S: Final = 2 * OUTAGE_S
 WAITING: Final = 4096  # frames kept for a connection that is being made
 
 
@@ -234,6 +237,8 @@ class Link:
         self._connection = connection
         connection.turn = self._turn
         connection.room = self._room
+        if self.mate:
+            connection.outlast(MATE_S)
         self._callbacks.lives.name(who.replica, who.life, who.incarnation)
         connection.on_message = lambda said, _: self._registered(who, said)
         connection.on_lost = lambda reason: self._ended(connection, reason)

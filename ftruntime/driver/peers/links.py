@@ -16,7 +16,7 @@ from ftruntime.protocol.ids import Address, Incarnation
 from ftruntime.stores import RankEndpoint
 from ftruntime.wire import QUEUED, TURN, Connection, Frame, Listener, Loop, PeerIdentity, decoder
 
-from .link import KnownLives, Link, LinkCallbacks, LinkState, Registration
+from .link import MATE_S, KnownLives, Link, LinkCallbacks, LinkState, Registration
 
 
 class RangeOffer(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -223,6 +223,8 @@ class Links:
         if who.life != me.life if mate else who.position != me.position:
             connection.close()
             return
+        if mate:
+            connection.outlast(MATE_S)
         self._close_earlier_connection(who)
         self._met += 1
         number = self._met

@@ -26,6 +26,8 @@ from ftruntime.stores import Client, RankEndpoint, StoreCallbacks
 from ftruntime.stores.messages import RankEndpoints
 from ftruntime.wire import Connection, Dial, Frame, Loop, PeerIdentity, Timer, decoder
 
+from .link import MATE_S
+
 TREE: Final = "tree"  # the kind of a connection from a parent to its child
 REST_S: Final = 0.2  # before a child that hung up is dialled again
 # A rank without a parent publishes its endpoint again, in case the store has lost it. High positions do so
@@ -110,6 +112,7 @@ class ParentLink:
     def welcome(self, connection: Connection) -> None:
         """Accept the parent's connection, replacing any earlier one. The leader knows this rank by now."""
         self.close()
+        connection.outlast(MATE_S)
         connection.decode = _decode_down
         connection.on_message = lambda message, _: self._relayed(message)
         connection.on_lost = partial(self._lost, connection)
@@ -187,6 +190,7 @@ class ChildLinks:
             connection.close()  # the endpoint was left in the store by an earlier run
             return
         self._children[child.position] = connection
+        connection.outlast(MATE_S)
         connection.on_message = lambda message, _: self._heard(child.position, message)
         connection.on_lost = partial(self._gone, child)
         known = (one for one in self._endpoints.values() if self._towards(one.position) == child.position)

@@ -20,6 +20,7 @@ from typing import Final
 import msgspec
 
 from ftruntime.driver.process import AGAIN
+from ftruntime.heartbeat import Vitals
 from ftruntime.launch.ranks.error_output import ErrorOutput
 from ftruntime.launch.ranks.host_check import HostCheck
 from ftruntime.launch.ranks.local_ranks import (
@@ -115,6 +116,9 @@ class Node:
         self._alive: dict[Position, Process] = {}
         self._exits: list[RankExit] = []
         self._steps: Callable[[], StepCount] = StepCount  # returns those of the present assignment
+        self._ranks: LocalRanks | None = None
+        self._vitals = Vitals()
+        self._stops = 0  # that the ranks were told of
         self._interrupted: Assignment | None = None  # the newest one whose ranks have got a signal
         self._has_succeeded = False  # a script without a Trainer has, here; what it has started may run on
         self._started: Assignment | None = None  # the newest one that had ranks
@@ -229,6 +233,8 @@ class Node:
         return SILENT_S if line.is_plain and not order.job.max_restarts else line.join_s or self._hang_s
 
     def _heartbeat(self) -> None:
+        if self._alive and self._ranks is not None and self._assignment is not None:
+            self._vitals = self._ranks.vitals(self._assignment.replica)
         self._report()
         self._loop.after(HEARTBEAT_S, self._heartbeat)
 
@@ -263,6 +269,7 @@ class Node:
             steps=self._steps(),
             node_rank=self._line.node_rank if self._line else None,
             shared=self._line.shared if self._line else "",
+            vitals=self._vitals,
         )
         self._connection.send(Frame(report))
         self._reported_at = self._loop.now()
@@ -311,6 +318,7 @@ class Node:
         self._assignment = work
         self._exits = []
         self._steps = StepCount
+        self._vitals, self._stops = Vitals(), 0
         self._computes = True
         if work is None:
             self._check.run(self._report)  # the last life may have ended because of this host
@@ -331,6 +339,9 @@ class Node:
                 process.kill()
         elif order.action != "run" and not self._leaving:
             self._ask_to_leave(order.signal or signal.SIGTERM)
+        elif order.stops > self._stops and self._ranks is not None and order.assignment is not None:
+            self._ranks.order_stop(order.assignment.replica)
+        self._stops = order.stops
 
     def _job_here(self, order: NodeOrder) -> JobSpec:
         """Return the job's settings as ranks on this host must see them.
@@ -367,7 +378,7 @@ class Node:
             with contextlib.suppress(OSError):  # ranks that come before their sponsor are refused, and retry
                 self._sponsor.wait(HEARTBEAT_S)
         self._errors = ErrorOutput(self._loop, Path(job.folder, "errors"), job.history)
-        ranks = LocalRanks(
+        ranks = self._ranks = LocalRanks(
             self._command, self._token, self._address, self._errors, self._warm.start, self._logs
         )
         first = rank_of(work.first)

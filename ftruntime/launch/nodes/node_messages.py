@@ -8,6 +8,7 @@ from typing import Final, Literal
 import msgspec
 
 from ftruntime.failure_record import FailureRecord
+from ftruntime.heartbeat import Vitals
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.observe.holdup import Activity
 from ftruntime.placement import Place
@@ -74,6 +75,7 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     caches:   where the node serves its compile caches, if it does
     steps:    the optimizer steps of the assignment's ranks, if their script has no Trainer
     node_rank, shared:  what the node's torchrun line says (``Torchrun``), if it has one
+    vitals:   whether the ranks of the assignment advance
     """
 
     name: str
@@ -89,6 +91,7 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     steps: StepCount = StepCount()
     node_rank: int | None = None
     shared: str = ""
+    vitals: Vitals = Vitals()
 
 
 class NodeOrder(msgspec.Struct, frozen=True, tag=True):
@@ -97,6 +100,7 @@ class NodeOrder(msgspec.Struct, frozen=True, tag=True):
     store_port:  the port of the store on the launcher's host, or 0 if the store is elsewhere
     assignment:  the ranks to run, or None for a spare
     signal:      the one that the action "interrupt" sends
+    stops:       how often the ranks were found to hang, and told to save and exit
     """
 
     job: JobSpec
@@ -104,6 +108,7 @@ class NodeOrder(msgspec.Struct, frozen=True, tag=True):
     assignment: Assignment | None
     action: Action
     signal: int = 0
+    stops: int = 0
 
 
 class CopyCaches(msgspec.Struct, frozen=True, tag=True):

@@ -9,9 +9,10 @@
     killed ranks do not end               they count as gone, and their node is not used until they are
     a node is silent                      its ranks count as gone if a spare was reachable all the while:
                                           a launcher that is itself cut off must not restart the job. They
-                                          are kept while their replica commits steps, and for
-                                          ``timeouts.rollback_grace`` if it holds the only copy of the state
-    a node closes its connection          the same, also without a spare; with one, there is no grace
+                                          are kept while their replica commits steps. The only copy of the
+                                          state is kept for ``grace_s``, and until spares cover all its losses
+    a node closes its connection, or a    the same, also without a spare; with one, there is no grace
+    new node has taken over its host
     a replica that trains gets SIGTERM    a silent node counts as gone without a spare too
     a spare is idle while replicas train  it is told from which host to copy compile caches
     a node runs a life that is unknown    a restarted launcher adopts the newest life; others are killed
@@ -28,7 +29,7 @@ import math
 import re
 import signal
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -36,6 +37,7 @@ from typing import Final
 import msgspec
 
 from ftruntime.failure_record import FailureRecord
+from ftruntime.heartbeat import Condition, Vitals, combined
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.launch.ranks.processes import Process, rank_of
 from ftruntime.launch.rules.blame import NO_ANSWER, Charge
@@ -107,6 +109,8 @@ class _Part:
     action: Action = "run"
     action_tick: int = 0
     signal: int = 0
+    stops: int = 0
+    vitals: Vitals = field(default_factory=Vitals)
     seat: Host | None = None
     noticed: bool = False
     hung_up: bool = False
@@ -148,7 +152,8 @@ class NodePool:
     adopt:       a callback that takes over the running ranks of an earlier launcher, if there was one
     failed_at:   returns the Unix time of a replica's last failure, or 0
     earlier:     returns the work that a script without a Trainer has to continue
-    grace_s:     returns for how long a silent node of a replica is awaited at least
+    grace_s:     returns for how long a silent node of a replica is awaited at least. It is also given the
+                 replicas that have silent nodes, and whether this replica has one that still reports
     """
 
     def __init__(
@@ -161,7 +166,7 @@ class NodePool:
         adopt: Adopt | None,
         failed_at: Callable[[Replica], float] = lambda replica: 0.0,
         earlier: Callable[[], Earlier | None] = lambda: None,
-        grace_s: Callable[[Replica], float] = lambda replica: 0.0,
+        grace_s: Callable[[Replica, Collection[Replica], bool], float] = lambda *facts: 0.0,
     ) -> None:
         self._grace_s = grace_s
         self._earlier = earlier
@@ -182,6 +187,7 @@ class NodePool:
         self._tick = self._joined_tick = 0
         self._records = HostRecords(Path(job.folder))
         self._hosts: dict[str, str] = {}  # of all nodes that have ever joined
+        self._first_ticks: dict[str, int] = {}  # at which they first did so
         self._holders: dict[str, str] = {}  # the newest node of each host
         self._spans: dict[Replica, str] = {}  # the last line about a replica in several domains
         self.without_hosts: set[Replica] = set()  # replicas for which too few nodes are free
@@ -269,6 +275,18 @@ class NodePool:
 
     def steps(self, replica: Replica) -> StepCount:
         return merged(part.steps for part in self._parts.get(replica, ()))
+
+    def vitals(self, replica: Replica) -> Vitals:
+        parts = [part for part in self._parts.get(replica, ()) if part.ranks]
+        if any(self._is_silent(part) and _alive(part) for part in parts):
+            return Vitals(Condition.UNREACHABLE)
+        return combined([part.vitals for part in parts])
+
+    def order_stop(self, replica: Replica) -> None:
+        for part in self._parts.get(replica, ()):
+            part.stops += 1
+        for node in self._running(replica):
+            self._send(node)
 
     def sweep(self, replica: Replica, then: Callable[[], object]) -> None:
         """Call ``then`` at once, because each node ends leftover processes itself before it starts ranks."""
@@ -479,7 +497,9 @@ class NodePool:
         part = self._busy.get(node.report.name)
         order = NodeOrder(self._job, self._store_port, None, "run")
         if part is not None:
-            order = NodeOrder(self._job, self._store_port, part.assignment, part.action, part.signal)
+            order = NodeOrder(
+                self._job, self._store_port, part.assignment, part.action, part.signal, part.stops
+            )
         if order != node.sent:
             node.sent = order
             node.connection.send(Frame(order))
@@ -586,6 +606,7 @@ class NodePool:
         host = self._host_of(report.name)
         node = self._nodes[report.name] = _Node(connection, report, host, self._tick, self._tick)
         self._joined_tick = self._tick
+        self._first_ticks.setdefault(report.name, self._tick)
         self._free_at[report.place] += 1
         connection.on_lost = lambda reason: self._disconnected(node, reason)
         # The node may run ranks already: it has reconnected, or an earlier launcher has started them.
@@ -605,6 +626,7 @@ class NodePool:
     def _update(self, part: _Part, node: _Node) -> None:
         report = node.report
         part.steps = report.steps
+        part.vitals = report.vitals
         for position, pid in report.pids.items():
             part.ranks[position].pid = pid
         if report.leaving:
@@ -667,21 +689,43 @@ class NodePool:
         alive = [part for parts in self._parts.values() for part in parts if _alive(part)]
         # A preempted replica cannot save while it takes a dead one for a holder that stays.
         preempted = {part.assignment.replica for part in alive if part.action == "notice"}
-        silent = {part.assignment.replica for part in alive if part.seen_tick < recently}
+        silent = {part.assignment.replica for part in alive if self._is_silent(part)}
         is_urgent = any(map(self.contributes, preempted - silent))
         for part in alive:
             if part.action == "kill" and (part.node not in self._nodes or part.action_tick < long_ago):
                 self._give_up(part)
-            elif part.seen_tick < long_ago and self._is_lost(part, spares > 0, is_urgent):
+            elif part.seen_tick < long_ago and self._is_lost(part, spares, is_urgent, silent):
                 spares -= 1
                 self._give_up(part)
 
-    def _is_lost(self, part: _Part, has_spare: bool, is_urgent: bool) -> bool:
+    def _is_silent(self, part: _Part) -> bool:
+        return part.seen_tick < self._tick - SILENT_TICKS // 3
+
+    def _is_lost(self, part: _Part, spares: int, is_urgent: bool, silent: Collection[Replica]) -> bool:
         replica = part.assignment.replica
-        if self.commits(replica) or not (has_spare or is_urgent or part.hung_up):
+        is_dead = part.hung_up or self._has_successor(part)
+        if self.commits(replica) or not (spares > 0 or is_urgent or is_dead):
             return False
-        silent_s = (self._tick - part.seen_tick) * HEARTBEAT_S
-        return (has_spare and part.hung_up) or silent_s > self._grace_s(replica)
+        if spares > 0 and is_dead:
+            return True
+        parts = list(filter(_alive, self._parts[replica]))
+        lacking = sum(map(self._is_silent, parts))
+        grace_s = self._grace_s(replica, silent, lacking < len(parts))
+        if grace_s and spares < lacking and not (is_urgent or is_dead):
+            return False
+        return (self._tick - part.seen_tick) * HEARTBEAT_S > grace_s
+
+    def _has_successor(self, part: _Part) -> bool:
+        """Whether a node has started on the machine of a silent one, and has been heard for long enough that
+        the old one would have reconnected. The machine has then been rebooted."""
+        machine = part.node.partition("/")[0] + "/"
+        for name, first_tick in reversed(self._first_ticks.items()):
+            if first_tick <= part.seen_tick:
+                break
+            node = self._nodes.get(name)
+            if node and name.startswith(machine) and node.seen_tick - node.joined_tick > SILENT_TICKS:
+                return True
+        return False
 
     def _warm_spares(self, free: list[_Node]) -> None:
         """Have spares copy compile caches. A spare may get any seat, and pipeline stages compile different

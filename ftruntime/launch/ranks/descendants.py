@@ -34,6 +34,14 @@ def mark(pid: int, number: int) -> None:
         resource.prlimit(pid, RLIMIT_LOCKS, (number, resource.RLIM_INFINITY))
 
 
+def marks_of(pid: int) -> range:
+    """Return the tag of a process as ``find`` takes it. The range is empty if it has none."""
+    with contextlib.suppress(OSError):
+        if (number := resource.prlimit(pid, RLIMIT_LOCKS)[0]) >= MARKS * MARKS:
+            return range(number, number + 1)
+    return range(0)
+
+
 def find(marks: range, sessions: Collection[int] = ()) -> dict[int, float]:
     """Find the living processes that have one of ``marks`` or are in one of ``sessions``, and return their
     CPU seconds by pid. This cannot block on a lock held by a process that hangs in a device driver.

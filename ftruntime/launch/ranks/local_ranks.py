@@ -15,6 +15,7 @@ from typing import IO, Final
 
 import msgspec
 
+from ftruntime import heartbeat
 from ftruntime.failure_record import BROKEN_GPU, FailureRecord, take_failure
 from ftruntime.gpu_health import XidWatch
 from ftruntime.launch.hook import SITE
@@ -33,6 +34,7 @@ from ftruntime.wire.interface import interface_name
 from ftruntime.wire.nccl_settings import nccl_settings
 
 from .error_output import ErrorOutput
+from .heartbeats import Heartbeats
 from .locality import bind, gpu_cores
 from .parent_death import bound
 from .processes import Process
@@ -178,6 +180,7 @@ class LocalRanks:
         self._failure_files: dict[tuple[Replica, Position], Path] = {}
         self._xid_watches: dict[tuple[Replica, Position], XidWatch] = {}
         self._counted: set[Position] = set()
+        self._heartbeats: dict[Replica, Heartbeats] = {}
 
     def start(
         self,
@@ -204,8 +207,10 @@ class LocalRanks:
         self._failure_files[replica, position] = failure_file
         ranks_here = min(job.local_ranks, job.ranks)  # of this replica
         local_rank = (replica * job.ranks + position) % job.local_ranks
+        slot = heartbeat.Slot.create(local_rank)
         environment = {
             **self._variables(job),
+            heartbeat.VARIABLE: slot.address,
             "FTHSDP_REPLICA": str(replica),
             "FTHSDP_LIFE": str(life),
             "FTHSDP_FAILURE_FILE": str(failure_file),
@@ -239,7 +244,19 @@ class LocalRanks:
         if len(self._cores) == job.local_ranks:  # otherwise the script may give a rank any GPU, or several
             bind(process.pid, self._cores[local_rank])
         self._xid_watches[replica, position] = XidWatch(local_rank, process.pid)
+        if replica not in self._heartbeats or self._heartbeats[replica].life != life:
+            self._heartbeats[replica] = Heartbeats(life, has_peers=job.replicas > 1)
+        self._heartbeats[replica].add(position, slot, process.pid)
         return process
+
+    def vitals(self, replica: Replica) -> heartbeat.Vitals:
+        """Return whether the newest life's ranks on this machine advance. Call it once a second."""
+        return self._heartbeats[replica].poll() if replica in self._heartbeats else heartbeat.Vitals()
+
+    def order_stop(self, replica: Replica) -> None:
+        """Tell the ranks of a replica that hangs to save and exit."""
+        if replica in self._heartbeats:
+            self._heartbeats[replica].order_stop()
 
     def steps(self, replica: Replica) -> StepCount:
         """Return the optimizer steps of the newest life's ranks on this machine, if they have no Trainer."""

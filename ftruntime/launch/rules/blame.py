@@ -27,6 +27,7 @@ from ftruntime.gpu_health import HARDWARE_TEXT
 from ftruntime.observe.holdup import Activity, Holdup, Survey, groups_of_suspects, holdup, merge, survey_of
 from ftruntime.protocol.ids import Position
 
+from .life_end import LifeEnd
 from .supervisor import ProcessState, Verdict
 
 NO_ANSWER = "does not answer"  # said of the node of a rank that was given up, and may still run
@@ -118,6 +119,15 @@ def explained(verdict: Verdict, found: Charge, has_joined: bool, was_ended_as_hu
     if not found.reason or verdict.state is not ProcessState.RESTING:
         return verdict.reason  # the reason for giving a replica up says more
     return f"{found.reason}; {verdict.reason}" if was_ended_as_hung and not has_joined else found.reason
+
+
+def with_remedy(end: LifeEnd) -> str:
+    """Describe an end that has left no error, and say where to look for its cause."""
+    if not end.was_killed:
+        return end.reason
+    if end.lost_host:  # the ranks of a silent node only count as killed
+        return f"{end.reason.partition(': ')[2] or end.reason}; check that host and its network"
+    return f"{end.reason}; if nobody has killed it, look for the OOM killer in its host's kernel log"
 
 
 def describe_exit(status: int) -> str:

@@ -40,6 +40,7 @@ class OpenFailure:
     at_start:   it had not joined the job, as in any outage of a file server, so it is never given up for this
     untrained:  it had joined, but not trained. Only its own next step closes the failure
     is_common:  the cause has reached most replicas, or has ended the job
+    is_free:    it uses up no retry
     """
 
     replica: Replica
@@ -50,6 +51,7 @@ class OpenFailure:
     at_start: bool
     untrained: bool
     is_common: bool = False
+    is_free: bool = False
 
     def shares_samples(self, other: OpenFailure) -> bool:
         return any(
@@ -128,7 +130,13 @@ class JobProgress:
             self.fatal = "the replicas have different data"
 
     def failed(
-        self, member: MemberId, reason: str, record: FailureRecord | None, now: float, among: int
+        self,
+        member: MemberId,
+        reason: str,
+        record: FailureRecord | None,
+        now: float,
+        among: int,
+        is_free: bool = False,
     ) -> str:
         """Count a failure of ``member``, one of ``among`` replicas that have hosts. Return why it must not be
         restarted again, or "" to restart it."""
@@ -145,6 +153,7 @@ class JobProgress:
         )
         self.open = [*self.open[-MOST_OPEN:], new]
         self._down[replica] = new
+        new.is_free = is_free
         at_step = [failure for failure in self.open if failure.step >= self.step]
         if len({failure.replica for failure in at_step}) > max(1, among / 2):
             for failure in at_step:
@@ -152,8 +161,8 @@ class JobProgress:
         self._failed_starts[replica] += not member.incarnation
         if self.misses_the_end(replica):
             return f"out of retries after {self._failed_starts[replica]} starts in a row: {reason}"
-        own = [failure for failure in self.open if failure.replica == replica and not failure.at_start]
-        if at_start or not 0 < self._tries <= len(own):
+        own = [one for one in self.open if one.replica == replica and not (one.at_start or one.is_free)]
+        if at_start or is_free or not 0 < self._tries <= len(own):
             return ""
         if record is None and len(own) == 1:  # one kill shows no loop, even with a single try
             return ""
@@ -164,7 +173,10 @@ class JobProgress:
             for failure in (*at_step, *on_samples):
                 failure.is_common = True
         step = record.step if record else self.step
-        return f"out of retries after {self._tries} starts that failed at step {step}: {new.message}"
+        where = f"at step {step}"
+        if own[0].step < new.step:
+            where = "on the same samples" if new.samples else "before they had trained"
+        return f"out of retries after {self._tries} starts that failed {where}: {new.message}"
 
     def failed_alone(self, reason: str, now: float) -> str:
         """Count a failure of a script without a Trainer after a step, and return as ``failed`` does."""

@@ -8,7 +8,8 @@ does a wait for a GPU, so work only postpones the deadline:
     neither computes nor moves data            ``hang_s`` of that
     computes, and no life has joined yet       12 times ``hang_s``
     computes                                   3 times ``hang_s``, or twice the longest start so far
-    has no Trainer, and computes               never: the timeout of its own collectives ends it
+    has no Trainer, and computes               12 times ``hang_s`` if the user has asked for restarts.
+                                               Otherwise only the timeout of its collectives ends it
 
 Each missed deadline doubles the replica's next one, so a start that is merely slow succeeds in the end. For
 a script without a Trainer, which never joins, the doubling begins anew with a hang at another step. Once the
@@ -36,7 +37,8 @@ class JoinDeadlines:
     Time is counted in those calls, so it stops while the launcher is suspended or cannot reach the store.
     """
 
-    def __init__(self, hang_s: float) -> None:
+    def __init__(self, hang_s: float, wants_restarts: bool = False) -> None:
+        self._wants_restarts = wants_restarts
         self.interval_s = hang_s / LOOKS
         self._looks: dict[Replica, int] = {}
         self._idle = Counter[Replica]()  # looks in a row without work
@@ -47,6 +49,10 @@ class JoinDeadlines:
 
     def awaits(self, replica: Replica) -> bool:
         return replica in self._looks
+
+    def is_overdue(self, replica: Replica) -> bool:
+        """Whether a start is idle, and has taken over twice as long as any other."""
+        return self._looks.get(replica, 0) > 1 + 2 * (self._longest or 0) and self._idle[replica] > 0
 
     def stall(self, replica: Replica, is_plain: bool) -> str:
         """Describe a life without progress after ``hang_s``, twice that and so on. Otherwise return ""."""
@@ -100,7 +106,7 @@ class JoinDeadlines:
         # The first look may come at any time after the start, so it counts for nothing.
         if self._idle[replica] > patience:
             what = f"has been idle for {patience * self.interval_s:g} s"
-        elif self._looks[replica] > most and not is_plain:
+        elif self._looks[replica] > most and (self._wants_restarts or not is_plain):
             what = f"is still computing after {most * self.interval_s:g} s"
         else:
             return ""

@@ -4,8 +4,10 @@ cause       when                                        uses up
 ----------  ------------------------------------------  ------------------------------------------
 JOB_ENDS    the whole job was told to end               nothing
 PLANNED     the replica grows, or begins a phase        nothing
-PREEMPTED   it was asked to leave, or has lost a host   ``max_restarts``
-EXTERNAL    a GPU broke, or a Trainer died of SIGTERM   the same, and ``tries`` at its first start
+PREEMPTED   it was asked to leave, or has lost a host   ``max_restarts``, only without a Trainer
+STALLED     it was ended early (``stalls.py``)          nothing
+EXTERNAL    a GPU broke, or a Trainer died of SIGTERM   ``tries`` at its first start, and for the
+                                                        GPU ``max_restarts``
 UNREADY     it could not join yet, or not while shrunk  ``max_restarts``
 FAILURE     anything else, which may be the job's own   ``max_restarts`` and ``tries``
 """
@@ -22,6 +24,7 @@ class Cause(enum.Enum):
     JOB_ENDS = enum.auto()
     PLANNED = enum.auto()
     PREEMPTED = enum.auto()
+    STALLED = enum.auto()
     EXTERNAL = enum.auto()
     UNREADY = enum.auto()
     FAILURE = enum.auto()
@@ -47,6 +50,8 @@ class LifeEnd(NamedTuple):
     gpu_error:   that rank reported a broken GPU
     lost_host:   a host of the replica was preempted, lost or found unfit
     terminated:  some rank died of SIGTERM
+    culprit:     the position of the frozen rank for which the launcher has ended the life
+    was_killed:  the rank that failed first died of SIGKILL
     """
 
     reason: str
@@ -58,6 +63,8 @@ class LifeEnd(NamedTuple):
     gpu_error: bool = False
     lost_host: bool = False
     terminated: bool = False
+    culprit: int | None = None
+    was_killed: bool = False
 
     @property
     def replaces_gpu(self) -> bool:

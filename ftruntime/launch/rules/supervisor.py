@@ -10,12 +10,13 @@ so the fuzzer runs the rules that real jobs run.
              AWAY       an operator retires it, or the job ends while it waits in place of a suspect node
                         or as the main replica
              DONE       it has no hosts, and the others have finished the job
-    RUNNING  ENDING     a rank died, left or could not start, or the lease ended long ago
+    RUNNING  ENDING     a rank died, left or could not start, or the replica is stuck
              RUNNING    a scheduler starts another life beside the present one
              DONE       every rank ended well
              AWAY       the launcher closes
     ENDING   RESTING    all of its processes are gone
              AWAY       the same, after a rank left for good or the replica was given up
+             DONE       the same, if it hung while the others have saved and exported the job
     AWAY     RESTING    an operator revives it
 
 A replica is given up after ``tries`` failures in a row at its start (``restart_policy.py``), or that the
@@ -31,9 +32,11 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from ftruntime.heartbeat import Condition, Vitals
 from ftruntime.limits import HANG_S, NOTICE_S
+from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.ending import main_replica
-from ftruntime.protocol.head import Head
+from ftruntime.protocol.head import Head, Status
 from ftruntime.protocol.ids import Incarnation, Lineage, MemberId, Position, Replica, Step
 from ftruntime.step_count import StepCount
 
@@ -44,9 +47,16 @@ from .life_end import Ended as Ended
 from .life_end import LifeEnd as LifeEnd
 from .plain_script import PlainScript
 from .restart_policy import QUICK_S, RestartPolicy
+from .stalls import Stalls, Stuck
 
 TRIES: Final = 5  # the default of ``fthsdp launch --tries``
 SHRUNK_TRIES: Final = 2  # shrunk lives in a row that may fail before a whole one is tried
+LOST_HOST_S: Final = (
+    55.0  # for a silent host of the only copy, while its other hosts show that the network works
+)
+STRAGGLING_S: Final = (
+    10.0  # a rollback waits so long for restarts, so that those of one failure train together
+)
 NO_EXPORT: Final = (
     "it is the main replica, and has no hosts for the code after the loop: launch the job again"
 )
@@ -64,7 +74,7 @@ _S = ProcessState
 TRANSITIONS: Final = {
     _S.RESTING: (_S.RUNNING, _S.AWAY, _S.DONE),
     _S.RUNNING: (_S.ENDING, _S.RUNNING, _S.DONE, _S.AWAY),
-    _S.ENDING: (_S.RESTING, _S.AWAY),
+    _S.ENDING: (_S.RESTING, _S.AWAY, _S.DONE),
     _S.AWAY: (_S.RESTING,),
     _S.DONE: (),
 }
@@ -149,6 +159,7 @@ class ReplicaStatus:
         self.started_s: float | None = None  # when the newest life began
         self.missing: tuple[Position, ...] = ()  # positions without a process in that life
         self.life = Life()
+        self.has_failed = False  # in this launch
         self.growing = False  # that life was told to restart with more ranks
         self.placed = False  # the next life has its hosts, or has found that there are none
         self.lacks_hosts_since: float | None = None
@@ -187,7 +198,9 @@ class Supervisor:
         self._limits = limits
         self.tries = TRIES if limits.tries is None else limits.tries
         self._replicas = {number: ReplicaStatus(self.tries) for number in replicas}
-        self._deadlines = JoinDeadlines(limits.hang_s)
+        self._deadlines = JoinDeadlines(limits.hang_s, bool(limits.max_restarts) or limits.tries is not None)
+        self.stalls = Stalls(limits.hang_s)
+        self._round_began_s = 0.0
         self._head: Head | None = None
         self._first_failure_s: float | None = None
         self._one_is_done = False
@@ -225,6 +238,7 @@ class Supervisor:
         replica.growing = replica.placed = False
         replica.lacks_hosts_since = None
         self._deadlines.started(number)
+        self.stalls.started(number)
         self.script.see(StepCount())
         if not missing:
             replica.shrunk_failures = 0
@@ -271,6 +285,9 @@ class Supervisor:
         """Take in the job's newest head. Return the resting replicas that are given up because of it."""
         before, self._head = self._head, head
         self.progress.see(head, now)
+        self.stalls.see(head)
+        if before is None or before.round != head.round:
+            self._round_began_s = now
         if before is not None and before.finished and not head.finished:
             has_new_goal = head.steering.goal not in (None, before.steering.goal)
             for replica in self._replicas.values():  # a relaunch with more steps is no order
@@ -321,6 +338,42 @@ class Supervisor:
         life.unleased_looks = 0
 
     # -- hangs ---------------------------------------------------------------------------------
+
+    def poll(self, number: Replica, vitals: Vitals, has_store: bool = True) -> Stuck | None:
+        """Return why a running replica is stuck, if it is. Call this every ``stalls.POLL_S``."""
+        life = self[number].life
+        if self.is_ending:
+            return None
+        is_cut_off = vitals.condition is Condition.UNREACHABLE and not self[number].is_leased
+        if self._is_superfluous(number) and (is_cut_off or self._deadlines.is_overdue(number)):
+            return Stuck("it shows no sign of life, and the others have finished the job", can_save=False)
+        if not (has_store and life.incarnation):  # an outage explains any wait
+            vitals = Vitals()
+        elif life.is_paused and vitals.condition is Condition.BUSY:
+            vitals = vitals._replace(condition=Condition.PAUSED)
+        return self.stalls.poll(number, vitals)
+
+    @property
+    def _is_saved(self) -> bool:
+        return (
+            self._head is not None and self._head.finished and bool(self._head.stored(self._head.end.lineage))
+        )
+
+    def _is_superfluous(self, number: Replica) -> bool:
+        """Whether the job is saved and exported without this replica, which lacks its last state."""
+        head = self._head
+        lacks_state = head is not None and self[number].life.lineage != head.end.lineage
+        return lacks_state and self._is_saved and self.is_needless(number)
+
+    def is_awaited_in_vain(self, number: Replica, now: float) -> bool:
+        """Whether a rollback or the job's end waits for a replica that has died with its state."""
+        head, replica = self._head, self[number]
+        if head is None or replica.registered or not replica.has_failed:
+            return False
+        lacks_hosts = replica.lacks_hosts_since is not None
+        if head.finished:
+            return lacks_hosts and self._is_saved and main_replica(head) != number
+        return head.status is Status.RECOVERING and now - self._round_began_s > STRAGGLING_S
 
     def may_be_idle(self, number: Replica) -> bool:
         """Whether ``look`` needs to know if the replica's processes work, which is costly to find out."""
@@ -384,13 +437,14 @@ class Supervisor:
         ends what is left of it, and then calls ``gone``."""
         replica, script = self[number], self.script
         replica.move(ProcessState.ENDING)
+        replica.has_failed = True
         self._deadlines.ended(number)
         if self._first_failure_s is None:
             self._first_failure_s = now
         if script.is_plain:
             end = end.of_plain_script()
         replica.life.end = end
-        cause = replica.life.cause = self._cause(replica, end)
+        cause = replica.life.cause = self._cause(number, end)
         stuck = self._count_failure(number, end, cause, now)
         cannot_start = self._count_start(replica, end, cause, now)
         if self._only_restarts_count:
@@ -399,7 +453,9 @@ class Supervisor:
         final = unsafe or self._count_restart(replica, end, cause) or stuck
         # A whole life may do better than a shrunk one that could not join.
         is_for_good = end.for_good and (replica.registered or not replica.missing)
-        if final or is_for_good or replica.retired:
+        if end.how is Ended.HUNG and self._is_superfluous(number):
+            verdict = Verdict(end.reason, ProcessState.DONE)
+        elif final or is_for_good or replica.retired:
             verdict = Verdict(final or cannot_start or end.reason, ProcessState.AWAY)
         elif not cannot_start:
             verdict = Verdict(end.reason, ProcessState.RESTING)
@@ -413,7 +469,8 @@ class Supervisor:
         replica.verdict = verdict._replace(grace_s=self._limits.notice_s if may_save else 0.0)
         return replica.verdict
 
-    def _cause(self, replica: ReplicaStatus, end: LifeEnd) -> Cause:
+    def _cause(self, number: Replica, end: LifeEnd) -> Cause:
+        replica = self[number]
         if self.is_ending:
             return Cause.JOB_ENDS
         if end.how is Ended.PHASE_OVER or (replica.growing and end.how is Ended.LEFT):
@@ -424,6 +481,8 @@ class Supervisor:
             return Cause.PREEMPTED
         if end.terminated or end.replaces_gpu:
             return Cause.EXTERNAL
+        if self.stalls.is_early(number):
+            return Cause.STALLED
         asks_again = end.how is Ended.LEFT and end.record is None
         if not replica.registered and (replica.missing or asks_again):
             return Cause.UNREADY
@@ -433,7 +492,9 @@ class Supervisor:
 
     def _count_restart(self, replica: ReplicaStatus, end: LifeEnd, cause: Cause) -> str:
         most = self._limits.max_restarts
-        if most is None or cause in (Cause.JOB_ENDS, Cause.PLANNED):
+        if most is None or cause in (Cause.JOB_ENDS, Cause.PLANNED, Cause.STALLED):
+            return ""
+        if not self.script.is_plain and (cause is Cause.PREEMPTED or end.terminated):
             return ""
         replica.restarts += 1
         return f"out of retries after --max-restarts {most}: {end.reason}" if replica.restarts > most else ""
@@ -442,13 +503,13 @@ class Supervisor:
         life = self[number].life
         member = MemberId(number, life.incarnation)
         self.progress.ended(member, end.record)
-        if cause is not Cause.FAILURE:
+        if cause not in (Cause.FAILURE, Cause.STALLED):
             return ""
         if self.script.count.step:
             why = self.progress.failed_alone(end.reason, now)
         else:
             among = sum(other.lacks_hosts_since is None for other in self._replicas.values())
-            why = self.progress.failed(member, end.reason, end.record, now, among)
+            why = self.progress.failed(member, end.reason, end.record, now, among, cause is Cause.STALLED)
         life.failure = self.progress.open[-1]
         return why
 
@@ -558,9 +619,20 @@ class Supervisor:
 
     # -- hosts ---------------------------------------------------------------------------------
 
-    def holds_only_copy(self, number: Replica) -> bool:
+    def grace_s(
+        self, number: Replica, silent: Collection[Replica], is_heard: bool, timeouts: Timeouts
+    ) -> float:
+        """Return how long a silent host of the replica is awaited although a spare could replace it. The
+        replicas ``silent`` have such hosts, and ``is_heard`` says that another host of this one reports."""
+        if not self.holds_only_copy(number, silent):
+            return 0.0
+        if is_heard and timeouts.rollback_grace == Timeouts().rollback_grace:
+            return min(LOST_HOST_S, timeouts.round + timeouts.seal)
+        return timeouts.rollback_grace
+
+    def holds_only_copy(self, number: Replica, silent: Collection[Replica] = ()) -> bool:
         """Whether committed steps would be lost with the present life, because no checkpoint has them and no
-        other replica is known to."""
+        other replica is known to. Those that are ``silent`` may be dead."""
         head = self._head
         if head is None or not head.end.step or head.stored(head.end.lineage) or not self[number].registered:
             return False
@@ -568,6 +640,7 @@ class Supervisor:
         return not any(
             other != number and replica.is_leased and MemberId(other, replica.life.incarnation) in holders
             for other, replica in self._replicas.items()
+            if other not in silent
         )
 
     def may_blame(self, number: Replica) -> bool:

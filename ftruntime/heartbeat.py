@@ -1,0 +1,111 @@
+"""Shows the process that has started a rank whether that rank advances (``launch/rules/stalls.py``).
+
+The rank's watchdog writes into a memory file of that process once a second. No network or disk lies between
+the two, so an outage cannot look like a frozen rank.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import enum
+import functools
+import os
+import struct
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+VARIABLE: Final = "FTHSDP_HEARTBEAT"
+_BEAT: Final = struct.Struct("qqqd")  # its number, then the condition, advances and round_s of ``Vitals``
+_SLOT_BYTES: Final = _BEAT.size + 8  # the byte after a beat tells the rank to stop
+
+
+class Condition(enum.IntEnum):
+    """What a rank is doing. A replica has the highest condition of its ranks."""
+
+    IDLE = 1  # its threads take their tasks in time
+    BUSY = 2  # one does not, which is usual in a long step
+    BLOCKED = 3  # that is its control thread, so it cannot save
+    SAVING = 4  # it trains no more, and waits until its state is safe
+    SILENT = 5  # it has no heartbeat, as when a call holds the interpreter's lock
+    PAUSED = 6  # its script has announced long work
+    SUSPENDED = 7  # a signal has stopped it
+    UNWATCHED = 8  # it is not in its training loop
+    UNREACHABLE = 9  # its node does not report
+
+
+class Vitals(NamedTuple):
+    """Sums up the heartbeats of some ranks of a replica.
+
+    advances:  changes whenever a busy rank or one of its children gets further
+    round_s:   the ranks' ``timeouts.round``
+    position:  of the first rank that is in ``condition``
+    """
+
+    condition: Condition = Condition.UNWATCHED
+    advances: int = 0
+    round_s: float = 0.0
+    position: int = 0
+
+
+def combined(parts: Sequence[Vitals]) -> Vitals:
+    highest = max(parts, key=lambda part: part.condition, default=Vitals())
+    return highest._replace(advances=sum(part.advances for part in parts))
+
+
+@functools.cache
+def _memory_file(pid: int) -> int:
+    return int(ctypes.CDLL(None).memfd_create(b"fthsdp-heartbeats", 1))  # closed on exec
+
+
+class Slot(NamedTuple):
+    """The place of one rank's heartbeat in an open memory file."""
+
+    file: int
+    offset: int
+
+    @classmethod
+    def create(cls, local_rank: int) -> Slot:
+        """Return an empty slot for a rank that this process is about to start."""
+        slot = cls(_memory_file(os.getpid()), local_rank * _SLOT_BYTES)
+        os.pwrite(slot.file, bytes(_SLOT_BYTES), slot.offset)
+        slot.write(0, Vitals())
+        return slot
+
+    @property
+    def address(self) -> str:
+        """The value of the rank's ``VARIABLE``."""
+        return f"/proc/{os.getpid()}/fd/{self.file}:{self.offset}"
+
+    @classmethod
+    def claim(cls) -> Slot | None:
+        """Open this rank's slot. Return None without a launcher, or if another of its drivers has it."""
+        path, _, offset = os.environ.get(VARIABLE, "").partition(":")
+        with contextlib.suppress(OSError, ValueError, struct.error):
+            slot = cls(os.open(path, os.O_RDWR), int(offset))
+            if not slot.read()[0]:
+                return slot
+            os.close(slot.file)
+        return None
+
+    def release(self) -> None:
+        self.write(0, Vitals())
+        os.close(self.file)
+
+    def write(self, beat: int, vitals: Vitals) -> None:
+        os.pwrite(self.file, _BEAT.pack(beat, vitals.condition, vitals.advances, vitals.round_s), self.offset)
+
+    def read(self) -> tuple[int, Vitals]:
+        """Return the number of the last heartbeat, and its content."""
+        beat, condition, advances, round_s = _BEAT.unpack(os.pread(self.file, _BEAT.size, self.offset))
+        return beat, Vitals(Condition(condition), advances, round_s)
+
+    def order_stop(self) -> None:
+        """Tell the rank that its replica hangs, so that it saves and exits."""
+        os.pwrite(self.file, b"\1", self.offset + _BEAT.size)
+
+    def take_stop(self) -> bool:
+        is_ordered = os.pread(self.file, 1, self.offset + _BEAT.size) == b"\1"
+        if is_ordered:
+            os.pwrite(self.file, b"\0", self.offset + _BEAT.size)
+        return is_ordered

@@ -1,0 +1,106 @@
+"""Trains with one kind of long or irregular work outside ``job.pause()``: ``python long_work.py KIND``.
+
+The work takes longer than the job's timeouts. The main rank writes the weights to ``result.json``.
+"""
+
+import ast
+import ctypes
+import inspect
+import json
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch.utils.data import DataLoader, Dataset
+
+from fthsdp import Trainer
+
+LONG_S = 16
+STEPS = 8
+BUSY_CHILD = f"import time\nfor _ in range({10 * LONG_S}): sum(range(2 * 10**6)); time.sleep(0.08)"
+
+
+def repeat(act):
+    end = time.monotonic() + LONG_S
+    while time.monotonic() < end:
+        act()
+
+
+def evaluate():
+    judge = torch.nn.TransformerEncoderLayer(32, 4, 64)
+    with torch.no_grad():
+        repeat(lambda: judge(torch.ones(16, 4, 32)))
+
+
+def compile_here():
+    source = inspect.getsource(json.decoder)
+    repeat(lambda: ast.unparse(ast.parse(source)))
+
+
+def write_slowly():
+    with open("samples.bin", "wb", buffering=0) as file:
+        repeat(lambda: (file.write(bytes(50_000)), time.sleep(0.1)))
+
+
+def decode():
+    repeat(lambda: (sum(range(2 * 10**6)), time.sleep(0.08)))
+
+
+def wait():
+    time.sleep(LONG_S)
+
+
+# The steps at which the loop's body does the work.
+IN_BODY = {
+    "evaluation": ({4}, evaluate),
+    "compilation": ({4}, compile_here),
+    "compiler_process": ({4}, lambda: subprocess.run([sys.executable, "-c", BUSY_CHILD], check=True)),
+    "slow_writes": ({4}, write_slowly),
+    "slow_first_step": ({0}, wait),
+    "evaluation_at_one_rank": ({4}, lambda: os.environ["RANK"] == "0" and evaluate()),
+    "remote_evaluations": ({3, 6}, wait),
+    "call_that_holds_the_gil": ({4}, lambda: ctypes.PyDLL(None).sleep(LONG_S)),
+}
+IN_LOADER = {"busy_loader_worker": (1, decode), "waiting_loader": (0, wait)}  # with the number of workers
+
+
+class Samples(Dataset):
+    def __init__(self, work):
+        self.work = work
+
+    def __len__(self):
+        return 64
+
+    def __getitem__(self, index):
+        if index == 12 and self.work:
+            self.work()
+        return torch.full((4,), index / 64)
+
+
+def new_model():
+    torch.manual_seed(0)
+    model = torch.nn.Linear(4, 1)
+    return model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+
+
+def main(kind):
+    steps, work = IN_BODY.get(kind, ((), None))
+    workers, load = IN_LOADER.get(kind, (0, None))
+    model, optimizer = new_model()
+    loader = DataLoader(Samples(load), 2 // int(os.environ["WORLD_SIZE"]), num_workers=workers)
+    job = Trainer(model, optimizer, loader, config={"timeouts": {"chunk": 4, "round": 10}})
+    for step in job.steps(until=STEPS):
+        if step.number in steps and not step.warm_up:
+            work()
+        for x in step:
+            step.backward(model(x).square().mean())
+    if job.is_main:
+        result = {"weights": model.weight[0].tolist(), "restarts": int(os.environ["FTHSDP_LIFE"])}
+        Path("result.json").write_text(json.dumps(result))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -1,0 +1,122 @@
+"""When the launcher ends a replica as stuck, and what that costs it, without processes."""
+
+import pytest
+from msgspec.structs import replace
+
+from ftruntime.heartbeat import Condition, Vitals
+from ftruntime.launch.rules.supervisor import Backoff, Ended, LifeEnd, Limits, ProcessState, Supervisor
+from ftruntime.protocol.head import Commit
+from ftruntime.step_count import StepCount
+from tests.protocol.builders import head_of, job, lives, train_plan
+
+CONFIG = job()
+FIRST = head_of(CONFIG, train_plan(CONFIG, 1, lives(0)))
+BACKOFF = Backoff(1.0, 1.0, 300.0)
+HUNG = LifeEnd("it hangs", Ended.HUNG)
+
+
+class OnlyReplica:
+    def __init__(self, steps=3, step_s=1, round_s=60.0, **limits):
+        self.supervisor = Supervisor([0], BACKOFF, Limits(**limits))
+        self.round_s = round_s
+        self.start(0)
+        for _ in range(steps):
+            self.train(step_s)
+
+    def start(self, step):
+        self.supervisor.started(0, 0.0)
+        self.supervisor.registered(0, 1)
+        self.show(step)
+
+    def show(self, step):
+        self.step = step
+        chain = FIRST.chain[0], Commit(step, str(step), step, lives(0))
+        self.supervisor.see_head(replace(FIRST, chain=chain), 0.0)
+
+    def ended_after_s(self, condition=Condition.BUSY, seconds=2000, has_store=True):
+        polls = (
+            self.supervisor.poll(0, Vitals(condition, 0, self.round_s), has_store) for _ in range(seconds)
+        )
+        return next((second for second, stuck in enumerate(polls, 1) if stuck), None)
+
+    def train(self, seconds):
+        assert self.ended_after_s(seconds=seconds) is None
+        self.show(self.step + 1)
+
+    def restarts(self, end=HUNG, lost_steps=0):
+        self.supervisor.failed(0, end, 100.0)
+        if self.supervisor.gone(0).state is ProcessState.AWAY:
+            return False
+        self.start(self.step - lost_steps)
+        return True
+
+
+@pytest.mark.parametrize(
+    ("given", "limit_s"),
+    [
+        ({}, 60),
+        ({"step_s": 90}, 270),
+        ({"step_s": 500}, 1000),
+        ({"steps": 0}, 600),
+        ({"step_s": 20, "round_s": 30.0}, 30),
+        ({"hang_s": 1500}, 1500),
+        ({"hang_s": 20}, 20),
+    ],
+    ids=str,
+)
+def test_the_default_limit_grows_with_the_steps_and_a_given_one_is_obeyed(given, limit_s):
+    assert OnlyReplica(**given).ended_after_s() == limit_s
+
+
+@pytest.mark.parametrize("name", ["IDLE", "SAVING", "PAUSED", "UNWATCHED", "UNREACHABLE"])
+def test_a_replica_that_waits_for_a_reason_is_not_stuck(name):
+    assert OnlyReplica().ended_after_s(Condition[name]) is None
+
+
+def test_a_replica_is_not_stuck_while_it_advances_or_the_store_is_away():
+    supervisor = OnlyReplica().supervisor
+    assert not any(supervisor.poll(0, Vitals(Condition.BUSY, second // 50, 60.0)) for second in range(500))
+    assert OnlyReplica().ended_after_s(has_store=False) is None
+
+
+def test_an_early_restart_is_free_and_the_next_attempt_gets_the_full_limit_and_counts():
+    replica = OnlyReplica(max_restarts=0, tries=1)
+    assert replica.ended_after_s() == 60 and replica.restarts()
+    assert replica.ended_after_s() == 600 and not replica.restarts()
+
+
+def test_a_long_wait_that_recurs_costs_one_restart():
+    replica = OnlyReplica()
+    assert replica.ended_after_s() and replica.restarts(lost_steps=2)
+    for seconds in [1, 1, 100] + [1] * 9 + [150]:
+        replica.train(seconds)
+
+
+def test_a_wait_that_moves_to_another_step_cannot_restart_a_job_for_ever():
+    replica = OnlyReplica(steps=9)
+    for _ in range(2):
+        assert replica.ended_after_s() == 60 and replica.restarts(lost_steps=2)
+    assert replica.ended_after_s() == 600
+
+
+def test_a_suspended_rank_gets_no_more_time_at_its_second_attempt():
+    replica = OnlyReplica(step_s=90, max_restarts=0)
+    assert replica.ended_after_s(Condition.SUSPENDED) == 61 and replica.restarts()
+    assert replica.ended_after_s(Condition.SUSPENDED) == 61 and not replica.restarts()
+
+
+@pytest.mark.parametrize("how", [{"lost_host": True}, {"terminated": True}], ids=str)
+def test_max_restarts_counts_a_preemption_only_without_a_trainer(how):
+    end = LifeEnd("SIGTERM", Ended.KILLED, **how)
+    assert OnlyReplica(max_restarts=0).restarts(end)
+    plain = Supervisor([0], BACKOFF, Limits(max_restarts=0, is_plain=True))
+    plain.started(0, 0.0)
+    assert plain.failed(0, end, 1.0).state is ProcessState.AWAY
+
+
+@pytest.mark.parametrize("max_restarts", [None, 0, 3])
+def test_a_spinning_script_without_a_trainer_is_ended_only_if_it_may_be_restarted(max_restarts):
+    supervisor = Supervisor([0], BACKOFF, Limits(max_restarts=max_restarts, is_plain=True))
+    supervisor.started(0, 0.0)
+    supervisor.see_steps(0, StepCount(step=25, signs=25))
+    assert any(supervisor.look(0, works=True, has_store=True) for _ in range(61)) == bool(max_restarts)
