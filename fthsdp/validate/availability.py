@@ -9,7 +9,7 @@ from bisect import bisect_left
 from faultinject.causes import CAUSES
 from faultinject.spares import BREAK_HOSTS
 
-from .emulated import away_seconds, mtbf_seconds
+from .emulated import away_seconds, hang_share, mtbf_seconds
 from .job import MONTH_HOURS, PlannedJob
 from .sizes import read_seconds
 from .survey import survey
@@ -106,4 +106,6 @@ def _rollback_share(job: PlannedJob) -> float:
     """Return the share of time that outages of all replicas cost. Each outage loses the steps since the last
     checkpoint and the time to read that checkpoint. Restart time is counted with the other failures."""
     seconds = steps_per_rollback(job) * job.model.step_seconds + read_seconds(job)
+    if job.layout.replicas == 1:  # It saves before it restarts for a hang.
+        seconds -= hang_share(job) * steps_per_rollback(job) * job.model.step_seconds
     return outages_in_plan(job) * seconds / (86_400 * job.plan.days)

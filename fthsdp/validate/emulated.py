@@ -20,13 +20,15 @@ import faultinject
 from emulator.config.settings import RunSettings
 from emulator.job.hub import APPLY_S
 from faultinject import AnyFault, JobShape
+from faultinject.causes import CAUSES
 from faultinject.fuzz.settings import OF_A_TRAINER
 from faultinject.model import Patterns
 from faultinject.recorded import gap_seconds, replayed, strike_seconds
 from faultinject.recovery import FIRST_STEP_S, WARM_ALLOCATION_S, recovery
 from faultinject.restart import communicator_init_seconds
 from faultinject.spares import broken_gpus, with_repairs
-from faultinject.vocabulary import Crash, GpuBroken, Hang, LauncherDelay, Pause
+from faultinject.vocabulary import Crash, Drain, GpuBroken, Hang, Pause
+from ftruntime.launch.rules.supervisor import LOST_HOST_S
 from ftruntime.protocol.config import JobConfig
 
 from .job import GIB, PlannedJob
@@ -34,6 +36,7 @@ from .record import failure_share, scale_of
 from .sizes import sizes, traffic_bytes
 
 RANKS = 2
+HANG_CAUSE = "NCCL time-out"
 SILENT_NODE_S = 10.0  # The launcher gives a node up after this time (docs/launch.md).
 LEAD_STEPS = 3  # A run trains this many steps before the logged failure that it begins with.
 GOLDEN_RATIO = (5**0.5 - 1) / 2  # Its multiples spread any number of seeds evenly over a log.
@@ -158,36 +161,48 @@ def faults_of(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
         found = faults_with_repairs(job, seed)
     else:
         found = _interruptions(job, seed, _begin_seconds(job, seed), None)
+    timeouts = settings_of(job, seed).job_config().timeouts
     if job.recorded:
-        patience_s = 2 * settings_of(job, seed).job_config().timeouts.chunk
-        found = (_hung_in_training(faults, patience_s) for faults in _silent_first(found, patience_s))
-    return (tuple(moved(fault, RANKS) for fault in faults) for faults in found)
+        found = _silent_first(found, silent_host_seconds(job))
+    return (
+        tuple(moved(as_a_real_hang(fault, job.layout.replicas, timeouts.round), RANKS) for fault in faults)
+        for faults in found
+    )
 
 
-def _hung_in_training(faults: tuple[AnyFault, ...], patience_s: float) -> tuple[AnyFault, ...]:
-    """If ``faults`` from a failure log end with a hang, adjust them so that the hang behaves like a real one.
+def as_a_real_hang(fault: AnyFault, replicas: int, round_s: float) -> AnyFault:
+    """Return a fault that costs what ``fault`` would in a real job, if that is a hang.
 
-    The hang is moved from the leader to rank 1. An emulated hang freezes the whole process, whereas a real
-    leader's protocol thread keeps running. The restart is also delayed by ``patience_s``, because
-    ``timeouts.round`` starts only once the other replicas have gone on.
+    An emulated hang freezes the whole process, whereas a real rank's protocol thread keeps running. So its
+    leader does not end the replica, and the launcher does after ``round_s``, as for a frozen leader. Unlike a
+    frozen replica, the only one can save first.
     """
-    *before, last = faults
-    if not isinstance(last, Hang):
-        return faults
-    replica = last.rank[0]
-    delay = LauncherDelay(replica=replica, seconds=patience_s, at=last.at)
-    return (*before, delay, replace(last, rank=(replica, 1)))
+    if not isinstance(fault, Hang):
+        return fault
+    if replicas == 1:
+        return Drain(replica=0, duration=round_s, sigterm=True, at=fault.at, cause=fault.cause)
+    return replace(fault, rank=(fault.rank[0], 0))
+
+
+def hang_share(job: PlannedJob) -> float:
+    """Return the share of the job's failures that are hangs."""
+    if job.recorded:
+        effects = [event.effect for event in job.recorded if event.effect != "flap"]
+        return sum(effect in ("hang", "hang and repair") for effect in effects) / max(1, len(effects))
+    return sum(c.percent for c in CAUSES if c.name == HANG_CAUSE) / sum(c.percent for c in CAUSES)
+
+
+def silent_host_seconds(job: PlannedJob) -> float:
+    """Return after how long the launcher gives up a dead host, and so tells the other replicas of it."""
+    if job.layout.replicas > 1:
+        return max(SILENT_NODE_S, 2 * job.model.step_seconds)
+    return LOST_HOST_S
 
 
 def _silent_first(
-    interruptions: Iterator[tuple[AnyFault, ...]], patience_s: float
+    interruptions: Iterator[tuple[AnyFault, ...]], silent_s: float
 ) -> Iterator[tuple[AnyFault, ...]]:
-    """Make each crashed host fall silent first, as a real dead host does: it closes no connections.
-
-    The host is paused, and its crash is delayed until both the launcher and the other replicas have noticed
-    the silence. The other replicas need ``patience_s`` for that.
-    """
-    silent_s = max(SILENT_NODE_S, patience_s)
+    """Pause each crashed host for ``silent_s`` first, because a real dead host closes no connections."""
     delayed: deque[tuple[AnyFault, ...]] = deque()
     for faults in interruptions:
         at = faults[0].at or 0.0

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from ftruntime.protocol.config import Timeouts
+
 from .availability import ROLLBACKS, long_term_losses
 from .capacity import gpu_memory, network
-from .emulated import away_seconds, mtbf_seconds
+from .emulated import away_seconds, hang_share, mtbf_seconds
 from .job import PlannedJob, changed
 from .record import duration_text
 from .sizes import ftar_seconds
@@ -44,10 +46,12 @@ def more_replicas(job: PlannedJob) -> str:
 
 
 def _failures_cost(job: PlannedJob) -> float:
-    """Return the share of the time that goes to restarts, repeated steps and rollbacks. The time until a
-    failure is noticed is left out, because any number of replicas loses it."""
+    """Return the share of the time that goes to restarts, repeated steps, rollbacks and hangs."""
     replicas = job.layout.replicas
     each_s = away_seconds(job) / replicas + (job.model.step_seconds if replicas > 1 else 0.0)
+    timeouts = Timeouts(**job.runtime.timeouts)
+    stall_s = 2 * timeouts.chunk  # After it, only the replica that hangs is idle.
+    each_s += hang_share(job) * (stall_s + (timeouts.round - stall_s) / replicas)
     return min(1.0, each_s / mtbf_seconds(job) + long_term_losses(job).get(ROLLBACKS, 0.0))
 
 

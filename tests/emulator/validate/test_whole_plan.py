@@ -96,7 +96,7 @@ def test_a_logged_host_falls_silent_before_its_replica_is_ended(tmp_path):
     assert (
         isinstance(silent, Pause)
         and isinstance(ended, Crash)
-        and ended.at - silent.at == pytest.approx(30, abs=1)
+        and ended.at - silent.at == pytest.approx(2 * 20, abs=1)  # two steps
     )
 
 
@@ -300,9 +300,12 @@ def test_a_tap_that_is_slower_than_the_gradients_is_refused():
     assert [check.mend for check in capacity(tapping) if not check.ok] == ["set runtime.catch_up to zeros"]
 
 
-def test_a_logged_hang_is_ended_only_after_the_others_have_gone_on(tmp_path):
-    delay, hang = next(faults_of(_logged(tmp_path, [(time, host, "hang") for time, host, _ in HOURLY]), 0))
-    assert (delay.replica, hang.rank[1]) == (hang.rank[0], 1) and delay.seconds >= 20
+def test_a_logged_hang_is_ended_by_the_launcher_and_the_only_replica_saves_first(tmp_path):
+    job = _logged(tmp_path, [(time, host, "hang") for time, host, _ in HOURLY])
+    (hang,) = next(faults_of(job, 0))
+    assert hang.rank[1] == 0
+    (alone,) = next(faults_of(changed(job, "layout.replicas", 1), 0))
+    assert alone.sigterm and alone.duration == 60
 
 
 @pytest.mark.slow
