@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import time
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from statistics import median_low
 from typing import Final
 
 import msgspec
@@ -20,15 +22,30 @@ from ftruntime.stalled_disk import RUN_FOLDER
 
 FILE: Final = "lost-time.json"
 NAMED_CAUSES: Final = 3
+EARLY_STEPS: Final = 8  # until a launch has so many, a stall can pass for the usual time of a step
+STALL_FACTOR: Final = 1.5
+STORE_S: Final = 5.0  # the training that a killed launcher may leave out of the account
 
 
 class Totals(msgspec.Struct, frozen=True):
-    """A job's account up to the Unix time ``until``. ``steps`` of its present state took ``useful_s``."""
+    """A job's account up to the Unix time ``until``. ``steps`` of its present state took ``useful_s``. That
+    state is of ``step``, which earlier releases leave at 0."""
 
     until: float
     useful_s: float = 0.0
     steps: int = 0
     lost: dict[str, float] = {}
+    step: int = 0
+
+
+@dataclass
+class _EarlyStep:
+    """A step that counts with ``seconds``, and that a ``share`` of the replicas has trained."""
+
+    number: int
+    seconds: float
+    share: float
+    is_first: bool
 
 
 def read_totals(folder: Path) -> Totals | None:
@@ -52,12 +69,15 @@ class LostTime:
         self._has_committed = False
         self._is_finished = False
         self._opened_s = now  # the open round
-        self._first_step_s = 0.0  # counts as a part of the start until another step shows the usual time
+        self._step = 0
+        self._early: list[_EarlyStep] = []
+        self._first_durations_s: list[float] = []
         self.committed_s = now
         if earlier is not None:
-            self._useful_s, self._steps = earlier.useful_s, earlier.steps
+            self._useful_s, self._steps, self._step = earlier.useful_s, earlier.steps, earlier.step
             self.stalls.lost |= earlier.lost
             self._lose("between launches", time.time() - earlier.until)
+        self.store(now)
 
     def _lose(self, cause: str, seconds: float) -> None:
         if seconds > 0:
@@ -66,12 +86,8 @@ class LostTime:
     def see(self, before: Head, head: Head, now: float) -> None:
         """Account for the commit, rollback or failed round that leads from ``before`` to ``head``."""
         self._is_finished = head.finished
-        if head.rollback is not None and head.rollback != before.rollback and self._steps:
-            undone = min(self._steps, head.rollback.from_step - head.rollback.to_step)
-            seconds = self._useful_s * undone / self._steps
-            self._lose("rollback", seconds)
-            self._useful_s -= seconds
-            self._steps -= undone
+        # A go-back while no launcher runs, or a resize from a checkpoint, shows only as a lower step.
+        self._roll_back(min(before.end.step, head.end.step))
         if head.end.step <= before.end.step:
             if head.round != before.round:
                 if set(before.plan.contributors) - set(head.plan.contributors):
@@ -82,26 +98,52 @@ class LostTime:
         lost_before_s = sum(self.stalls.lost.values())
         self.stalls.commit(now, head.end.contributors)
         if not self._has_committed:
-            self._lose("start", now - self.committed_s)
-            self._first_step_s = now - self._opened_s
-        elif self._first_step_s:
-            self.stalls.lost["start"] -= min(self._first_step_s, self.stalls.expected)
-            self._first_step_s = 0.0
+            self._lose("start", self._opened_s - self.committed_s)
         trained_s = now - self.committed_s - (sum(self.stalls.lost.values()) - lost_before_s)
         share = len(head.end.contributors) / len(head.incarnations)
         self._lose("missing replicas", trained_s * (1 - share))
         self._useful_s += trained_s * share
         self._steps += head.end.step - before.end.step
+        self._step = head.end.step
+        if len(self._first_durations_s) < EARLY_STEPS:
+            self._early.append(_EarlyStep(self._step, trained_s, share, not self._has_committed))
+            self._first_durations_s.append(trained_s)
+            self._correct_early_steps()
         self._has_committed = True
         self.committed_s = now
+        if now >= self._stored_s + STORE_S:
+            self.store(now)
+
+    def _correct_early_steps(self) -> None:
+        """Take out of the first steps what later ones show to have been a compilation or a stall."""
+        usual_s = median_low(self._first_durations_s)
+        for step in self._early:
+            if step.seconds > STALL_FACTOR * usual_s:
+                excess_s, step.seconds = (step.seconds - usual_s) * step.share, usual_s
+                self._lose("start" if step.is_first else "other", excess_s)
+                self._useful_s -= excess_s
+
+    def _roll_back(self, step: int) -> None:
+        if (undone := min(self._steps, self._step - step)) <= 0:
+            return
+        early_s = [one.seconds * one.share for one in self._early if one.number > step]
+        self._early = [one for one in self._early if one.number <= step]
+        mean_s = (self._useful_s - sum(early_s)) / max(1, self._steps - len(early_s))
+        seconds = sum(early_s) + mean_s * (undone - len(early_s))
+        self._lose("rollback", seconds)
+        self._useful_s -= seconds
+        self._steps -= undone
+        self._step = step
 
     def totals(self, now: float) -> Totals:
         """Return the account, including the time by which the next commit is overdue."""
         lost = dict(self.stalls.lost)
         cause = "no progress" if self._has_committed else "start"
-        if not self._is_finished and now - self.committed_s > 2 * self.stalls.expected:
-            lost[cause] = lost.get(cause, 0.0) + now - self.committed_s - self.stalls.expected
-        return Totals(time.time(), self._useful_s, self._steps, lost)
+        open_s = now - self.committed_s  # if the launch ends now, the next one counts this
+        if not self._is_finished and open_s > 2 * self.stalls.expected:
+            lost[cause] = lost.get(cause, 0.0) + open_s - self.stalls.expected
+            open_s = self.stalls.expected
+        return Totals(time.time() - open_s, self._useful_s, self._steps, lost, self._step)
 
     def summary(self) -> str:
         """Say how much of the time up to the last commit was trained, over all launches; "" if none was."""
@@ -114,5 +156,6 @@ class LostTime:
         return f"{share} (goodput {self._useful_s / total_s:.1%})" + (f"; lost: {lost}" if lost else "")
 
     def store(self, now: float) -> None:
+        self._stored_s = now
         with contextlib.suppress(OSError):  # the job is worth more than its statistics
             RUN_FOLDER.unless_stalled(partial(write_note, self._folder / FILE, self.totals(now)))

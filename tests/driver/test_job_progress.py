@@ -156,6 +156,32 @@ def test_the_wait_for_a_hung_replica_is_detection_and_the_time_after_the_last_st
     assert lost == pytest.approx({"detect": 9, "reconfigure": 1, "missing replicas": 0.2})
 
 
+def test_a_stall_in_the_first_steps_is_not_taken_for_training(tmp_path):
+    account = LostTime(tmp_path, 0.0)
+    for step, now in enumerate([1, 101, 102, 103]):
+        account.see(at(step), at(step + 1), now)
+    assert account.totals(103).useful_s == pytest.approx(4)
+
+
+def test_the_next_launch_counts_the_last_save_and_a_go_back_in_between(tmp_path):
+    account = LostTime(tmp_path, 0.0)
+    for step in range(1, 11):
+        account.see(at(step - 1), replace(at(step), until=10), step)
+    account.store(210.0)
+    later = LostTime(tmp_path, 0.0)
+    later.see(at(4), at(5), 1.0)
+    totals = later.totals(1.0)
+    assert (totals.useful_s, totals.lost["rollback"]) == pytest.approx((5, 6))
+    assert totals.lost["between launches"] >= 200
+
+
+def test_a_killed_launcher_leaves_an_account_of_all_but_its_last_seconds(tmp_path):
+    account = LostTime(tmp_path, 0.0)
+    for step in range(1, 23):
+        account.see(at(step - 1), at(step), step)
+    assert LostTime(tmp_path, 0.0).totals(0.0).useful_s == pytest.approx(20)
+
+
 def test_a_record_is_read_once_and_a_damaged_one_counts_as_none(tmp_path, monkeypatch):
     path = tmp_path / "failure.json"
     monkeypatch.setenv(VARIABLE, str(path))
