@@ -104,3 +104,24 @@ print(sorted(seen))
 show(open, {str(tmp_path / "real")!r}, "w")
 """
     assert run(VIRTUAL, PRELUDE + program) == (0, "['', '.new', 'a', 'ab', 'abc']\nEROFS\n")
+
+
+@pytest.mark.parametrize(
+    ("keepalive", "user_timeout_s", "seen"),
+    [(0, 0, "900 EAGAIN"), (1, 0, "60 ETIMEDOUT"), (1, 95, "100 ETIMEDOUT")],
+)
+def test_an_idle_connection_to_a_dead_host_times_out_as_its_options_say(keepalive, user_timeout_s, seen):
+    program = f"""
+from conformance.simulator.system.kernel import Host, kernel
+server, client, selector = socket.socket(), socket.socket(), selectors.DefaultSelector()
+server.bind(("127.0.0.1", 1)), server.listen()
+kernel.hosts["127.0.0.1"], client.host = server.host, Host("other", "127.0.0.2")
+client.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, {keepalive})
+for name, value in dict(KEEPIDLE=30, KEEPINTVL=10, KEEPCNT=3, USER_TIMEOUT={1000 * user_timeout_s}).items():
+    client.setsockopt(socket.IPPROTO_TCP, getattr(socket, "TCP_" + name), value)
+client.connect_ex(("127.0.0.1", 1)), time.sleep(17), client.send(b"x"), time.sleep(0.1)
+server.host.has_power, began = False, time.monotonic()
+selector.register(client, selectors.EVENT_READ), selector.select(900)
+print(round(time.monotonic() - began), end=" "), show(client.recv, 1)
+"""
+    assert run(VIRTUAL, PRELUDE + program) == (0, seen + "\n")

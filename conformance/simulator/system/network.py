@@ -67,6 +67,7 @@ class Socket(Descriptor):
         self._in_flight: deque[tuple[float, bytes]] = deque()  # with the time of arrival; empty bytes are FIN
         self._has_ended = False
         self._error = 0
+        self._heard_s = kernel.now
 
     def setblocking(self, blocks: bool) -> None:
         assert not blocks, "blocking sockets are not simulated"
@@ -163,17 +164,26 @@ class Socket(Descriptor):
             kernel.on_call()
 
     def _keep_alive(self, unanswered: int) -> None:
-        peer = self.peer
-        if peer is None or self._is_gone or self._has_ended:
+        """Probe an idle connection as Linux does, where TCP_USER_TIMEOUT overrides the number of probes."""
+        peer, is_on = self.peer, self._options.get((socket.SOL_SOCKET, socket.SO_KEEPALIVE))
+        if peer is None or self._is_gone or self._has_ended or not is_on:
             return
-        if network.connects(self.host, peer.host):
-            if peer._is_gone and not peer._in_flight:
-                self.fail(errno.ECONNRESET)
-            kernel.after(self._option(socket.TCP_KEEPIDLE, 30), partial(self._keep_alive, 0))
-        elif unanswered >= self._option(socket.TCP_KEEPCNT, 9) and not self._in_flight:
+        idle_s, silent_s = self._option(socket.TCP_KEEPIDLE, 7200), kernel.now - self._heard_s
+        timeout_s = self._option(socket.TCP_USER_TIMEOUT, 0) / 1e3
+        is_spent = silent_s >= timeout_s if timeout_s else unanswered >= self._option(socket.TCP_KEEPCNT, 9)
+        if self._in_flight:  # the retransmissions have their own limit
+            kernel.after(idle_s, partial(self._keep_alive, 0))
+        elif silent_s < idle_s - LATENCY_S:
+            kernel.after(idle_s - silent_s, partial(self._keep_alive, 0))
+        elif unanswered and is_spent:
             self.fail(errno.ETIMEDOUT)
-        else:
+        elif not network.connects(self.host, peer.host):
             kernel.after(self._option(socket.TCP_KEEPINTVL, 75), partial(self._keep_alive, unanswered + 1))
+        elif peer._is_gone and not peer._in_flight:
+            self.fail(errno.ECONNRESET)
+        else:
+            self._heard_s = kernel.now
+            kernel.after(idle_s, partial(self._keep_alive, 0))
 
     def _option(self, option: int, default: float) -> float:
         return float(self._options.get((socket.IPPROTO_TCP, option), default))
@@ -211,7 +221,8 @@ class Socket(Descriptor):
         if peer is None or not flight:
             return
         if not network.connects(self.host, peer.host):
-            left_s = flight[0][0] + self._option(socket.TCP_USER_TIMEOUT, 1e3 * GIVE_UP_S) / 1e3 - kernel.now
+            timeout_s = self._option(socket.TCP_USER_TIMEOUT, 0) / 1e3 or GIVE_UP_S
+            left_s = flight[0][0] + timeout_s - kernel.now
             if left_s < LATENCY_S or not self.host.has_power:
                 self.fail(errno.ETIMEDOUT)
             else:
@@ -222,6 +233,7 @@ class Socket(Descriptor):
             due_s = max([kernel.now, *(arrival_s for arrival_s, _ in peer._in_flight)])
             kernel.after(due_s - kernel.now + LATENCY_S, partial(self.fail, errno.ECONNRESET))
         else:
+            self._heard_s = peer._heard_s = kernel.now
             while flight and flight[0][0] <= kernel.now + LATENCY_S:
                 data = flight.popleft()[1]
                 peer._received += data
