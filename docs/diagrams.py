@@ -10,6 +10,7 @@ A page holds a *block* between two comments; the first says what belongs there:
     <!-- settings Timeouts -->                         the keys of that part of the configuration
     <!-- scopes -->                                    what a change of each setting does
     <!-- kinds -->                                     every kind of fault, its targets and fields
+    <!-- costs -->                                     what each kind of fault may cost
     <!-- order -->                                     which time-out must be shorter than which
     <!-- api -->, <!-- commands -->, <!-- variables -->  the reference (reference.py, variables.py)
     <!-- jobfile -->                                   every key of a job file (job_file_keys.py)
@@ -40,6 +41,7 @@ ROOT = Path(__file__).resolve().parent.parent
 if str(ROOT) not in sys.path:  # so that the script runs without an installation
     sys.path.insert(0, str(ROOT))
 
+from conformance.simulator import costs  # noqa: E402
 from docs import job_file_keys, reference, variables  # noqa: E402
 from emulator.rehearsal.faults import KINDS as REHEARSED  # noqa: E402
 from faultinject import KINDS  # noqa: E402
@@ -278,6 +280,7 @@ MAKERS: dict[str, Callable[..., str]] = {
     "scopes": reference.scopes_table,
     "order": order_table,
     "kinds": kinds_table,
+    "costs": costs.as_markdown,
     "jobfile": job_file_keys.page,
     "api": reference.python_interface,
     "commands": reference.commands,

@@ -10,7 +10,7 @@ from typing import Final
 
 import coverage
 
-FOLDERS: Final = ("launch", "driver", "checkpoints")
+FOLDERS: Final = ("launch", "driver", "checkpoints", "ftar", "train/feeds")
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Runs histories in the simulator's child processes, of which there is one for each script."""
+"""Runs histories in the simulator's child processes, of which there is one with torch and one without."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+import warnings
+from collections.abc import Mapping, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -22,8 +24,10 @@ VARIABLES: Final = {
     "FTHSDP_COMPILED": "off",
     "OMP_NUM_THREADS": "1",
     "OPENBLAS_NUM_THREADS": "1",
+    "TRITON_INTERPRET": "0",
     "CUDA_VISIBLE_DEVICES": "",
 }
+NO_TRITON: Final = "FTAR is not examined, because it needs triton: pip install 'fthsdp[cuda]'"
 
 
 class SimulatorError(Exception):
@@ -39,12 +43,17 @@ class Simulator:
         self._sources = sources
         self._servers: dict[str, subprocess.Popen[bytes]] = {}
 
-    def run(self, history: History) -> Outcome:
-        """Return the outcome of ``history``, which is the same in every run. Raises SimulatorError."""
-        server = self._servers.get(history.script) or self._start(history.script)
+    def run(self, history: History, planted: Mapping[str, str] | None = None) -> Outcome:
+        """Return the outcome of ``history``, which is the same in every run. ``planted`` gives modules of the
+        runtime another source. Raises SimulatorError."""
+        if history.has_ftar and find_spec("triton") is None:
+            warnings.warn(NO_TRITON, stacklevel=1)
+            history = msgspec.structs.replace(history, settings=history.settings | {"ftar": {}})
+        script = "trainer" if history.has_ftar else history.script
+        server = self._servers.get(script) or self._start(script)
         assert server.stdin and server.stdout
         try:
-            server.stdin.write(msgspec.json.encode(history) + b"\n")
+            server.stdin.write(msgspec.json.encode((history, planted or {})) + b"\n")
             server.stdin.flush()
             return msgspec.json.decode(server.stdout.readline(), type=Outcome)
         except BaseException as error:  # also after Ctrl-C, or the next history would get this one's answer

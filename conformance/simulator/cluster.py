@@ -25,6 +25,8 @@ ENVIRONMENT: Final = {
     "FTHSDP_TOKEN": "0123456789abcdef0123456789abcdef",
     "FTHSDP_PRELOAD": "off",  # a virtual process cannot fork
     "FTHSDP_COMPILE_CACHE_MB": "0",
+    "FTHSDP_FTAR_LOOP": "python",  # the native one has a real thread
+    "FTHSDP_FTAR_READS": "0",
     "COLUMNS": "200",
 }
 
@@ -44,6 +46,11 @@ class Rank:
     step_at_s: float
     step: int = 0
     has_trained: bool = False
+    steps_begun: int = 0
+    has_left_loop: bool = False
+    has_raised: bool = False
+    has_met_damage: bool = False
+    is_replaced: bool = False
     error: str = ""
     fails_perturbed: bool = False
     hangs: bool = False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Final
@@ -13,10 +14,15 @@ from faultinject.points import POINTS
 from faultinject.vocabulary import JOB_KINDS, KINDS
 from faultinject.vocabulary.store import StoreEmpty
 
-from .history import Change, History, Injection, Launch, Script, Way
+from .costs import catch_up_s, restart_s
+from .history import Change, Habit, History, Injection, Launch, Script, Way
 
 TRAINER_EVERY: Final = 4  # of a campaign's histories; they cost about as much as the others together
 LONGEST_SAVE_S: Final = 200.0
+LONGEST_START_S: Final = 300.0
+CALM_STEPS: Final = 10
+# The ranges of a step's seconds, with their weights. Virtual time costs CPU time, for the heartbeats in it.
+STEPS_S: Final = {(0.02, 0.3): 20, (0.3, 5.0): 57, (5.0, 12.0): 16, (12.0, 61.0): 4, (61.0, 200.0): 3}
 
 # The kinds that are simulated, each with its weight. Those that cost minutes of virtual time have less.
 ANY_WAY: Final = {
@@ -25,7 +31,7 @@ ANY_WAY: Final = {
     "notice": 6,
     "out_of_memory": 3,
     "all_replicas_raise": 5,
-    "pause": 2,
+    "pause": 4,
     "loader_stuck": 1,
     "message_delay": 3,
     "disk_full": 3,
@@ -35,7 +41,7 @@ ANY_WAY: Final = {
 }
 LAUNCHED: Final = {
     "all_replicas_crash": 4,
-    "hang": 1.5,
+    "hang": 3,
     "hang_at_start": 0.2,
     "uncorrectable_ecc": 1,
     "step_always_fails": 1,
@@ -53,7 +59,7 @@ LAUNCHED: Final = {
     "second_submission": 1,
     "live_page": 1,
 }
-ON_NODES: Final = {"node_lost": 5, "partition": 5}
+ON_NODES: Final = {"node_lost": 5, "partition": 5, "link_flap": 9}
 WITH_TRAINER: Final = {"evaluation": 2, "corrupt_parameter": 2}
 
 
@@ -65,23 +71,73 @@ def numbered(seed: int, number: int, script: Script | None = None) -> History:
 
 def draw_history(r: Random, script: Script) -> History:
     """Draw a job, its launches and their faults."""
-    step_s = spread(r, 0.02, 1.0 if r.random() < 0.85 else 10.0)
+    step_s = spread(r, *r.choices(list(STEPS_S), list(STEPS_S.values()))[0])
     save_steps = spread(r, *r.choice(((0.01, 1), (0.01, 1), (1, 10), (1, 10), (0.01, 1000))))
-    launches = _launches(r, script, is_long=1 < save_steps < 10)
-    # A Trainer's data often ends in the last launch, which shows whether each sample was trained.
-    most_samples = launches[-1].until * max(2 * one.replicas * one.ranks for one in launches)
+    launches = _launches(r, script, is_long=1 < save_steps < 10 and step_s < 5)
+    settings = _settings(r, launches, step_s)
     history = History(
         script,
         launches,
         seed=r.randrange(1 << 32),
         step_s=step_s,
         save_s=round(min(LONGEST_SAVE_S, save_steps * step_s), 4),
-        settings=_settings(r, launches, step_s),
-        samples=max(24, most_samples - r.randrange(4)) * r.choice((1, 1, 2)),
+        settings=settings,
+        start_s=_start_s(r, step_s),
+        compile_s=_start_s(r, step_s),
+        fetch_s=min(60.0, spread(r, 0.1 * step_s, 6 * step_s)) if r.random() < 0.25 else 0.0,
+        replay_s=min(15.0, spread(r, 0.1 * step_s, 3 * step_s)) if r.random() < 0.15 else 0.0,
+        habits=_habits(r, launches, settings) if script == "trainer" else (),
+        calm_steps=CALM_STEPS,
     )
     firsts = [0, *(launch.until for launch in launches)]
-    with_faults = (replace(one, faults=_faults(r, history, one, firsts[n])) for n, one in enumerate(launches))
-    return replace(history, launches=tuple(with_faults))
+    *earlier, last = (
+        replace(one, faults=_faults(r, history, one, firsts[n])) for n, one in enumerate(launches)
+    )
+    # A launch whose faults are not meant for its end goes on, if that is cheap until a recovery is overdue.
+    if not any(injection.fault.step == last.until for injection in last.faults):
+        recovery_s = len(last.faults) * (3 + restart_s(history) + catch_up_s(history)) * (last.replicas > 1)
+        more_steps = min(math.ceil(recovery_s / step_s), 2 if step_s > 12 else 15)
+        last = replace(last, until=last.until + CALM_STEPS + more_steps)
+    history = replace(history, launches=(*earlier, last))
+    return replace(history, samples=_samples(r, history))
+
+
+def _start_s(r: Random, step_s: float) -> float:
+    longest = r.choices(
+        (0.0, spread(r, 0.2 * step_s, 4 * step_s), spread(r, 20, LONGEST_START_S)), (75, 21, 4)
+    )
+    return min(longest[0], LONGEST_START_S)
+
+
+def _batch(history: History) -> int:
+    microbatches = 2 if "accumulation" in history.habits else 1
+    return max(2 * microbatches * launch.replicas * launch.ranks for launch in history.launches)
+
+
+def ample_samples(history: History) -> int:
+    """Return a size of the data whose end no replica reaches."""
+    return 2 * (history.launches[-1].until + history.calm_steps) * _batch(history)
+
+
+def _samples(r: Random, history: History) -> int:
+    """Draw the size of the data. It often ends in the last launch, which shows whether all was trained."""
+    if history.has_stream or r.random() < 0.33:
+        return ample_samples(history)
+    steps = history.launches[-1].until - r.randint(1, 4)
+    return max(24, steps * _batch(history) // history.epochs - r.randrange(4))
+
+
+def _habits(r: Random, launches: Sequence[Launch], settings: dict[str, Any]) -> tuple[Habit, ...]:
+    some: list[Habit] = ["scheduler", "dropout", "buffers", "frozen", "accumulation", "evaluation"]
+    habits = [habit for habit in some if r.random() < 0.45]
+    if "frozen" in habits and not any(one.way == "alone" or one.experiment for one in launches):
+        habits += ["unseeded"] * r.randrange(2)
+    data: list[Habit] = [] if any("skip" in launch.changes for launch in launches) else ["epochs"]
+    if len({(one.replicas, one.ranks) for one in launches}) == 1:  # a stream cannot be resized
+        # Otherwise the survivors would fork readers for a missing replica's shards.
+        can_shard = launches[0].replicas == 1 or settings.get("batch") == "constant"
+        data += ["stream", "shards" if can_shard else "stream"]
+    return (*habits, r.choice(data)) if data and r.random() < 0.6 else tuple(habits)
 
 
 def _launches(r: Random, script: Script, is_long: bool) -> tuple[Launch, ...]:
@@ -107,13 +163,13 @@ def _launches(r: Random, script: Script, is_long: bool) -> tuple[Launch, ...]:
         is_last = number == count - 1
         if not is_last and r.random() < 0.12:
             changes.append("typo")
-        until += max(2, r.randint(*((10, 30) if is_long else (4, 12))) // count)
+        until += max(2, r.randint(*((8, 20) if is_long else (4, 9))) // count)
         launch = Launch(
             until, way, replicas, ranks, changes=tuple(changes), requeues=is_last or r.random() < 0.5
         )
         if way == "nodes":
             is_elastic = replicas > 1 and r.random() < 0.06
-            hosts = r.choice((1, min(2, ranks)))
+            hosts = r.choice((1, min(2, ranks), min(2, ranks)))
             launch = replace(
                 launch, hosts=hosts, spares=0 if is_elastic else r.randrange(2), elastic=is_elastic
             )
@@ -143,6 +199,8 @@ def _settings(r: Random, launches: Sequence[Launch], step_s: float) -> dict[str,
     settings = {name: value for share, some in choices if r.random() < share for name, value in some.items()}
     if "checkpoint_every" in settings and r.random() < 0.2:
         settings["milestone_every"] = r.randint(3, 7)
+    if any(launch.replicas > 1 for launch in launches) and step_s < 30 and r.random() < 0.25:  # as on GPUs
+        settings |= {"ftar": {"sums": "ftar"}, "catch_up": {**settings.get("catch_up", {}), "mode": "zeros"}}
     return settings
 
 
@@ -179,7 +237,8 @@ def _onset(r: Random, history: History, steps: range, follows: bool) -> dict[str
     if phase == "time" and follows:
         return {"at": r.choice((0.0, spread(r, 0.001, 1 + 2 * history.step_s + history.save_s)))}
     if phase == "time":
-        return {"at": round(r.uniform(0, 2 + len(steps) * history.step_s + history.save_s), 3)}
+        start_s = history.start_s + history.compile_s + history.save_s
+        return {"at": round(r.uniform(0, 2 + start_s + len(steps) * history.step_s), 3)}
     if phase == "end":
         return {"point": r.choice(("apply.done", "checkpoint.saved")), "step": steps.stop}
     point = r.choice(PHASES[phase].split())
@@ -193,10 +252,14 @@ def _fields(r: Random, kind: str, launch: Launch, at_leader: bool) -> dict[str, 
     node = host if launch.way == "nodes" else rank
     parties: list[int | str] = ["store", *(other for other in range(launch.replicas) if other != replica)]
     lasts = {"duration": draw_duration(r)}
+    # A switch restarts within a minute or two, and a frozen process seldom wakes up.
+    outage = r.choice((lasts, {"duration": spread(r, 45, 130)}))
+    freeze = r.choice((lasts, {"duration": LONGEST_OUTAGE_S}))
+    network = [host | outage, {"building": 0} | outage] if launch.way == "nodes" else []
     choices: dict[str, list[dict[str, Any]]] = {
         "crash": [rank, rank, rank, {"replica": replica}, host, {"building": 0}],
-        "pause": [rank | lasts, node | lasts, {"replica": replica} | lasts],
-        "link_flap": [rank | lasts, node | lasts],
+        "pause": [rank | freeze, node | lasts, {"replica": replica} | freeze],
+        "link_flap": [rank | lasts, *network],
         "partition": [{"groups": ((replica,), tuple(r.sample(parties, r.randint(1, len(parties)))))} | lasts],
         "message_delay": [{**rank, "seconds": spread(r, 0.005, 0.3), "duration": 60.0}],
         "notice": [{"seconds": 30.0}, {"seconds": 30.0}, {"seconds": spread(r, 0.1, 120)}],

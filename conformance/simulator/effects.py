@@ -1,7 +1,4 @@
-"""Carries out faults on the virtual operating system, and says beside each what it may cost the job.
-
-The costs are the promises of docs/guarantees.md and docs/outages.md, for the default timeouts.
-"""
+"""Carries out faults on the virtual operating system, and charges each to its row of ``costs.py``."""
 
 from __future__ import annotations
 
@@ -18,27 +15,22 @@ from faultinject.live.injector import DEVICE_ERRORS
 from faultinject.vocabulary import devices, job, network, operation, processes, store, transfer
 from faultinject.vocabulary.base import Fault
 
+from . import costs
 from .cluster import CHECKPOINTS, NODE_RESTART_S, RUN, Rank
-from .excuses import CLOSE_S
+from .costs import Cost
 from .judge import Judge
 from .operator import Operator
+from .store_log import log_of
 from .system import signals
 from .system.disk import File, Operation, disk
 from .system.kernel import Host, Process, failure, kernel
 from .system.network import Socket
 from .system.network import network as wires
 
-HARMLESS_S: Final = 2.0  # a shorter silence reaches no timeout
-HANG_LIMIT_S: Final = 600.0  # FTHSDP_HANG_SECONDS
-HANG_S: Final = 700.0  # FTHSDP_HANG_SECONDS, and the interval at which it is checked
-HUNG_START_S: Final = 840.0  # FTHSDP_HANG_SECONDS, and two of the intervals at which a start is checked
-HANG_UP_S: Final = 0.01  # until a killed process has closed its connections
-NODE_SILENCE_S: Final = 11.0  # until the launcher gives up the ranks of a node that is gone
 NOTICE_S: Final = 30.0  # until a scheduler kills a node
 REBOOT_S: Final = 8.0
-START_S: Final = 0.1, 1.0  # between the starts of a replica's ranks, on one host and on several
+REPAIR_S: Final = 120.0  # until a lost node returns, if a spare can take its place
 ORDER_S: Final = 10.0  # until a command has reached the job
-RETRIES: Final = 5  # --tries
 T = TypeVar("T")
 
 
@@ -56,11 +48,11 @@ class Effects:
     def __init__(self, judge: Judge) -> None:
         self._judge = judge
         self._cluster = judge.cluster
-        self._excuses = judge.excuses
+        self._account = judge.account
         self._launch = judge.cluster.launch
         self._all = range(self._launch.replicas)
-        self._failures = 0
-        self._hung_starts = Counter[int]()  # by replica
+        self._spares = self._launch.spares
+        self._hangs = Counter[int]()  # those outside the measured steps, by replica
         self.failing_step = math.inf
         self.on_next_start: dict[tuple[int, int], Callable[[Rank], object]] = {}
 
@@ -68,8 +60,7 @@ class Effects:
         """Note a new submission, for which the user has mended a step that always failed."""
         self.failing_step = math.inf
         if "typo" in self._launch.changes:
-            self._excuses.failure = True
-            self._excuses.restart(self._all, math.inf)
+            self._always_fails()
 
     def has_target(self, fault: Fault) -> bool:
         """Return whether the job runs, and so does the replica that ``fault`` names."""
@@ -77,10 +68,10 @@ class Effects:
         return bool(self._ranks(fault)) if fault.target().replica is not None else runs
 
     def inject(self, fault: Fault) -> None:
-        self._excuses.stall(0.0)
+        self._judge.disturbed()
         getattr(self, kind_of(fault))(fault)
 
-    # -- what faults cost ----------------------------------------------------------------------
+    # -- the row of a fault --------------------------------------------------------------------
 
     def _ranks(self, fault: Fault) -> list[Rank]:
         target = fault.target()
@@ -93,54 +84,51 @@ class Effects:
     def _on(self, hosts: Collection[Host]) -> list[Process]:
         return [process for process in self._cluster.living() if process.host in hosts]
 
-    def _fails(self, replicas: Collection[int], lasts_s: float = 0.0) -> None:
-        """Note that ``replicas`` will exit, but can save first."""
-        self._failures += 1
-        self._excuses.restart(replicas, lasts_s + START_S[self._launch.hosts > 1])
-        self._excuses.must_save = True
-        self._excuses.failure |= self._launch.way == "alone" or self._failures >= RETRIES
-        self._excuses.stall(0.0, 2.0**self._failures)  # the backoff
-        history = self._judge.history
-        for rank in self._cluster.living_ranks():
-            if history.script == "driver" and kernel.now < rank.started_s + history.save_s:
-                self._excuses.first_save_s = history.save_s
-            if rank.hangs and rank.replica not in replicas and not self._has_quorum():
-                self._excuses.stall(0.0, self._hang_s(rank))
+    def _without_host_s(self, seconds: float) -> float:
+        """Return for how long a replica lacks a host if one is away for ``seconds``."""
+        self._spares -= 1
+        if self._spares >= 0 and not self._account.charges:
+            return 0.0
+        self._account.may_fail_job |= seconds + 2 * NODE_RESTART_S > costs.GIVE_UP_S
+        return seconds + NODE_RESTART_S
 
-    def _hang_s(self, rank: Rank) -> float:
-        """Return for how long a hang of ``rank`` may hold the job up."""
-        if not rank.has_trained:
-            return HUNG_START_S * 2.0 ** (self._hung_starts[rank.replica] - 1)  # a slow start gets longer
-        return CLOSE_S if self._has_quorum() else HANG_S
+    def _is_stuck(self, cost: Cost, ranks: Sequence[Rank], seconds: float = math.inf) -> None:
+        """Charge a hang or freeze of ``ranks``. It is found quickly only in the measured steps."""
+        if seconds < costs.BRIEF_S:
+            self._delay(seconds)
+            return
+        replica = ranks[0].replica
+        is_repeated = self._account.has(costs.HANG, costs.UNTIMED_HANG)
+        is_timed = all(rank.steps_begun > 1 and not (rank.has_left_loop or rank.is_paused) for rank in ranks)
+        self._judge.charge(cost, [replica], victims=ranks, over_after_s=seconds)
+        if (is_repeated or not is_timed) and seconds > cost.wait_s:
+            charge = self._judge.charge(costs.UNTIMED_HANG, [replica], victims=ranks, over_after_s=seconds)
+            charge.backoff_s += charge.cost.wait_s * (2 ** self._hangs[replica] - 1)
+            self._hangs[replica] += 1
 
-    def _has_quorum(self) -> bool:
-        """Without a quorum of healthy replicas, a hang cannot be told from a long step."""
-        return bool(len(self._healthy()) >= self._judge.history.settings.get("min_replicas", 1))
+    def _delay(self, seconds: float) -> None:
+        self._judge.charge(costs.DELAY, (), seconds).over_s += seconds  # for TCP's backoff
+        self._account.unsaveable_s += 2 * seconds
 
-    def _loses(self, replicas: Collection[int], lasts_s: float = 0.0) -> None:
-        """Note that the state of ``replicas`` may be gone. Steps may be lost if no other has the newest."""
-        self._fails(replicas, lasts_s)
-        self._excuses.lost_steps |= not self._healthy()
+    def _cut(self, cut: Callable[[Host, Host], bool], replicas: Collection[int], seconds: float) -> None:
+        """Keep hosts apart, which cuts off ``replicas``, or some of them."""
+        _for_a_while(wires.cuts, cut, seconds)
+        if 2 * seconds < costs.BRIEF_S:
+            self._delay(seconds)
+            return
+        cost = costs.CUT_OFF if len(replicas) == 1 else costs.NETWORK_OUTAGE
+        self._judge.charge(cost, replicas, seconds).over_s += seconds  # for TCP's backoff
+        self._account.unsaveable_s += 2 * seconds
+        launch = self._launch
+        can_take_over = launch.replicas > 1 or launch.spares >= launch.hosts
+        if self._account.unsaveable_s > 2 * costs.GRACE_S and can_take_over:
+            self._account.is_state_lost |= not self._judge.holders()
 
-    def _healthy(self) -> set[int]:
-        """Return the replicas that train on the newest state, and that no fault has hit."""
-        witness = self._judge.witness
-        spared = (rank for rank in self._cluster.living_ranks() if not self._excuses.may_fail(rank))
-        trained = (rank for rank in spared if rank.has_trained and rank.step_at_s >= witness.rolled_back_s)
-        return {rank.replica for rank in trained if rank.step >= witness.newest.step - 1}
-
-    def _is_silent(self, replicas: Collection[int], lasts_s: float) -> None:
-        """Note that nothing is heard of ``replicas`` for a while."""
-        if lasts_s < HARMLESS_S:
-            self._excuses.stall(lasts_s)
-        else:
-            self._excuses.stall(lasts_s, lasts_s + CLOSE_S)  # TCP's backoff can double an outage
-            self._loses(replicas, 2 * lasts_s)
-        self._excuses.storage_away_s += lasts_s
-
-    def _ends_job(self) -> None:
-        self._excuses.failure = True
-        self._fails(self._all, NOTICE_S if self._cluster.living("launcher") else 0.0)
+    def _always_fails(self) -> None:
+        """Charge the errors after which the job is given up."""
+        for _ in range(2 * costs.RETRIES):  # it also tries the checkpoint before, or another host
+            self._judge.charge(costs.ERROR, self._all).over_s = math.inf
+        self._account.allow_restart(self._all, math.inf)
 
     # -- processes -----------------------------------------------------------------------------
 
@@ -155,14 +143,15 @@ class Effects:
 
     def all_replicas_crash(self, fault: Fault) -> None:
         ranks = self._ranks(fault)
-        self._loses({rank.replica for rank in ranks})
+        self._judge.charge(costs.KILL, {rank.replica for rank in ranks})
         self._cluster.kill(rank.process for rank in ranks)
 
     def _lose_power(self, hosts: Sequence[Host]) -> None:
         ranks = [rank for rank in self._cluster.living_ranks() if rank.process.host in hosts]
-        self._is_silent({rank.replica for rank in ranks}, REBOOT_S)
-        self._excuses.failure |= self._cluster.head in hosts
-        self._excuses.unexamined = "a power loss has shortened the journals"
+        self._judge.charge(costs.LOST_HOST, {rank.replica for rank in ranks}, REBOOT_S)
+        self._account.unsaveable_s += REBOOT_S
+        self._account.may_fail_job |= self._cluster.head in hosts
+        self._judge.unexamined = "a power loss has shortened the journals"
         for host in hosts:
             host.has_power = False
             kernel.after(REBOOT_S, partial(setattr, host, "has_power", True))
@@ -175,37 +164,40 @@ class Effects:
                 save.counts &= save.exists and not save.awaits_seal
 
     def hang(self, fault: processes.Hang) -> None:
-        self._fails([fault.rank[0]])
         for rank in self._ranks(fault):
             self._hang(rank)
 
     def _hang(self, rank: Rank) -> None:
-        self._hung_starts[rank.replica] += not (rank.has_trained or rank.hangs)
+        self._is_stuck(costs.HANG, [rank])
         rank.hangs = True
-        self._excuses.stall(0.0, self._hang_s(rank))
 
     def hang_at_start(self, fault: processes.HangAtStart) -> None:
         """Kill a rank, and let its successor hang before it joins the job."""
 
         def hang(rank: Rank) -> None:
-            self._fails([rank.replica])
             self._hang(rank)
-            self._excuses.failure = True  # the job may end without this replica
+            self._account.may_fail_job = True  # the job may end without this replica
 
         self.on_next_start[fault.rank] = hang
         self.all_replicas_crash(fault)
 
     def pause(self, fault: processes.Pause) -> None:
         ranks = self._ranks(fault)
-        self._is_silent([ranks[0].replica], fault.duration)
-        is_at_end = self._judge.witness.newest.step >= self._launch.until or self._excuses.early_end
-        self._excuses.failure |= is_at_end and fault.duration > HANG_LIMIT_S  # it is idle after its loop
+        if fault.host and fault.duration >= costs.BRIEF_S:
+            away_s = self._without_host_s(fault.duration)
+            self._judge.charge(costs.LOST_HOST, [ranks[0].replica], away_s, ranks, fault.duration)
+        else:
+            self._is_stuck(costs.FREEZE, ranks, fault.duration)
+        is_at_end = self._judge.witness.newest.step >= self._launch.until or self._judge.may_end_early
+        self._account.may_fail_job |= (
+            is_at_end and fault.duration > costs.GIVE_UP_S
+        )  # it is idle after its loop
         for process in self._on([self._host(fault)]) if fault.host else [rank.process for rank in ranks]:
             signals.suspend(process, fault.duration)
 
     def _raise(self, fault: Fault, error: str) -> None:
         ranks = self._ranks(fault)
-        self._fails({rank.replica for rank in ranks})
+        self._judge.charge(costs.ERROR, {rank.replica for rank in ranks}, victims=ranks)
         for rank in ranks:
             rank.error = error
 
@@ -214,7 +206,7 @@ class Effects:
 
     def corrupt_parameter(self, fault: devices.CorruptParameter) -> None:
         """Let the script fail at a moment at which it has changed its weights."""
-        self._loses([fault.rank[0]])
+        self._judge.charge(costs.KILL, [fault.rank[0]], victims=self._ranks(fault))
         for rank in self._ranks(fault):
             rank.error, rank.fails_perturbed = DEVICE_ERRORS["out_of_memory"], True
 
@@ -227,15 +219,11 @@ class Effects:
 
     def step_always_fails(self, fault: job.StepAlwaysFails) -> None:
         self.failing_step = min(self.failing_step, self._judge.witness.newest.step + 1)
-        history = self._judge.history
-        lasts_s = CLOSE_S + 2 * RETRIES * (3 * history.step_s + 2 * history.save_s)
-        self._ends_job()
-        self._excuses.restart(self._all, math.inf)
-        self._excuses.stall(0.0, lasts_s)
+        self._always_fails()
 
     def loader_stuck(self, fault: transfer.LoaderStuck) -> None:
         ranks = self._ranks(fault)
-        self._is_silent([ranks[0].replica], fault.duration)
+        self._is_stuck(costs.HANG, ranks, fault.duration)
         for rank in ranks:
             rank.waits_until_s = kernel.now + fault.duration
 
@@ -243,7 +231,6 @@ class Effects:
         ranks = self._ranks(fault)
         if len(ranks) < self._launch.ranks or any(rank.evaluation_s for rank in ranks):
             return  # all ranks of a replica must pause in the same step
-        self._excuses.storage_away_s += fault.duration
         for rank in ranks:
             rank.evaluation_s, rank.evaluation_step = fault.duration, max(one.step for one in ranks) + 1
 
@@ -257,15 +244,16 @@ class Effects:
     def _excuse_if_only_paused(self, warned: Collection[int]) -> None:
         """A replica in a pause is no backup of the others, and leaves at SIGTERM without a save."""
         paused = {rank.replica for rank in self._cluster.living_ranks() if rank.is_paused} & {*warned}
-        healthy = self._healthy()
-        self._excuses.lost_steps |= bool(healthy) and healthy <= paused and len(healthy) < len(self._all)
+        healthy = self._judge.holders()
+        self._account.is_state_lost |= bool(healthy) and healthy <= paused and len(healthy) < len(self._all)
 
     def notice(self, fault: job.Notice) -> None:
         """Send SIGTERM to all processes, as Slurm does, or only to the first, as Kubernetes does."""
         self._excuse_if_only_paused(self._all)
-        self._excuses.is_preempted = not self._excuses.failure
-        self._ends_job()
-        self._excuses.lost_steps |= fault.seconds < NOTICE_S
+        self._judge.is_preempted = not self._account.may_fail_job
+        self._account.may_fail_job = True
+        self._judge.charge(costs.PREEMPTION, self._all, fault.seconds, self._cluster.living_ranks())
+        self._account.is_state_lost |= fault.seconds < NOTICE_S
         everything = self._cluster.living()
         self._cluster.release()
         self._preempt(kernel.random.choice((everything, self._cluster.main)), everything, fault.seconds)
@@ -273,64 +261,54 @@ class Effects:
     def drain(self, fault: operation.Drain) -> None:
         """Send SIGTERM to a node of the replica, or without nodes to its ranks."""
         self._excuse_if_only_paused([fault.replica])
-        self._fails([fault.replica])
-        warned = [rank.process for rank in self._ranks(fault)]
+        warned, away_s = [rank.process for rank in self._ranks(fault)], 0.0
         if self._launch.way == "nodes":
             warned = [process for process in self._on([self._host(fault)]) if process.name.startswith("node")]
             self._cluster.keep_away(self._host(fault), fault.duration)
-            self._excuses.stall(fault.duration)
-            has_spare = self._launch.spares and self._failures == 1
-            # The job ends if it has waited so long for the node, which needs a moment to start.
-            self._excuses.failure |= fault.duration + 2 * NODE_RESTART_S > HANG_LIMIT_S and not has_spare
+            away_s = self._without_host_s(fault.duration)
+        self._judge.charge(costs.PREEMPTION, [fault.replica], away_s, self._ranks(fault))
         self._preempt(warned, warned, NOTICE_S)
 
     def node_lost(self, fault: job.NodeLost) -> None:
         """Kill a node. It returns at once, unless a spare can take its place."""
         host = self._host(fault)
-        if self._launch.spares and not self._failures:
-            self._cluster.keep_away(host, CLOSE_S)
-        self._loses([fault.rank[0]])
-        self._excuses.stall(0.0, NODE_SILENCE_S)  # until then its lease holds, and its save is waited for
+        if not (away_s := self._without_host_s(0.0)):
+            self._cluster.keep_away(host, REPAIR_S)
+        self._judge.charge(costs.LOST_HOST, [fault.rank[0]], away_s, self._ranks(fault))
         self._cluster.kill(process for process in self._on([host]) if process.name.startswith("node"))
 
-        def excuse_if_unheard() -> None:
-            # The launcher takes a connection that closes late for silence, and awaits the only copy.
-            if not self._healthy() and any(cut(host, self._cluster.head) for cut in wires.cuts):
-                self._excuses.stall(0.0, CLOSE_S)
-
-        kernel.after(HANG_UP_S, excuse_if_unheard)
-
     def job_killed(self, fault: job.JobKilled) -> None:
-        self._excuses.failure = True
-        self._loses(self._all)
+        self._account.may_fail_job = True
+        self._judge.charge(costs.KILL, self._all)
         self._cluster.release()
         self._cluster.kill(self._cluster.living())
 
     def launcher_killed(self, fault: job.LauncherKilled) -> None:
-        self._excuses.failure = True
+        self._account.may_fail_job = True
         if self._launch.way != "nodes":  # the next launcher adopts ranks on nodes
-            self._loses(self._all)
+            self._judge.charge(costs.KILL, self._all)
         self._cluster.kill(self._cluster.main)
 
     def launcher_down(self, fault: operation.LauncherDown) -> None:
-        self._freeze("launcher", fault.duration)
+        self._freeze("launcher", costs.LAUNCHER_OUTAGE, fault.duration)
 
-    def _freeze(self, name: str, seconds: float) -> None:
-        self._excuses.stall(seconds)
-        self._excuses.storage_away_s += seconds
+    def _freeze(self, name: str, cost: Cost, seconds: float) -> None:
+        self._judge.charge(cost, (), seconds)
+        self._account.unsaveable_s += seconds
         for process in self._cluster.living(name):
             signals.suspend(process, seconds)
 
     # -- the store and the network -------------------------------------------------------------
 
     def store_away(self, fault: store.StoreAway) -> None:
-        self._freeze("store", fault.duration)
-        if fault.duration > HANG_LIMIT_S:  # only a replica that has joined waits for ever
-            self._excuses.restart(set(self._all) - self._healthy(), fault.duration)
+        self._freeze("store", costs.STORE_OUTAGE, fault.duration)
+        if fault.duration > costs.GIVE_UP_S:  # only a replica that has joined waits for ever
+            self._judge.charge(costs.ERROR, set(self._all) - self._judge.holders(), fault.duration)
 
     def store_restart(self, fault: Fault) -> None:
         if any(save.step >= self._launch.until for save in self._judge.witness.saves):
-            self._excuses.stall(0.0, CLOSE_S)  # a replica may exit unheard, and a late one then waits for it
+            self._judge.charge(costs.UNHEARD_EXIT)
+        self._judge.charge(costs.STORE_OUTAGE)
         self._cluster.kill(self._cluster.living("store"))
 
     def store_slow(self, fault: store.StoreSlow) -> None:
@@ -339,20 +317,22 @@ class Effects:
 
         def wait(operation: Operation, path: str) -> None:
             if kernel.process.name in ("store", "launcher") and path.startswith(RUN):
-                self._excuses.failure |= not self._cluster.living("store")  # a launch has a time limit
+                self._account.may_fail_job |= not self._cluster.living("store")  # a launch has a time limit
                 kernel.sleep(until_s - kernel.now)
 
-        self._excuses.stall(fault.duration)
-        self._excuses.storage_away_s += fault.duration
+        self._judge.charge(costs.STORE_OUTAGE, (), fault.duration)
+        self._account.unsaveable_s += fault.duration
         _for_a_while(disk.hazards, wait, fault.duration)
 
     def store_empty(self, fault: store.StoreEmpty) -> None:
         if self._judge.witness.newest.step and self._cluster.living("store"):
             self.store_restart(fault)
-            disk.put(f"{self._cluster.folder}/store/store.wal", None)
-            self._excuses.unexamined = "the store has lost its log"
+            disk.put(log_of(self._cluster.folder), None)
+            self._judge.unexamined = "the store has lost its log"
             # The rebuilt head lacks a replica that had not joined, which therefore starts again.
-            self._excuses.restart({r.replica for r in self._cluster.living_ranks() if not r.has_trained})
+            late = {rank.replica for rank in self._cluster.living_ranks() if not rank.has_trained}
+            self._judge.charge(costs.ERROR, late)
+            self._judge.charge(costs.ROLLBACK, self._all)
 
     def partition(self, fault: network.Partition) -> None:
         """Cut the hosts of two groups apart. The launcher is on the store's host."""
@@ -362,18 +342,29 @@ class Effects:
             + ([self._cluster.head] if "store" in group else [])
             for group in fault.groups or ()
         )
-        self._is_silent(self._all, fault.duration)
-        _for_a_while(
-            wires.cuts, lambda a, b: (a in one and b in other) or (b in one and a in other), fault.duration
-        )
+
+        def cut(a: Host, b: Host) -> bool:
+            return (a in one and b in other) or (b in one and a in other)
+
+        self._cut(cut, self._all, fault.duration)
 
     def link_flap(self, fault: network.LinkFlap) -> None:
-        """Take a host off the network, or reset the connections of a rank to other replicas and the store."""
+        """Take the building's network down, or one host's. Of a rank, reset the connections to other replicas
+        and the store."""
+        if fault.building is not None:
+            self._cut(lambda *ends: True, self._all, fault.duration)
+            return
         ranks, host = self._ranks(fault), self._host(fault)
         if fault.host is not None:
-            self._is_silent([ranks[0].replica], fault.duration)
-            _for_a_while(wires.cuts, lambda *ends: host in ends, fault.duration)
+            self._cut(lambda *ends: host in ends, [ranks[0].replica], fault.duration)
+            if (
+                self._launch.hosts > 1
+                and self._launch.spares
+                and self._account.unsaveable_s > 2 * costs.HOST_GRACE_S
+            ):
+                self._account.is_state_lost |= not self._judge.holders()
             return
+        self._judge.charge(costs.STORE_OUTAGE)
         own = [rank.process for rank in self._cluster.living_ranks(ranks[0].replica)]
         for end in ranks[0].process.descriptors.values():
             if isinstance(end, Socket) and end.peer is not None and end.peer.process not in own:
@@ -383,7 +374,8 @@ class Effects:
     def message_delay(self, fault: network.MessageDelay) -> None:
         """Delay what the ranks send on the connections that they have dialled, so that others overtake it."""
         senders = [rank.process for rank in self._ranks(fault)]
-        self._excuses.storage_away_s += 20 * fault.seconds  # a last save takes several round trips
+        self._judge.charge(costs.DELAY, (), fault.duration)
+        self._account.unsaveable_s += 20 * fault.seconds  # a last save takes several round trips
 
         def delay_s(end: Socket) -> float:
             return fault.seconds if end.has_dialled and end.process in senders else 0.0
@@ -406,24 +398,21 @@ class Effects:
 
     # -- the storage of checkpoints ------------------------------------------------------------
 
-    def _disturb_storage(
-        self, act: Callable[[Operation, str], object], lasts_s: float, cost_s: float
-    ) -> None:
+    def _disturb_storage(self, act: Callable[[Operation, str], object], lasts_s: float) -> None:
         def hazard(operation: Operation, path: str) -> None:
             if path.startswith(CHECKPOINTS):
                 ranks = [rank for rank in self._cluster.ranks if rank.process is kernel.process]
                 if not any(rank.has_trained for rank in ranks):  # a start may need the storage
-                    self._excuses.restart([rank.replica for rank in ranks], max(START_S))
-                    self._excuses.failure = True
+                    self._judge.allow_restart([rank.replica for rank in ranks])
+                    self._account.may_fail_job = True
                 act(operation, path)
 
-        self._excuses.storage_away_s += cost_s
-        self._excuses.stall(cost_s, cost_s)  # a backoff can double an outage
-        self._excuses.healed_s = max(self._excuses.healed_s, kernel.now + lasts_s)
+        self._judge.charge(costs.STORAGE_OUTAGE, (), lasts_s)
+        self._account.unsaveable_s += lasts_s
         _for_a_while(disk.hazards, hazard, lasts_s)
 
     def _refuse(self, code: int, path: str) -> None:
-        self._excuses.refused_s = kernel.now
+        self._judge.witness.refused_s = kernel.now
         raise failure(code, path)
 
     def disk_full(self, fault: transfer.DiskFull) -> None:
@@ -433,10 +422,10 @@ class Effects:
 
         def refuse(operation: Operation, path: str) -> None:
             if operation == "write" and kernel.process.host is host:
-                self._excuses.storage_away_s += spoiled_s.pop() if spoiled_s else 0.0
+                self._account.unsaveable_s += spoiled_s.pop() if spoiled_s else 0.0
                 self._refuse(errno.ENOSPC, path)
 
-        self._disturb_storage(refuse, fault.duration, fault.duration)
+        self._disturb_storage(refuse, fault.duration)
 
     def checkpoint_unreadable(self, fault: job.CheckpointUnreadable) -> None:
         """Let the file server answer one host's calls with an error. Without a replica it answers all so,
@@ -449,7 +438,7 @@ class Effects:
             if kernel.process.host in hosts:
                 self._refuse(errno.EIO, path)
 
-        self._disturb_storage(refuse, fault.duration, fault.duration)
+        self._disturb_storage(refuse, fault.duration)
 
     def disk_slow(self, fault: job.DiskSlow) -> None:
         """Let each call wait, at most until the fault is over."""
@@ -458,7 +447,7 @@ class Effects:
         def wait(operation: Operation, path: str) -> None:
             kernel.sleep(min(fault.seconds, until_s - kernel.now))
 
-        self._disturb_storage(wait, fault.duration, fault.duration)
+        self._disturb_storage(wait, fault.duration)
 
     def checkpoint_damaged(self, fault: transfer.CheckpointDamaged) -> None:
         """Damage the newest checkpoint. The operator tells the job to forget it if a rank asks for that."""
@@ -479,7 +468,7 @@ class Effects:
 
     def order(self, fault: job.Order) -> None:
         if fault.order == "leave":
-            self._fails([fault.replica], ORDER_S)
+            self._judge.charge(costs.PREEMPTION, [fault.replica], ORDER_S, self._ranks(fault))
         Operator(self._judge).order(fault)
 
     def second_submission(self, fault: job.SecondSubmission) -> None:

@@ -9,11 +9,23 @@ from msgspec import Meta, Struct
 
 from faultinject.vocabulary.kinds import AnyFault, JobFault
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 
 Script = Literal["driver", "trainer"]
 Way = Literal["launcher", "nodes", "alone"]
 Change = Literal["comment", "typo", "go_back", "skip", "checkpoints_only"]
+Habit = Literal[
+    "scheduler",
+    "dropout",
+    "buffers",
+    "frozen",
+    "unseeded",
+    "accumulation",
+    "epochs",
+    "stream",
+    "shards",
+    "evaluation",
+]
 Seconds = Annotated[float, Meta(ge=0, le=3600)]
 Size = Annotated[int, Meta(ge=1, le=4)]
 Count = Annotated[int, Meta(ge=0, le=10_000)]
@@ -60,11 +72,17 @@ class Launch(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True
 class History(Struct, frozen=True, forbid_unknown_fields=True):
     """All that a simulation depends on.
 
-    script:    a script with a Trainer, or one without torch that uses the driver
-    seed:      fixes the delays of the operating system
-    save_s:    how long a rank takes to write its part of a checkpoint
-    settings:  those of ``JobConfig`` that differ from the defaults
-    samples:   the size of the Trainer's data, which it trains for one epoch at most
+    script:      a script with a Trainer, or one without torch that uses the driver
+    seed:        fixes the delays of the operating system
+    save_s:      how long a rank takes to write its part of a checkpoint
+    settings:    those of ``JobConfig`` that differ from the defaults
+    samples:     the size of the Trainer's data
+    start_s:     how long a script takes to import and to build its model
+    compile_s:   by how much the first step of a process is longer than the others
+    fetch_s:     how long a rank takes to get a state from one replica, or from a checkpoint
+    replay_s:    how long it takes to apply a step that it has not trained
+    habits:      what the Trainer's script has beyond a model and an optimizer (``scripts/trainer.py``)
+    calm_steps:  if fewer steps follow the last fault, the user launches the job again for so many
     """
 
     script: Script
@@ -75,6 +93,25 @@ class History(Struct, frozen=True, forbid_unknown_fields=True):
     settings: dict[str, Any] = {}
     samples: Annotated[int, Meta(ge=1, le=100_000)] = 256
     format: int = FORMAT
+    start_s: Seconds = 0.0
+    compile_s: Seconds = 0.0
+    fetch_s: Seconds = 0.0
+    replay_s: Seconds = 0.0
+    habits: tuple[Habit, ...] = ()
+    calm_steps: Annotated[int, Meta(ge=0, le=2000)] = 0
+
+    @property
+    def has_ftar(self) -> bool:
+        return bool(self.settings.get("ftar", {}).get("sums") == "ftar")
+
+    @property
+    def has_stream(self) -> bool:
+        return "stream" in self.habits or "shards" in self.habits
+
+    @property
+    def epochs(self) -> int:
+        """How often each sample is trained. The rows of a stream are other samples in each epoch."""
+        return 3 if "epochs" in self.habits else 1
 
 
 class Finding(Struct, frozen=True):
@@ -94,6 +131,7 @@ class Outcome(Struct, frozen=True):
     unexamined:  why ``fthsdp check`` did not judge the job, or "" if it did
     trace:       a checksum of all bytes and times, which a replay must repeat
     log:         what the processes printed, with the faults, steps and exits
+    trained_s:   the time of the steps that were committed
     """
 
     findings: tuple[Finding, ...]
@@ -102,6 +140,7 @@ class Outcome(Struct, frozen=True):
     virtual_s: float = 0.0
     trace: str = ""
     log: tuple[str, ...] = ()
+    trained_s: float = 0.0
 
     @property
     def labels(self) -> tuple[str, ...]:
@@ -111,6 +150,6 @@ class Outcome(Struct, frozen=True):
 def dumps(history: History) -> str:
     """Return ``history`` as JSON, with a line for each launch and fault."""
     line = msgspec.json.format(msgspec.json.encode(history), indent=0).decode()
-    for start, indent in (('{"until"', 1), ('{"fault"', 2), ('"seed"', 1)):
+    for start, indent in (('{"until"', 1), ('{"fault"', 2), ('"seed"', 1), ('"start_s"', 1)):
         line = line.replace(f" {start}", start).replace(start, f"\n{' ' * indent}{start}")
     return line + "\n"

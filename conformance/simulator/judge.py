@@ -5,25 +5,35 @@ from __future__ import annotations
 import json
 import math
 import re
+from collections import Counter
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Final
 
+from ftruntime.protocol.head import Head
+
+from . import costs
+from .account import Account, Charge
 from .cluster import CHECKPOINTS, LATE_NODES_S, Cluster, Rank
-from .excuses import CLOSE_S, Excuses
+from .costs import LAST_SAVE_S, Cost, Loss
 from .history import Finding, History, Launch
+from .store_log import heads_in, log_of
 from .system import processes
 from .system.console import console, output_of
-from .system.disk import disk
+from .system.disk import File, disk
 from .system.kernel import Process, kernel
-from .witness import LAST_SAVE_S, Save, State, Witness
+from .timekeeper import Goodput, Timekeeper
+from .witness import Save, State, Witness
 
-STALL_S: Final = 50.0  # above the waits of a healthy start, and below timeouts.round
+PATIENCE_S: Final = 200.0  # a job that is overdue for so long is not simulated further
+START_S: Final = 0.1, 1.0  # between the starts of a replica's ranks, on one host and on several
+LONGEST_BACKOFF_S: Final = 300.0
 STEPS_LOST: Final = 3  # the launcher's exit status
 RESTART: Final = 75  # that of a rank that asks for one
-# ``fthsdp check`` would need a log of the faults for these. Stalls and restarts are judged here instead.
+# ``fthsdp check`` would need a log of the faults for these. The table of costs is stricter than they are.
 TIMED_INVARIANTS: Final = ("blast_radius", "progress", "convergence")
 EXPECTED_ERROR: Final = re.compile(r"\(injected\)|\[Errno (5|28)\]|No module named 'tocrh'")
-STRANDED: Final = re.compile(r"the job is over at .* (cannot read|from) checkpoint|; if it is damaged, ")
+GOODPUT: Final = re.compile(r"goodput ([\d.]+)%")
 DRAFT: Final = re.compile(r"/step-(\d+)-[\w-]+\.part-[\d-]+$")
 SAVED: Final = re.compile(r"step (\d+) is saved|the newest saved state is step (\d+)")
 
@@ -32,32 +42,150 @@ class Judge:
     """Collects the ``findings`` of one history.
 
     must_stop_at:   the step after which an operator has told it to stop
-    must_begin_at:  the step to which an operator has sent the job while it did not run
+    may_end_early:  an operator has told it to stop, so it may end with 0 before its last step
+    ends_twice:     it was sent back while it ended, so a replica may have exported the earlier model
+    is_preempted:   it may fail only because it has got SIGTERM
+    is_broken:      a finding has made it useless to go on. Lost time does that only if it ``is_hasty``
+    unexamined:     why its journals cannot be checked, or ""
     """
 
     witness: Witness
+    account: Account
+    _timekeeper: Timekeeper
 
     def __init__(self, history: History, cluster: Cluster) -> None:
         self.history = history
         self.cluster = cluster
-        self.excuses = Excuses()
+        self.is_broken = self.may_end_early = self.ends_twice = self.is_preempted = False
+        self.is_hasty = False
+        self.unexamined = ""
+        self.steps = 0
+        self.calm_steps = 0  # since the last fault
         self.findings: list[Finding] = []
         self.damaged: list[Save] = []
         self.foreign_files: list[str] = []
-        self.must_begin_at: int | None = None
         self.stops = 0
         self.must_stop_at = math.inf
-        self._experiment = 0
+        self._failures = Counter[int]()  # of the present submission, by replica
+        self._unexcused: list[Rank] = []
+        self._disturbed_s = 0.0
+        self._sizes: set[tuple[int, int]] = set()
+        self._heads: dict[str, Head] = {}  # by folder
+        self._goodputs: dict[str, Goodput] = {}
         self._witnesses: dict[int, Witness] = {}
         self._exports: dict[Rank, State] = {}
         self._mains: list[Rank] = []
         self._submitted_s = 0.0
         self._unsaved_since = 0.0, 0  # a time, and the step then
         self._save_due_s = math.inf
+        disk.on_write = self._written
 
     def report(self, label: str, detail: str) -> None:
+        self.is_broken = True
+        self._add(label, detail)
+
+    def _report_time(self, label: str, detail: str) -> None:
+        if not any(finding.label == label for finding in self.findings):
+            faults = "; ".join(dict.fromkeys(charge.cost.fault for charge in self.account.charges))
+            self._add(label, f"{detail} (faults: {faults or 'none'})")
+
+    def _add(self, label: str, detail: str) -> None:
         console.add("finding", f"{label}: {detail}")
         self.findings.append(Finding(label, detail))
+        self.is_broken |= self.is_hasty
+
+    # -- faults --------------------------------------------------------------------------------
+
+    def disturbed(self) -> None:
+        self._disturbed_s, self.calm_steps = kernel.now, 0
+
+    def charge(
+        self,
+        cost: Cost,
+        replicas: Collection[int] = (),
+        lasts_s: float = 0.0,
+        victims: Sequence[Rank] = (),
+        over_after_s: float = math.inf,
+    ) -> Charge:
+        """Note a fault that hits ``replicas`` and ``lasts_s``. If it has ``victims``, it is over when they
+        have exited, or at the latest ``over_after_s``."""
+        account, now = self.account, kernel.now
+        charge = Charge(cost, now, now + (over_after_s if victims else lasts_s), {*replicas}, lasts_s)
+        account.add(charge)
+        if not victims:
+            account.healed_s = max(account.healed_s, charge.over_s)
+        charge.over_s += costs.RECONNECT_S * (cost is costs.STORE_OUTAGE)
+
+        def exited() -> None:
+            if all(rank.process.status is not None for rank in victims):
+                charge.over_s = min(charge.over_s, kernel.now)
+
+        for rank in victims:
+            rank.process.on_exit.append(exited)
+        if cost.restarts:
+            failures = max((self._failures[replica] for replica in replicas), default=0)
+            charge.backoff_s = min(2.0**failures - 1, LONGEST_BACKOFF_S)
+            self._failures.update(replicas)
+            self.allow_restart(replicas, max(1, cost.waits) * lasts_s)
+            account.may_fail_job |= self.cluster.launch.way == "alone" or failures + 1 >= costs.RETRIES
+            account.is_state_lost |= cost.loss is Loss.UNSAVED and not self.holders()
+            started_s = max((rank.started_s for rank in self.cluster.living_ranks()), default=0.0)
+            if self.history.script == "driver" and now < started_s + costs.restart_s(self.history):
+                account.unsaveable_s += self.history.save_s  # a bare driver is saving its initial state
+        return charge
+
+    def allow_restart(self, replicas: Collection[int], lasts_s: float = 0.0) -> None:
+        """Let those processes of ``replicas`` fail that exist now, or that start within ``lasts_s``."""
+        self.account.allow_restart(replicas, kernel.now + lasts_s + START_S[self.cluster.launch.hosts > 1])
+
+    def holders(self) -> set[int]:
+        """Return the replicas that train on the newest state, and that no fault has hit."""
+        witness = self.witness
+        spared = (rank for rank in self.cluster.living_ranks() if not self._may_fail(rank))
+        trained = (rank for rank in spared if rank.has_trained and rank.step_at_s >= witness.rolled_back_s)
+        return {rank.replica for rank in trained if rank.step >= witness.newest.step - 1}
+
+    def _may_fail(self, rank: Rank) -> bool:
+        return self.account.may_fail(rank.replica, rank.started_s)
+
+    # -- the store -----------------------------------------------------------------------------
+
+    def _written(self, file: File, data: bytes) -> None:
+        if file is disk.find(log_of(self.cluster.folder)):
+            for head in heads_in(bytes(data)):
+                self._stored(self._heads.get(self.cluster.folder, head), head)
+                self._heads[self.cluster.folder] = head
+
+    def _stored(self, before: Head, head: Head) -> None:
+        if head.plan.ring() != before.plan.ring() or head.plan.contributors != before.plan.contributors:
+            console.add("store", f"[round {head.round}: {head.plan.reason}]")
+        if head.rollback is not None and head.rollback != before.rollback:
+            self.witness.rollback_stored(head.rollback.to_step, head.sent_back)
+            if goodput := self._goodputs.get(self.cluster.folder):
+                goodput.rolled_back(head.rollback.to_step)
+        if head.end.contributors and head.end.round == head.round - 1 and head.end != before.end:
+            self.committed(head.end.step, [member.replica for member in head.end.contributors])
+
+    def committed(self, step: int, trainers: Collection[int]) -> None:
+        replicas = self.cluster.launch.replicas
+        if goodput := self._goodputs.get(self.cluster.folder):
+            goodput.was_watched &= not self.cluster.main[0].stops
+            goodput.committed(
+                kernel.now,
+                step,
+                len(trainers) / replicas,
+                is_first=not self.account.trainers,
+                is_slowed=self.account.has(costs.DELAY),
+            )
+        finished = {rank.replica for rank in self._exports} if self.ends_twice else set()
+        expected = {replica for replica in range(replicas) if self._failures[replica] < costs.RETRIES}
+        self._timekeeper.committed(kernel.now, step, trainers, expected - finished)
+        self.steps += 1
+        self.calm_steps += 1
+
+    def forget_goodput(self) -> None:
+        """Note that the launcher's account of the time is gone with its folder."""
+        self._goodputs.pop(self.cluster.folder, None)
 
     # -- while the job runs --------------------------------------------------------------------
 
@@ -65,14 +193,15 @@ class Judge:
         """Turn to the experiment of ``launch``, and forget what only the last launch had to do."""
         if launch.experiment not in self._witnesses:
             self._witnesses[launch.experiment] = Witness(
-                self.history, launch.experiment, self.excuses, self.report
+                self.history, launch.experiment, Account(self.history), self.report
             )
-        if launch.experiment != self._experiment:  # the order was for a job that did not start
-            self._experiment, self.must_begin_at = launch.experiment, None
         self.witness = self._witnesses[launch.experiment]
+        self.account = self.witness.account
+        self._timekeeper = Timekeeper(self.history, self.account, self._report_time)
         self._exports, self._mains = {}, []
         self.must_stop_at = math.inf
-        self.excuses.second_end = False
+        self.ends_twice = False
+        self._sizes.add((launch.replicas, launch.ranks))
         disk.on_rename = partial(self._renamed, ranks=launch.ranks)
 
     def _renamed(self, path: str, ranks: int) -> None:
@@ -82,8 +211,20 @@ class Judge:
             self.witness.renamed(path, ranks)
 
     def submitted(self) -> None:
-        self._submitted_s = kernel.now + (LATE_NODES_S if self.cluster.launch.elastic else 0.0)
-        self.excuses.failure = self.excuses.is_preempted = False
+        launch = self.cluster.launch
+        self._submitted_s, self.is_preempted = kernel.now, False
+        self._failures.clear()
+        cost = (
+            costs.RELAUNCH
+            if launch.way == "nodes" and self.cluster.folder in self._goodputs
+            else costs.LAUNCH
+        )
+        hosts_late_s = LATE_NODES_S if launch.elastic else 0.0
+        self.account.submitted(
+            kernel.now, cost, launch.replicas, hosts_late_s, bool(self.cluster.living_ranks())
+        )
+        if launch.way != "alone":
+            self._goodputs.setdefault(self.cluster.folder, Goodput(self.history, kernel.now))
         self._continue_if_stopped()
 
     def _continue_if_stopped(self) -> None:
@@ -94,40 +235,48 @@ class Judge:
             self.must_stop_at = math.inf
 
     def started(self, rank: Rank) -> None:
+        self._check_exits([one for one in self._unexcused if one.replica == rank.replica])
+        for earlier in self.cluster.living_ranks(rank.replica):
+            earlier.is_replaced |= (
+                earlier.position == rank.position and earlier is not rank and self._may_fail(earlier)
+            )
         self.witness.started(rank)
         rank.process.on_exit.append(partial(self._exited, rank))
 
     def _exited(self, rank: Rank) -> None:
-        excuses = self.excuses
-        is_unsaved = rank in self._exports and excuses.storage_away_s > LAST_SAVE_S
+        account = self.account
+        has_lost_quorum = self.ends_twice and self.history.settings.get("min_replicas", 1) > 1
+        account.may_fail_job |= has_lost_quorum and rank in self._exports
+        if not rank.process.status or rank.is_replaced:
+            return
+        is_unsaved = rank in self._exports and account.unsaveable_s > LAST_SAVE_S
+        account.is_state_lost |= is_unsaved
         # The ranks of an ended job or a new run do not wait for an operator to give up a damaged checkpoint.
-        if self.damaged and any(map(STRANDED.search, output_of(rank.process).lines)):
-            excuses.restart([rank.replica])
-            excuses.failure = True
-        if self._has_lost_its_origin(rank):
-            excuses.restart([rank.replica])
-        excuses.failure |= (is_unsaved and bool(rank.process.status)) or self._has_lost_quorum_at_end()
-        excuses.must_save |= is_unsaved
-        if rank.hangs and self._is_over():  # the others have waited for it until now
-            excuses.stall(0.0)
-        if rank.process.status and not (excuses.may_fail(rank) or is_unsaved or self._is_given_up()):
+        if is_unsaved or rank.has_met_damage:
+            self.charge(costs.ERROR, [rank.replica])
+            account.may_fail_job = True
+        elif self._has_lost_its_origin(rank):
+            self.charge(costs.ERROR, [rank.replica])
+        if not self._may_fail(rank):
+            self._unexcused.append(rank)  # unless the launcher is ending a job that may fail
+
+    def _check_exits(self, unexcused: Sequence[Rank]) -> None:
+        for rank in unexcused[:1] if not self.is_broken else ():
             self.report("restart", f"{rank.process.name} exits with {rank.process.status} without a fault")
+
+    def has_read(self, path: str) -> None:
+        """Note that the running process has looked at ``path``, which may be in a damaged checkpoint."""
+        if any(save.backup and path.startswith(f"{save.path}/") for save in self.damaged):
+            for rank in self.cluster.living_ranks():
+                if rank.process is kernel.process and not (rank.has_met_damage or self.account.has_quorum()):
+                    rank.has_met_damage = True
+                    self.charge(costs.ROLLBACK, range(self.cluster.launch.replicas))
 
     def _has_lost_its_origin(self, rank: Rank) -> bool:
         """Whether ``tell go-back`` has overtaken a rank that was to resize the job from a later step."""
-        so_far = self.history.launches[: self.history.launches.index(self.cluster.launch) + 1]
-        is_resized = len({(one.replicas, one.ranks) for one in so_far}) > 1
+        is_resized = len(self._sizes) > 1
         is_starting = rank.process.status == RESTART and not rank.has_trained
         return is_resized and is_starting and bool(self.witness.ordered)
-
-    def _has_lost_quorum_at_end(self) -> bool:
-        if not (self.excuses.second_end and self.history.settings.get("min_replicas", 1) > 1):
-            return False
-        return any("before the order to go on" in line for line in output_of(self.cluster.main[0]).lines)
-
-    def _is_given_up(self) -> bool:
-        said = output_of(self.cluster.main[0]).lines
-        return self.excuses.failure and any(" ERROR " in line or "not restarted" in line for line in said)
 
     def exported(self, rank: Rank, state: State, is_main: bool) -> None:
         self._exports[rank] = state
@@ -137,29 +286,24 @@ class Judge:
         """Note ``tell go-back``. A replica that has left its loop does not return, but is waited for."""
         self._continue_if_stopped()
         if self.witness.highest_step >= self.cluster.launch.until:
-            self.excuses.second_end = True
-            self.excuses.stall(0.0, CLOSE_S)
-
-    def _is_over(self) -> bool:
-        return self.witness.saved_step >= min(self.cluster.launch.until, self.must_stop_at)
+            self.ends_twice = True
+            self.charge(costs.UNHEARD_EXIT)
 
     def check_progress(self) -> None:
-        """Report a job that neither trains nor ends, although its faults are over."""
-        idle_s = kernel.now - max(self.witness.progress_s, self.excuses.calm_s, self._submitted_s)
-        if self._is_over() and any(rank.hangs for rank in self.cluster.living_ranks()):
-            idle_s -= CLOSE_S  # timeouts.linger: the others keep the last state for the hung replica
-        # A restart may save, write the initial state and restore, and then warms up and proves itself.
-        if idle_s > STALL_S + 4 * self.history.save_s + 6 * self.history.step_s:
-            self.report(
-                "stall", f"the job is still at step {self.witness.newest.step} after {idle_s:.0f} calm s"
-            )
+        """Report a job that should have trained or ended by now."""
+        if (overdue_s := self._timekeeper.overdue_s(kernel.now)) > 0:
+            idle = f"after {kernel.now - self.account.committed_s:.0f} s"
+            self._report_time("downtime", f"the job is still at step {self.witness.newest.step} {idle}")
+            self.is_broken |= overdue_s > PATIENCE_S
 
     def check_orders(self) -> None:
         """Report a job that trains on after ``tell go-back`` or ``tell stop`` has succeeded."""
         witness = self.witness
-        if self.must_begin_at is not None and witness.newest.step > self.must_begin_at + 1:
-            self.report("status", f"tell go-back {self.must_begin_at} has succeeded, but the job trains on")
-        self.must_begin_at = None
+        if witness.must_begin_at is not None and witness.newest.step > witness.must_begin_at + 1:
+            self.report(
+                "status", f"tell go-back {witness.must_begin_at} has succeeded, but the job trains on"
+            )
+        witness.must_begin_at = None
         if witness.newest.step > self.must_stop_at:
             self.report("status", f"tell stop {self.must_stop_at} has succeeded, but the job trains on")
 
@@ -168,7 +312,7 @@ class Judge:
         witness, settings = self.witness, self.history.settings
         saved_s = witness.saves[-1].whole_s if witness.saves else 0.0
         started_s = max(rank.started_s for rank in self.cluster.ranks)
-        if max(saved_s, started_s, self.excuses.calm_s, self.excuses.healed_s) > self._unsaved_since[0]:
+        if self.account.charges or max(saved_s, started_s) > self._unsaved_since[0]:
             self._unsaved_since, self._save_due_s = (kernel.now, witness.newest.step), math.inf
         seconds, steps = kernel.now - self._unsaved_since[0], witness.newest.step - self._unsaved_since[1]
         by_clock = self.history.script == "trainer" and seconds > 120 * settings.get("save_minutes", math.inf)
@@ -181,13 +325,25 @@ class Judge:
 
     def ended(self, status: int) -> bool:
         """Judge the end of a submission. Return whether the launch has trained all that it should."""
-        excuses, main = self.excuses, self.cluster.main[0]
+        account, main = self.account, self.cluster.main[0]
         lines = output_of(main).lines
-        if status and not excuses.failure:
+        self._check_exits([] if status and account.may_fail_job else self._unexcused)
+        self._unexcused = []
+        if status and not account.may_fail_job:
             self.report("status", f"the job fails with status {status} without a cause: {lines[-1:]}")
         if main.name == "launcher" and status >= 0:
             self._check_last_lines(status, lines[-3:])
+            self._check_goodput(lines[-3:])
+        elif main.name == "launcher":
+            self._goodputs[self.cluster.folder].unseen_s += costs.UNCOUNTED_S
         return status == 0 and self._check_success()
+
+    def _check_goodput(self, lines: list[str]) -> None:
+        goodput = self._goodputs[self.cluster.folder]
+        for found in filter(None, map(GOODPUT.search, lines)):
+            least, most = goodput.bounds()
+            if not least <= float(found[1]) / 100 <= most:
+                self._add("goodput", f"it is between {least:.0%} and {most:.0%}: {found.string}")
 
     def _check_last_lines(self, status: int, lines: list[str]) -> None:
         witness = self.witness
@@ -198,14 +354,14 @@ class Judge:
             ):
                 self.report("last line", f"there is no checkpoint of step {step}: {found.string}")
             elif step < witness.saved_step and not (
-                witness.ordered or self.excuses.healed_s > kernel.now - 5
+                witness.ordered or self.account.healed_s > kernel.now - 5
             ):
                 self.report("last line", f"step {witness.saved_step} is saved: {found.string}")
             elif (
                 found[1] and step < witness.newest.step and not (witness.ordered or witness.may_lose_steps())
             ):
                 self.report("last line", f"the job has reached step {witness.newest.step}: {found.string}")
-            elif found[2] and status == 1 and self.excuses.is_preempted:
+            elif found[2] and status == 1 and self.is_preempted:
                 self.report("status", f"the status is 1 after SIGTERM, but steps are lost: {found.string}")
             elif found[1] and status == STEPS_LOST:
                 self.report("status", f"the status is {STEPS_LOST}, but no step is lost: {found.string}")
@@ -217,9 +373,9 @@ class Judge:
             return False
         state = self._exports[self._mains[-1]]
         is_short = state.step < launch.until
-        if witness.ordered or (is_short and self.excuses.early_end):
+        if witness.ordered or (is_short and self.may_end_early):
             # A stop that came too late, or after a go-back that did, holds for the next launch.
-            self.excuses.early_end &= not is_short or bool(witness.ordered)
+            self.may_end_early &= not is_short or bool(witness.ordered)
             self._exports, self._mains = {}, []
             return bool(witness.ordered)
         if is_short and self.history.script == "driver":
@@ -227,14 +383,12 @@ class Judge:
         if missing := witness.missing_samples(state, is_end_of_data=is_short):
             self.report("samples", f"the status is 0 at step {state.step}, but {missing} were never trained")
         last = {(rank.replica, rank.position): one.batches for rank, one in self._exports.items()}
-        models = {state.batches, witness.newest.batches} if self.excuses.second_end else set(last.values())
-        if len(models) > 1 and not self.excuses.lost_steps:
+        models = {state.batches, witness.newest.batches} if self.ends_twice else set(last.values())
+        if len(models) > 1 and not self.account.is_state_lost:
             self.report("weights", "the ranks have exported different models")
         is_saved = any(save.step == state.step and save.exists for save in witness.saves)
         # It is the Trainer that turns a failed last save into an exit status.
-        if not (
-            is_saved or self.damaged or (self.history.script == "driver" and self.excuses.storage_away_s)
-        ):
+        if not (is_saved or self.damaged or (self.history.script == "driver" and self.account.unsaveable_s)):
             self.report("status", f"the status is 0, but step {state.step} is not saved")
         elif is_saved:
             self._check_rotation()
@@ -247,7 +401,7 @@ class Judge:
         ordinary = [save for save in valid.values() if re.search(r"-[0-9a-f]{8}$", save.path)]
         ordinary.sort(key=lambda save: save.step)
         kept = self.history.settings.get("checkpoints_kept", 3)
-        is_calm = self.excuses.calm_s < self._submitted_s and all(save.counts for save in saves)
+        is_calm = self._disturbed_s < self._submitted_s and all(save.counts for save in saves)
         wanted = [save for save in valid.values() if save.path.endswith("-milestone")]
         for save in wanted + (ordinary[-kept:] if is_calm else []):
             if not save.exists:
@@ -260,7 +414,7 @@ class Judge:
         every = self.history.settings.get("milestone_every", math.inf)
         if is_calm and not wanted and len(ordinary) > 1 and ordinary[0].step < every <= ordinary[-1].step:
             self.report("rotation", f"there is no milestone, although milestone_every is {every}")
-        if len(ordinary) > kept and ordinary[-1].whole_s > self.excuses.healed_s + 1:
+        if len(ordinary) > kept and ordinary[-1].whole_s > self.account.healed_s + 1:
             for path, _ in disk.walk(run):
                 if (draft := DRAFT.search(path)) and int(draft[1]) < ordinary[-kept - 1].step:
                     self.report("rotation", f"{path} was left by a save that failed, and is never deleted")
@@ -271,7 +425,7 @@ class Judge:
     def check_leftovers(self) -> None:
         """Report processes that outlive a job that was not disturbed at its end."""
         for process in self.cluster.living("rank") + self.cluster.living("store"):
-            if self.excuses.calm_s < self.witness.progress_s:
+            if self._disturbed_s < self.account.whole_s:
                 self.report("leftover", f"{process.name} outlives the job")
 
     def check_tracebacks(self) -> None:
@@ -291,8 +445,8 @@ class Judge:
         ):
             self.report("check", "fthsdp checkpoints --verify fails")
         if self.cluster.launch.way == "alone":
-            self.excuses.unexamined = "a job without the launcher has no journals"
-        if self.excuses.unexamined:
+            self.unexamined = "a job without the launcher has no journals"
+        if self.unexamined:
             return
         check = self._run("check", "--json", self.cluster.folder)
         if not output_of(check, 1).lines:

@@ -9,22 +9,17 @@ from typing import Final
 
 from faultinject.vocabulary.job import Order
 
+from . import costs
 from .cluster import CHECKPOINTS
 from .history import Change
 from .judge import Judge
 from .system import processes
 from .system.console import console, output_of
 from .system.disk import disk
-from .system.kernel import BOOT_S, Process, kernel
+from .system.kernel import Process, kernel
 from .witness import Save
 
 REFUSED: Final = 2  # exit status
-
-
-def _says_rollback(since_s: float, writer: str = "") -> bool:
-    """Return whether a process whose name begins with ``writer`` has reported a rollback."""
-    lines = (line for line in console.lines if BOOT_S + line.at_s > since_s)
-    return any(line.writer.startswith(writer) and "the job rolls back" in line.text for line in lines)
 
 
 class Operator:
@@ -48,12 +43,15 @@ class Operator:
         elif fault.order == "stop":
             self._stop()
         else:
-            self._go_back(accepted=self._judge.sent_back)
+            charge = self._judge.charge(costs.ROLLBACK, range(self._cluster.launch.replicas))
+            charge.over_s = math.inf
+            command = self._go_back(accepted=self._judge.sent_back)
+            command.on_exit.append(lambda: setattr(charge, "over_s", kernel.now))
 
     def _stop(self) -> None:
         """Stop the job now, or before its last step. Only the first such command of a job is judged."""
         judge, step = self._judge, self._cluster.launch.until - 1
-        judge.excuses.early_end = True
+        judge.may_end_early = True
         judge.stops += 1
         judge.must_stop_at = math.inf
 
@@ -72,8 +70,9 @@ class Operator:
 
         def accepted() -> None:
             is_saved = any(save.step >= step for save in witness.saves) or not step
-            # The witness sees a rollback only when a script continues from it.
-            has_rolled_back = len(witness.rollbacks) > rollbacks or _says_rollback(witness.progress_s)
+            has_rolled_back = (
+                len(witness.rollbacks) > rollbacks or witness.stored_rollback_s > witness.progress_s
+            )
             if not (is_saved or witness.ordered or has_rolled_back):
                 self._judge.report("status", f"tell save has succeeded at step {step}, but that is not saved")
 
@@ -85,13 +84,13 @@ class Operator:
         steps = [save.step for save in witness.saves if save.counts and save.exists]
         step = kernel.random.choice([step for step in steps if step < witness.newest.step] or [0])
         witness.ordered.append(step)
+        witness.being_ordered.append(step)
         process = self._tell("go-back", step, accepted=accepted)
 
         def exited() -> None:
+            witness.being_ordered.remove(step)
             if process.status == REFUSED:
                 witness.take_back(step)
-            elif step not in witness.ordered and _says_rollback(witness.rolled_back_s, "operator"):
-                witness.ordered.append(step)  # a fault's rollback to that step has come before the order
 
         process.on_exit.append(exited)
         return process
@@ -106,7 +105,7 @@ class Operator:
     def _cancel(self, launcher: Process) -> None:
         # The first launcher frees the folder shortly before it exits, so this one may have begun.
         if children := [one for one in self._cluster.living() if one.parent is launcher]:
-            self._judge.excuses.restart(range(self._cluster.launch.replicas))
+            self._judge.allow_restart(range(self._cluster.launch.replicas))
         self._cluster.kill([launcher, *children])
 
     def mend_damaged(self, lines: int) -> None:
@@ -117,7 +116,7 @@ class Operator:
                 while save.backup:
                     disk.put(*save.backup.popitem())
             elif not save.is_forgotten and any(f"forget {save.step}" in text for text in advice):
-                self._judge.excuses.lost_steps = True
+                self._judge.account.is_state_lost = True
                 self._tell("forget", save.step, accepted=partial(self._forgotten, save))
 
     def _forgotten(self, save: Save) -> None:
@@ -128,6 +127,7 @@ class Operator:
         """Make a change while the job does not run, and wait for it."""
         witness = self._witness
         if change == "checkpoints_only" and witness.saved_step:
+            self._judge.forget_goodput()
             for name in sorted(disk.folder(self._cluster.folder).entries):
                 if f"{self._cluster.folder}/{name}" != CHECKPOINTS:
                     disk.put(f"{self._cluster.folder}/{name}", None)
@@ -137,9 +137,7 @@ class Operator:
             if skip is not None and processes.wait_for(skip) and skip.status == 0:
                 witness.skipped.update(state.batches[step - 1])
             if processes.wait_for(back := self._go_back()) and back.status == 0:
-                witness.ordered[-1] = self._judge.must_begin_at = witness.ordered[-1] or self._first_step(
-                    back
-                )
+                witness.ordered[-1] = witness.must_begin_at = witness.ordered[-1] or self._first_step(back)
 
     def _first_step(self, go_back: Process) -> int:
         """Return the step that ``tell go-back 0`` has chosen. A run may have begun from a checkpoint."""

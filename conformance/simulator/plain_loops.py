@@ -35,13 +35,23 @@ def first_model(samples: int, experiment: int) -> Weights:
     return np.concatenate([np.linspace(1, 2, samples + 1) + experiment, np.zeros(samples + 1)], dtype="f")
 
 
-def model_after(state: Weights, samples: Sequence[int]) -> Weights:
+def schedule(step: int) -> float:
+    """Return the factor of the learning rate, which differs widely between neighbouring steps."""
+    return 1 / (1 + step % 7)
+
+
+def slopes(weights: Weights) -> Weights:
+    """Return the gradient that each sample's loss gives its own parameter."""
+    return np.asarray(1 / (1 + np.exp(-weights[:-1] - weights[-1])), np.float32)
+
+
+def model_after(state: Weights, samples: Sequence[int], factor: float = 1.0) -> Weights:
     """Take a step of SGD with momentum. A sample's loss is the softplus of its parameter plus the bias."""
     if not samples:
         return state
     weights, momentum = np.split(state, 2)
     gradient = np.zeros_like(weights)
-    gradient[list(samples)] = 1 / (1 + np.exp(-weights[list(samples)] - weights[-1])) / len(samples)
+    gradient[:-1] = slopes(weights) * np.bincount(samples, minlength=len(weights) - 1) / len(samples)
     gradient[-1] = gradient.sum()
     momentum = MOMENTUM * momentum + gradient
-    return np.concatenate([weights - RATE * momentum, momentum], dtype="f")
+    return np.concatenate([weights - factor * RATE * momentum, momentum], dtype="f")

@@ -6,14 +6,20 @@ import math
 from collections.abc import Sequence
 from typing import Any, Final
 
-from faultinject.live.driver import PointedDriver
+from msgspec.structs import replace
 
+from faultinject.live.driver import PointedDriver
+from ftruntime.driver import Settings
+from ftruntime.protocol import effects as f
+
+from . import costs
 from .injector import Injector
 from .judge import Judge
 from .plain_loops import Weights
 from .system.kernel import kernel
 
 BATCH: Final = 2
+SLICE_S: Final = 2.0  # so that long work shows its progress in /proc
 EXPORT_S: Final = 0.5
 
 
@@ -27,13 +33,17 @@ class Probe:
     def __init__(self, judge: Judge, injector: Injector) -> None:
         self._judge = judge
         self._injector = injector
-        self._step_s = judge.history.step_s
+        self.history = judge.history
+        self._compile_s = judge.history.compile_s
+        self.replayed: set[int] = set()  # the steps that it is about to apply and has not trained
         self.rank = next(rank for rank in judge.cluster.ranks if rank.process is kernel.process)
         self.settings = judge.history.settings
         self.samples = judge.history.samples
         self.until = judge.cluster.launch.until
         self.experiment = judge.cluster.launch.experiment
         self.reached("launcher.start")
+        if self.history.start_s:
+            self._work(self.history.start_s * kernel.random.uniform(0.8, 1.0))
         self._hang_if_told()
 
     def reached(self, point: str) -> None:
@@ -41,40 +51,63 @@ class Probe:
 
     def begin_step(self, step: int, weights: Weights) -> None:
         self._judge.witness.holds(self.rank, step, weights)
+        self.rank.steps_begun += 1
         if step >= self._injector.effects.failing_step:
             self.rank.error = "this step always fails"
 
+    def compile(self) -> None:
+        """Take the time by which the first step of a process is longer."""
+        seconds, self._compile_s = self._compile_s, 0.0
+        if seconds:
+            self._work(seconds)
+
     def compute(self) -> None:
         """Take the time of a forward and backward pass, and then hang or fail if a fault says so."""
-        self._work(self._step_s)
+        self.compile()
+        self._work(self.history.step_s)
         if kernel.now < self.rank.waits_until_s:
             kernel.sleep(self.rank.waits_until_s - kernel.now)
         self._hang_if_told()
         if self.rank.error:
+            self.rank.has_raised = True
             raise InjectedError(f"{self.rank.error} (injected)")
 
     def evaluate(self) -> None:
-        seconds, self.rank.evaluation_s = self.rank.evaluation_s, 0.0
-        self._judge.excuses.stall(seconds)
+        """Take the time of an evaluation, which is that of two steps unless a fault gives another."""
+        seconds, self.rank.evaluation_s = self.rank.evaluation_s or 2 * self.history.step_s, 0.0
+        if self.rank.position == 0:
+            self._judge.charge(costs.PAUSE, [self.rank.replica], seconds, [self.rank], seconds)
+            self._judge.account.unsaveable_s += seconds
         self.rank.is_paused = True
         self._work(seconds)
         self.rank.is_paused = False
 
     def updated(self, step: int, before: Weights, samples: Sequence[int], after: Weights) -> None:
+        if self._judge.cluster.launch.way == "alone" and step > self._judge.witness.newest.step:
+            self._judge.committed(step, [0])  # it has no store on the disk
         self._judge.witness.updated(self.rank, step, before, samples, after)
         self._judge.check_orders()
         self._judge.check_saving()
+        if step in self.replayed and self.history.replay_s:
+            self._work(self.history.replay_s)
+        self.replayed.discard(step)
+
+    def drew(self, step: int, samples: Sequence[int], numbers: bytes) -> None:
+        self._judge.witness.drew(self.rank, (self.until, step, *samples), numbers)
 
     def export(self, step: int, weights: Weights, is_main: bool) -> None:
         """Do what a script does after its loop."""
+        self.rank.has_left_loop = True
         state = self._judge.witness.holds(self.rank, step, weights)
         self._work(EXPORT_S)
         if state is not None:
             self._judge.exported(self.rank, state, is_main)
 
     def _work(self, seconds: float) -> None:
-        kernel.process.cpu_s += seconds
-        kernel.sleep(seconds)
+        slices = max(1, math.ceil(seconds / SLICE_S))
+        for _ in range(slices):
+            kernel.process.cpu_s += seconds / slices
+            kernel.sleep(seconds / slices)
 
     def _hang_if_told(self) -> None:
         if self.rank.hangs:
@@ -82,9 +115,17 @@ class Probe:
 
 
 class ProbedDriver(PointedDriver):
-    def __init__(self, probe: Probe, *arguments: Any) -> None:
+    def __init__(self, probe: Probe, settings: Settings, trainee: Any, *arguments: Any) -> None:
         self._probe = probe
-        super().__init__(*arguments)
+        if fetch_s := probe.history.fetch_s:
+            settings = replace(settings, bulk_bps=sum(map(len, trainee.state())) / fetch_s)
+        super().__init__(settings, trainee, *arguments)
+
+    def _carry_out(self, effects: Sequence[f.Effect]) -> None:
+        for plan in (effect.plan for effect in effects if isinstance(effect, f.Apply)):
+            if all(member.replica != self._probe.rank.replica for member in plan.contributors):
+                self._probe.replayed.add(plan.base.step + 1)
+        super()._carry_out(effects)
 
     def reached(self, name: str) -> None:
         self._probe.reached(name)

@@ -70,7 +70,10 @@ def _variants(history: History) -> Iterator[History]:
     ):
         if group not in (("catch_up",), ("checkpoint_every",)):
             yield replace(history, settings={k: v for k, v in history.settings.items() if k not in group})
-    yield replace(history, save_s=0.0)
+    for name in ("calm_steps", "save_s", "start_s", "compile_s", "fetch_s", "replay_s"):
+        yield replace(history, **{name: 0})
+    for habits in _without_each(history.habits):
+        yield replace(history, habits=habits)
     targets = [injection.fault.target() for launch in launches for injection in launch.faults]
     if not any(target.name == "rank" and target.value[1] for target in targets):
         yield replace(history, launches=tuple(replace(launch, ranks=1, hosts=1) for launch in launches))

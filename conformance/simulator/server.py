@@ -15,12 +15,14 @@ import warnings
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from importlib import import_module
+from importlib.util import find_spec
 from os import _exit, fork  # the real ones
 from typing import Final
 
 import msgspec
 import numpy  # noqa: F401 - a native library is imported before the system is replaced
 
+from .planting import planting
 from .system import install
 from .system.memory import memory
 
@@ -48,12 +50,16 @@ def serve(script: str, around: Callable[[], AbstractContextManager[object]] = nu
         from .system import torch_library
 
         torch_library.install()
+    if has_ftar := script == "trainer" and find_spec("triton") is not None:
+        import_module("triton.language")
     install.install()
     from .history import Finding, History, Outcome
     from .scheduler import simulate
 
-    for name in (f"{__package__}.scripts.{script}", *ENTRY_MODULES):
+    for name in (f"{__package__}.scripts.driver", f"{__package__}.scripts.{script}", *ENTRY_MODULES):
         import_module(name)
+    if has_ftar:
+        import_module(".rdma", __package__).install()
     memory.add_package("ftruntime")
     _hide_harness()
     warnings.simplefilter("ignore")
@@ -69,11 +75,15 @@ def serve(script: str, around: Callable[[], AbstractContextManager[object]] = nu
         answers.flush()
 
     for request in requests:
+        history, planted = msgspec.json.decode(request, type=tuple[History, dict[str, str]])
+        plantings = [act for module, source in planted.items() for act in planting(module, source)]
         if not (child := fork()):
             faulthandler.dump_traceback_later(LIMIT_S, exit=True, file=errors)
             try:
+                for plant in plantings:
+                    plant()
                 with around():
-                    outcome = simulate(msgspec.json.decode(request, type=History))
+                    outcome = simulate(history, is_hasty=bool(planted))
                 answer(outcome)
             except BaseException:  # without an answer, the client would wait for ever
                 answer(Outcome((Finding("simulator", traceback.format_exc()),)))

@@ -12,7 +12,7 @@ from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.config import load
 from ftruntime.protocol.errors import ConfigError
 
-from .draw import kinds_for
+from .draw import ample_samples, kinds_for
 from .history import FORMAT, History, Launch
 
 
@@ -31,7 +31,19 @@ def loads(content: bytes) -> History:
         raise ConfigError(
             "settings has timeouts, but a history is judged by the default ones: leave them out"
         )
+    if (sums := history.settings.get("ftar", {}).get("sums", "ring")) not in ("ring", "ftar"):
+        raise ConfigError(f"ftar.sums is {sums!r}, which is not simulated: write ring or ftar")
+    _check_habits(history)
     return history
+
+
+def _check_habits(history: History) -> None:
+    if history.habits and history.script == "driver":
+        raise ConfigError(f'habits has {history.habits[0]}: that needs "script": "trainer"')
+    if len(data := sorted({*history.habits} & {"epochs", "stream", "shards"})) > 1:
+        raise ConfigError(f"habits has {' and '.join(data)}: choose one kind of data")
+    if history.has_stream and history.samples < (least := ample_samples(history)):
+        raise ConfigError(f"samples is {history.samples}, but the stream may give more: write {least}")
 
 
 def _check_launch(history: History, launch: Launch, name: str) -> None:

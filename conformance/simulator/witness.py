@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -10,8 +11,8 @@ from typing import Final
 import numpy as np
 
 from . import plain_loops
+from .account import Account
 from .cluster import Rank
-from .excuses import Excuses
 from .history import History
 from .plain_loops import Weights
 from .system.console import console
@@ -21,7 +22,6 @@ from .system.kernel import kernel
 STREAM_SAMPLES: Final = 100_000  # the driver script numbers a sample by its stream and its place there
 TOLERANCE: Final = 1e-4
 SEAL_S: Final = 0.5
-LAST_SAVE_S: Final = 22.0  # FTHSDP_NOTICE_SECONDS, less the time for messages
 CHECKPOINT: Final = re.compile(r"(.*/step-(\d+)-[\w-]+)(/rank-\d+\.shard|/recorded\.json)?")
 
 Report = Callable[[str, str], object]  # takes the label and the detail of a finding
@@ -39,8 +39,8 @@ class State:
         return len(self.batches)
 
     @property
-    def samples(self) -> set[int]:
-        return {sample for batch in self.batches for sample in batch}
+    def samples(self) -> Counter[int]:
+        return Counter(sample for batch in self.batches for sample in batch)
 
 
 @dataclass(eq=False)
@@ -74,18 +74,17 @@ class Witness:
     newest:      the newest state since the last rollback, which the job reached at ``progress_s``
     ordered:     the steps to which an operator has sent the job back
     skipped:     the samples that an operator has told it to skip
+    must_begin_at: the step to which an operator has sent it while it did not run
+    refused_s:   when the storage last answered a call with an error
     """
 
-    def __init__(self, history: History, experiment: int, excuses: Excuses, report: Report) -> None:
+    def __init__(self, history: History, experiment: int, account: Account, report: Report) -> None:
         self._history = history
-        self._excuses = excuses
+        self.account = account
         self._report = report
-        self._after: Callable[[Weights, Sequence[int]], Weights]
         if history.script == "driver":
-            self._after = plain_loops.shard_after
             self._states = {(0, w.tobytes()): State(w) for w in map(plain_loops.first_shard, range(4))}
         else:
-            self._after = plain_loops.model_after
             first = plain_loops.first_model(history.samples, experiment)
             self._states = {(0, first[: len(first) // 2].tobytes()): State(first)}
         self.newest = next(iter(self._states.values()))
@@ -93,8 +92,13 @@ class Witness:
         self.progress_s = kernel.now
         self.saves: list[Save] = []
         self.ordered: list[int] = []
+        self.being_ordered: list[int] = []  # the steps of the commands that have not exited yet
         self.skipped: set[int] = set()
         self.rollbacks: list[tuple[float, int]] = []  # when, and to which step
+        self.stored_rollback_s = 0.0  # the store has a rollback before any script continues from it
+        self.must_begin_at: int | None = None
+        self.refused_s = 0.0
+        self._numbers: dict[tuple[int, ...], bytes] = {}
         self._ranks: list[Rank] = []
 
     @property
@@ -117,6 +121,11 @@ class Witness:
         if step in self.ordered:
             self.ordered.remove(step)
 
+    def rollback_stored(self, step: int, is_ordered: bool) -> None:
+        self.stored_rollback_s = kernel.now
+        if is_ordered and step in self.being_ordered and step not in self.ordered:
+            self.ordered.append(step)  # a fault's rollback to that step has come before the order
+
     def holds(self, rank: Rank, step: int, weights: Weights) -> State | None:
         """Judge the weights with which a script begins ``step``, or leaves its loop."""
         if (state := self._states.get((step, weights.tobytes()))) is None:
@@ -133,14 +142,12 @@ class Witness:
             self._report("weights", f"{rank.process.name} updates weights that this job never had")
             return
         if (state := self._states.get((step, after.tobytes()))) is None:
-            state = State(self._after(base.expected, samples), (*base.batches, tuple(samples)))
+            state = State(self._after(base, samples), (*base.batches, tuple(samples)))
             self._states[step, after.tobytes()] = state
             if not np.abs(after - state.expected[: len(after)]).max() < TOLERANCE:
                 self._report("weights", f"step {state.step} of {rank.process.name} is not the plain loop's")
-            if len(state.samples) != len(base.samples) + len(samples):
-                self._report(
-                    "samples", f"step {state.step} trains {sorted(samples)}, some for the second time"
-                )
+            if max(state.samples.values(), default=0) > self._history.epochs:
+                self._report("samples", f"step {state.step} trains {sorted(samples)}, some once too often")
         if skipped := self.skipped.intersection(samples):
             self._report("samples", f"step {state.step} trains {sorted(skipped)}, which were skipped")
         if state.step > self.newest.step:
@@ -148,12 +155,31 @@ class Witness:
             self.newest, self.highest_step = state, max(self.highest_step, state.step)
         self.progress_s = kernel.now
 
+    def drew(self, rank: Rank, microbatch: tuple[int, ...], numbers: bytes) -> None:
+        """Judge the random numbers of a microbatch, which is named by its launch, step and samples."""
+        if self._numbers.setdefault(microbatch, numbers) != numbers and self._history.epochs == 1:
+            self._report("weights", f"{rank.process.name} repeats a microbatch with other random numbers")
+        for other, same in self._numbers.items():
+            if same == numbers and other[0] == microbatch[0] and {*other[2:]}.isdisjoint(microbatch[2:]):
+                self._report("weights", f"{rank.process.name} draws the random numbers of other samples")
+
+    def _after(self, base: State, samples: Sequence[int]) -> Weights:
+        if self._history.script == "driver":
+            return plain_loops.shard_after(base.expected, samples)
+        factor = plain_loops.schedule(base.step) if "scheduler" in self._history.habits else 1.0
+        return plain_loops.model_after(base.expected, samples, factor)
+
     def missing_samples(self, state: State, is_end_of_data: bool) -> list[int]:
         """Return the samples that ``state`` has passed and not trained, although nobody skipped them."""
-        passed = state.samples | self.skipped
-        if self._history.script == "driver":
+        history = self._history
+        passed = {sample for sample, times in state.samples.items() if times == history.epochs} | self.skipped
+        if history.script == "driver":
             return sorted({sample - 1 for sample in state.samples if sample % STREAM_SAMPLES} - passed)
-        return sorted(set(range(self._history.samples)) - passed) if is_end_of_data else []
+        if history.has_stream:
+            # Each replica reads its share in order, so no row is left behind the last steps of a whole job.
+            last = () if self.account.charges else state.batches[-3:]
+            return sorted(set(range(min((min(batch) for batch in last if batch), default=0))) - passed)
+        return sorted(set(range(history.samples)) - passed) if is_end_of_data else []
 
     def renamed(self, path: str, ranks: int) -> None:
         """Note a checkpoint if the new name ``path`` makes it whole.
@@ -180,11 +206,17 @@ class Witness:
                 known.counts = not any(at_s > begun_s and step < save.step for at_s, step in self.rollbacks)
 
         def promise_if_undisturbed() -> None:
-            excuses = self._excuses
-            add(not (writer.process.status or excuses.may_fail(writer) or excuses.storage_away_s))
+            account = self.account
+            add(
+                not (
+                    writer.process.status
+                    or account.may_fail(writer.replica, writer.started_s)
+                    or account.unsaveable_s
+                )
+            )
 
         has_seal = any(name in folder.entries for name in ("prepared.json", "recorded.json"))
-        is_seal_refused = not has_seal and self._excuses.refused_s >= folder.created_s
+        is_seal_refused = not has_seal and self.refused_s >= folder.created_s
         add(is_promised=not (path.endswith(".shard") or is_seal_refused))
         kernel.after(SEAL_S, promise_if_undisturbed)
 
@@ -206,8 +238,8 @@ class Witness:
             last = (
                 save for save in self.saves if save.step == rank.step and save.whole_s > self.rolled_back_s
             )
-            is_withdrawn = any(_is_given_up(save, self.saves) for save in last)
-            if lost := [save for save in earlier if not _is_given_up(save, self.saves)]:
+            is_withdrawn = any(self._is_given_up(save) for save in last)
+            if lost := [save for save in earlier if not self._is_given_up(save)]:
                 self._report("lost save", f"{went}, although {lost[-1].path} was written whole")
             elif not (cut_off or is_withdrawn or self.may_lose_steps()):
                 self._report("lost steps", f"{went}, although a replica could keep or save step {rank.step}")
@@ -220,16 +252,13 @@ class Witness:
         self.rollbacks.append((kernel.now, state.step))
 
     def may_lose_steps(self) -> bool:
-        excuses, history = self._excuses, self._history
-        # The step and a save may have just begun when the last save is asked for.
-        needed_s = excuses.storage_away_s + excuses.first_save_s + 2 * history.save_s + history.step_s
-        return excuses.lost_steps or (excuses.must_save and needed_s > LAST_SAVE_S)
+        return self.account.may_lose_steps(has_saved=bool(self.saves))
 
-
-def _is_given_up(save: Save, saves: Sequence[Save]) -> bool:
-    """Return whether ``save`` was made after an error, and a later one has replaced it or a warning has
-    said that the job fails from it."""
-    name = save.path.rpartition("/")[2]
-    is_replaced = any(one.step > save.step and one.whole_s > save.whole_s for one in saves)
-    said = (line.text for line in console.lines if name in line.text)
-    return name.endswith("-candidate") and (is_replaced or any("again" in text for text in said))
+    def _is_given_up(self, save: Save) -> bool:
+        """Return whether ``save`` was made after an error, and a later one has replaced it, or the script has
+        failed from it again. The job must announce the latter."""
+        name = save.path.rpartition("/")[2]
+        is_replaced = any(one.step > save.step and one.whole_s > save.whole_s for one in self.saves)
+        has_failed = any(rank.has_raised and rank.step_at_s > save.whole_s for rank in self._ranks)
+        is_announced = any(name in line.text and "again" in line.text for line in console.lines)
+        return name.endswith("-candidate") and (is_replaced or (has_failed and is_announced))

@@ -3,6 +3,7 @@
 import json
 import re
 
+from conformance.simulator.history import History
 from conformance.simulator.reduce import story
 from conformance.simulator.validation import loads
 
@@ -13,8 +14,9 @@ def fault(kind, follows=False, calls=0, **fields):
 
 
 def job(*faults, script="driver", settings=(), step_s=1.0, save_s=0.0, seed=0, until=8, **launch):
-    launches = [{"until": until, "faults": faults, **launch}]
     times = {"step_s": step_s, "save_s": save_s, "seed": seed}
+    times |= {name: launch.pop(name) for name in History.__struct_fields__ if name in launch}
+    launches = [{"until": until, "faults": faults, **launch}]
     return loads(
         json.dumps({"script": script, "launches": launches, "settings": dict(settings), **times}).encode()
     )

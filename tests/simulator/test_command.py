@@ -44,7 +44,9 @@ def test_ctrl_c_keeps_the_failures_so_far_and_their_files_replay(tmp_path, monke
 @pytest.mark.parametrize(
     ("old", "new", "line"),
     [
-        ('"format": 1', '"format": 2', "format 2"),
+        ('"format": 2', '"format": 3', "format 3"),
+        ('"habits": []', '"habits": ["dropout"]', 'needs "script": "trainer"'),
+        ('"settings": {}', '"settings": {"ftar": {"sums": "nccl"}}', "write ring or ftar"),
         ('"crash"', '"nan_gradient"', "nan_gradient is not simulated here"),
         ("[0, 0]", "[3, 0]", "launches[0].faults[0]"),
         ('"until": 8', '"until": 8, "ranks": 64', "<= 4"),

@@ -1,29 +1,34 @@
 """The seeded search, its replay, and what it draws."""
 
 from contextlib import closing
+from itertools import count, islice
+from typing import get_args
 
 import pytest
 from msgspec.structs import replace
 
 from conformance.simulator import SimulatorConformance
 from conformance.simulator.client import Simulator
+from conformance.simulator.costs import restart_s
 from conformance.simulator.draw import kinds_for, numbered
-from conformance.simulator.history import Finding, Outcome, dumps
+from conformance.simulator.history import Finding, Habit, Outcome, dumps
 from conformance.simulator.reduce import reduced
 from conformance.simulator.validation import loads
 from faultinject import kind_of
 
-from .jobs import fault, job
+from .jobs import check, fault, job, times_of
 
 
 @pytest.mark.slow
 class TestTheRuntime(SimulatorConformance):
-    examples = 50  # about a minute on a slow machine
+    examples = 15  # about a minute on a slow machine
 
 
 @pytest.mark.parametrize("script", ["driver", pytest.param("trainer", marks=pytest.mark.slow)])
 def test_a_history_replays_exactly_in_another_process_and_order(simulator, script):
-    histories = [numbered(1, number, script) for number in range(3)]
+    drawn = (numbered(1, number, script) for number in count())
+    short = (one for one in drawn if restart_s(one) + one.step_s < 1)
+    histories = list(islice((one for one in short if one.has_ftar == (script == "trainer")), 2))
     with closing(Simulator()) as other:
         again = [other.run(loads(dumps(history).encode())) for history in reversed(histories)]
     assert [simulator.run(history) for history in histories] == again[::-1]
@@ -41,6 +46,16 @@ def test_drawn_histories_are_valid_and_span_all_kinds_and_durations():
     assert max(getattr(one, "duration", 0) for one in faults) > 600
     steps_of_a_save = [history.save_s / history.step_s for history in histories]
     assert min(steps_of_a_save) < 0.02 and max(steps_of_a_save) > 800
+    assert sum(history.step_s >= 5 for history in histories) > len(histories) / 5
+    for name, least_s in {"step_s": 180, "start_s": 270, "compile_s": 270}.items():
+        assert max(getattr(history, name) for history in histories) >= least_s
+    assert any(min(history.fetch_s, history.replay_s) > history.step_s for history in histories)
+    assert {habit for history in histories for habit in history.habits} == set(get_args(Habit))
+
+
+def test_a_history_goes_on_for_ten_steps_after_a_fault_at_its_end(simulator):
+    late = fault("crash", rank=[0, 0], point="apply.done", step=3)
+    assert times_of(check(simulator, job(late, until=4, step_s=0.1, calm_steps=10)), "reaches step 14")
 
 
 def test_reducing_keeps_only_what_the_first_finding_needs():

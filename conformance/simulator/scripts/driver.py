@@ -64,7 +64,7 @@ class Shard:
         """Do nothing, since no value is derived from the weights."""
 
     def warm_up(self) -> None:
-        """Do nothing, since the first step is as quick as any other."""
+        """Do nothing, since the script compiles before it joins the job, as a Trainer does."""
 
 
 def main(probe: Probe) -> None:
@@ -72,8 +72,9 @@ def main(probe: Probe) -> None:
     me = environment()
     assert me.journals is not None, "a launcher starts this script"
     ftar = {"buckets": (4 * ELEMENTS, 4 * STREAMS * SLOTS), "chunk_bytes": 128}
+    ftar |= probe.settings.get("ftar", {})
     shape = {"replicas": me.replicas, "ranks_per_replica": me.ranks, "samples_per_step": BATCH}
-    config = load({**shape, "streams": STREAMS, "ftar": ftar, "save_last": True, **probe.settings})
+    config = load({**shape, "streams": STREAMS, "save_last": True, **probe.settings, "ftar": ftar})
     settings = Settings(
         config,
         me.replica,
@@ -88,6 +89,7 @@ def main(probe: Probe) -> None:
         observe=me.observe,
     )
     shard = Shard(probe)
+    probe.compile()
     driver = ProbedDriver(probe, settings, shard)
     if me.position == 0:
         durable(me.journals / CONFIG, msgspec.json.encode(config))

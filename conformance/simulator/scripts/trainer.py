@@ -1,18 +1,62 @@
-"""Trains a model with the shipped Trainer. Each sample has a parameter, so a gradient shows its samples."""
+"""Trains a model with the shipped Trainer. Each sample has a parameter, so a gradient shows its samples.
+
+The history's ``habits`` add to the script:
+
+    scheduler     a schedule of the learning rate, which the plain loop has too
+    dropout       random numbers, which must follow from the microbatch alone
+    buffers       a buffer that sums the samples over all ranks
+    frozen        frozen weights, which with ``unseeded`` each process draws anew
+    accumulation  two microbatches in a step
+    epochs        three epochs of the map-style data
+    stream        iterable data over many epochs; with ``shards`` the script splits it
+    evaluation    a regular pause, in which the script swaps other weights in
+"""
 
 from __future__ import annotations
 
+import os
+from collections.abc import Iterator
+from typing import Any, Final
+
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from ftruntime.driver import Driver, Settings
-from ftruntime.train import Job, Trainer, Update
+from ftruntime.train import Job, Sharded, Trainer, Update
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 from ftruntime.train.execution import Execution
 
-from ..plain_loops import MOMENTUM, RATE, Weights, first_model
+from ..plain_loops import MOMENTUM, RATE, Weights, first_model, schedule, slopes
 from ..probe import BATCH, InjectedError, Probe, ProbedDriver
+
+STREAM_ROWS: Final = 23  # so the last batch is short, and shards are unequal
+FROZEN_ELEMENTS: Final = 1 << 16  # fewer would be saved like any other weights
+AUDITED_SAMPLES: Final = 256  # each start hashes the data, which for more takes longer than the history
+EVALUATE_EVERY: Final = 11
+
+
+class Stream(IterableDataset[tuple[int]]):
+    """Gives one shard of its rows in order. A sample's number counts on through the epochs."""
+
+    def __init__(self, shard: int = 0, shards: int = 1) -> None:
+        self._rows = range(shard, STREAM_ROWS, shards)
+        self._epoch = self._first = self._given = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        self._epoch = epoch
+
+    def __iter__(self) -> Iterator[tuple[int]]:
+        self._given, self._first = self._first, 0
+        for row in self._rows[self._given :]:
+            self._given += 1
+            yield (self._epoch * STREAM_ROWS + row,)
+
+    def state_dict(self) -> dict[str, int]:
+        return {"given": self._given}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self._first = self._given = state["given"]
 
 
 class Model(torch.nn.Module):
@@ -21,11 +65,19 @@ class Model(torch.nn.Module):
     def __init__(self, probe: Probe) -> None:
         super().__init__()
         self._probe = probe
+        self._habits = probe.history.habits
         self.weights = torch.nn.Parameter(
             torch.tensor(first_model(probe.samples, probe.experiment)).chunk(2)[0]
         )
-        self.counts = {"updates": 0}  # state that is no tensor
+        self.counts = {"updates": 0, "samples": 0, "frozen": 0}  # state that is no tensor
         self._before: tuple[Weights, list[int]] | None = None
+        if "dropout" in self._habits:
+            self.dropout = torch.nn.Dropout()
+        if "buffers" in self._habits:
+            self.seen = torch.nn.Buffer(torch.zeros(1))
+        if "frozen" in self._habits:
+            value = 1.0 + (os.urandom(1)[0] if "unseeded" in self._habits else 0)
+            self.frozen = torch.nn.Parameter(torch.full([FROZEN_ELEMENTS], value), requires_grad=False)
 
     def forward(self, samples: torch.Tensor) -> torch.Tensor:
         return torch.nn.functional.softplus(self.weights[samples] + self.weights[-1]).mean()
@@ -35,18 +87,33 @@ class Model(torch.nn.Module):
 
     def before_update(self, update: Update) -> None:
         if not update.skipped and self.weights.grad is not None:
-            self._before = self.values(), np.flatnonzero(self.weights.grad.numpy()[:-1]).tolist()
+            shares = self.weights.grad.numpy()[:-1] / slopes(self.values())
+            times = np.maximum(shares != 0, np.rint(shares * update.weight)).astype(int)
+            self._before = self.values(), np.repeat(np.arange(len(times)), times).tolist()
 
     def after_update(self, update: Update) -> None:
-        """Report the update, and check that ``counts`` has followed the weights through every recovery."""
-        before, samples = self._before or (
-            self.values(),
-            [],
-        )  # near the end of the data, a step may have none
+        """Report the update, and check that the rest of the state has followed the weights."""
+        # Near the end of the data, a step may have no samples.
+        before, samples = self._before or (self.values(), [])
         self._before = None
-        self.counts["updates"] += 1
-        assert self.counts["updates"] == update.step, "state= is not that of the weights"
+        counts = self.counts
+        counts["updates"] += 1
+        counts["samples"] += len(samples)
+        assert counts["updates"] == update.step, "state= is not that of the weights"
+        if "buffers" in self._habits:
+            assert self.seen.item() == counts["samples"], "a buffer is not that of the weights"
+        if "frozen" in self._habits:
+            counts["frozen"] = counts["frozen"] or int(self.frozen[0])
+            assert (self.frozen == counts["frozen"]).all(), "the frozen weights have changed"
         self._probe.updated(update.step, before, samples, self.values())
+
+
+def _data(probe: Probe) -> Any:
+    if "shards" in probe.history.habits:
+        return Sharded(lambda *shard: DataLoader(Stream(*shard), BATCH), BATCH, bookmark_every=2)
+    if "stream" in probe.history.habits:
+        return DataLoader(Stream(), BATCH)
+    return DataLoader(TensorDataset(torch.arange(probe.samples)), BATCH, shuffle=True)
 
 
 def _trainer(probe: Probe, model: Model) -> Trainer:
@@ -56,32 +123,50 @@ def _trainer(probe: Probe, model: Model) -> Trainer:
 
     Job.execution = Probed
     settings = {"lr_scaling": "none", **probe.settings}
+    history = probe.history
+    optimizer = torch.optim.SGD([model.weights], RATE, MOMENTUM)
+    scheduler = (
+        torch.optim.lr_scheduler.LambdaLR(optimizer, schedule) if "scheduler" in history.habits else None
+    )
     return Trainer(
         model,
-        torch.optim.SGD(model.parameters(), RATE, MOMENTUM),
-        DataLoader(TensorDataset(torch.arange(probe.samples)), BATCH, shuffle=True),
-        epochs=1,
+        optimizer,
+        _data(probe),
+        epochs=None if history.has_stream else history.epochs,
+        scheduler=scheduler,
+        accumulation=2 if "accumulation" in history.habits else 1,
+        buffers={"seen": "sum"} if "buffers" in history.habits else None,
         state={"counts": model.counts},
         batch=settings.pop("batch", "elastic"),
         save_every=settings.pop("checkpoint_every", 0),
         before_update=model.before_update,
         after_update=model.after_update,
         config=settings,
-        audit=True,
+        audit=probe.samples <= AUDITED_SAMPLES,
     )
+
+
+def _evaluate(probe: Probe, model: Model) -> None:
+    trained = model.weights.detach().clone()
+    model.eval()
+    model.weights.data.zero_()  # as if it had an average of the weights
+    probe.evaluate()
+    model.weights.data.copy_(trained)
 
 
 def main(probe: Probe) -> None:
     """Train until the launch's last step, or until the data ends."""
     torch.default_generator.manual_seed(0)
+    habits = probe.history.habits
     model = Model(probe)
     job = _trainer(probe, model)
     for step in job.steps(probe.until):
         if not step.warm_up:
             probe.begin_step(step.number, model.values())
-            if probe.rank.evaluation_s and step.number >= probe.rank.evaluation_step:
+            is_due = "evaluation" in habits and step.number and step.due(EVALUATE_EVERY)
+            if is_due or (probe.rank.evaluation_s and step.number >= probe.rank.evaluation_step):
                 with job.pause():
-                    probe.evaluate()
+                    _evaluate(probe, model)
         try:
             probe.compute()
         except InjectedError:
@@ -89,5 +174,9 @@ def main(probe: Probe) -> None:
                 model.weights.data += 0.25  # as SAM leaves them between its two passes
             raise
         for (samples,) in step:
+            if "dropout" in habits and step.batch_samples and not step.warm_up:
+                probe.drew(step.number, samples.tolist(), model.dropout(torch.ones(64)).numpy().tobytes())
+            if "buffers" in habits:
+                model.seen += step.batch_samples
             step.backward(model(samples))
     probe.export(job.step, model.values(), job.is_main)

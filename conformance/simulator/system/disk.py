@@ -64,6 +64,7 @@ class Disk:
 
     hazards:    each is called before an operation of a process on a path, and may sleep or raise OSError
     on_rename:  is called with the new path
+    on_write:   is called with a file and the bytes that were written to it
     """
 
     def boot(self) -> None:
@@ -72,6 +73,7 @@ class Disk:
         self._journal: list[tuple[float, list[_Entry]]] = []  # undoes each change since the last fsync
         self.hazards: list[Callable[[Operation, str], object]] = []
         self.on_rename: Callable[[str], object] = lambda path: None
+        self.on_write: Callable[[File, bytes], object] = lambda file, data: None
 
     def find(self, path: str) -> File | Folder | None:
         inode: File | Folder | None = self._root
@@ -122,6 +124,7 @@ class Disk:
         file.content[start:end] = data
         file.modified_s = kernel.now
         kernel.record(data)
+        self.on_write(file, data)
         if file.on_write is not None:
             file.on_write()
 

@@ -103,12 +103,19 @@ class Task(greenlet):
         self.thread = thread
         self.ident = next(kernel.numbers)
         self.turn = 0  # a wake-up counts only for the wait during which it was requested
+        self.sleeps_until_s = 0.0
         process.tasks.append(self)
         self.wake(after_s)
 
     def wake(self, after_s: float = 0.0) -> None:
         due_s = kernel.now + after_s + kernel.about(WAKE_S)
         heapq.heappush(kernel.agenda, (due_s, next(kernel.order), self, self.turn))
+
+    def end_sleep(self) -> None:
+        """End the thread's ``sleep`` now, if it is in one."""
+        if kernel.now < self.sleeps_until_s:
+            self.sleeps_until_s = 0.0
+            self.wake()
 
 
 class Kernel:
@@ -186,9 +193,10 @@ class Kernel:
             task.process.interrupts.pop(0)()
 
     def sleep(self, seconds: float) -> None:
-        until_s = self.now + max(0.0, seconds)
+        task = self.task
+        until_s = task.sleeps_until_s = self.now + max(0.0, seconds)
         self.block(until_s)
-        while self.now < until_s:
+        while self.now < until_s and task.sleeps_until_s:
             self.block(until_s)
 
     def wait(

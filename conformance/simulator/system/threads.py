@@ -123,6 +123,7 @@ def _now(*clock: int) -> float:
 CALLS: Final[dict[Any, dict[str, Any]]] = {
     time: {
         "monotonic": _now,
+        "monotonic_ns": lambda: int(1e9 * kernel.now),
         "perf_counter": _now,
         "clock_gettime": _now,
         "time": lambda: EPOCH_S + kernel.now,

@@ -1,0 +1,144 @@
+"""Keeps the faults since the job was last *whole*, and says what ``costs.py`` lets them cost.
+
+A job is whole when its faults are over, and all replicas have then trained a step together. That closes the
+account, so no fault excuses what happens later.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from . import costs
+from .costs import Cost, Loss
+from .history import History
+
+
+@dataclass(eq=False)
+class Charge:
+    """A fault that began ``at_s`` and is over at ``over_s``, with its row of the table.
+
+    absent:     the replicas that it has hit, until they have trained a step that began after it
+    lasts_s:    its duration, which is D in the table
+    backoff_s:  what the same replica's earlier failures add to the wait
+    """
+
+    cost: Cost
+    at_s: float
+    over_s: float
+    absent: set[int] = field(default_factory=set)
+    lasts_s: float = 0.0
+    backoff_s: float = 0.0
+
+
+class _Restart(NamedTuple):
+    replica: int
+    until_s: float
+
+
+class Account:
+    """Holds the open ``charges``. It reads no clock, and no output of the runtime.
+
+    trainers:       the replicas of the last commit, which came at ``committed_s``
+    whole_s:        when the job last became whole
+    healed_s:       by then all faults with a duration are over
+    may_fail_job:   the present submission may end with a status other than 0
+    is_state_lost:  a fault has hit the last replica that held the newest state
+    unsaveable_s:   for how long faults have kept saves from succeeding, in all
+    """
+
+    def __init__(self, history: History) -> None:
+        self._history = history
+        self._replicas = 0
+        self.trainers: set[int] = set()
+        self.committed_s = 0.0
+        self.healed_s = 0.0
+        self._close(0.0)
+
+    def _close(self, now: float) -> None:
+        self.whole_s = now
+        self.charges: list[Charge] = []
+        self.may_fail_job = False
+        self.is_state_lost = False
+        self.unsaveable_s = 0.0
+        self.stalled_s = 0.0
+        self._last_saves: list[Cost] = []
+        self._has_lost_quorum = False
+        self._restarts: list[_Restart] = []
+
+    # -- facts ---------------------------------------------------------------------------------
+
+    def submitted(self, now: float, cost: Cost, replicas: int, hosts_late_s: float, adopts: bool) -> None:
+        """Note a launch, which ``adopts`` ranks if they have outlived the last one. The faults that ended
+        that may still cost steps, but no more time."""
+        self._replicas = replicas
+        self.committed_s, self.trainers = now, set()
+        self.may_fail_job = False
+        self.stalled_s = 0.0
+        self.charges = [one for one in self.charges if one.over_s > now and (one.over_s < math.inf or adopts)]
+        self.add(Charge(cost, now, now + costs.RECONNECT_S * adopts, set(range(replicas)), hosts_late_s))
+
+    def add(self, charge: Charge) -> None:
+        self.charges.append(charge)
+        self._has_lost_quorum |= not self.has_quorum()
+        if charge.cost.loss is not Loss.NONE:
+            self._last_saves.append(charge.cost)
+
+    def committed(self, now: float, trainers: Collection[int]) -> None:
+        over = [charge for charge in self.charges if charge.over_s <= self.committed_s]
+        for charge in over:
+            charge.absent -= {*trainers}
+        if over and over == self.charges and len(trainers) == self._replicas:
+            self._close(now)
+        self.committed_s, self.trainers = now, {*trainers}
+
+    def allow_restart(self, replicas: Iterable[int], until_s: float) -> None:
+        """Let those processes of ``replicas`` fail that have started by ``until_s``."""
+        self._restarts += [_Restart(replica, until_s) for replica in replicas]
+
+    def forget_restarts(self) -> None:
+        """Note that no process is left, so that those of the next submission need faults of their own."""
+        self._restarts.clear()
+
+    # -- bounds --------------------------------------------------------------------------------
+
+    def has(self, *rows: Cost) -> bool:
+        return any(charge.cost in rows for charge in self.charges)
+
+    def has_quorum(self) -> bool:
+        """Return whether enough replicas of the last commit have been spared to train the next step."""
+        survivors = self.trainers.difference(*(charge.absent for charge in self.charges))
+        return bool(len(survivors) >= self._history.settings.get("min_replicas", 1))
+
+    def may_fail(self, replica: int, started_s: float) -> bool:
+        return any(one.replica == replica and started_s <= one.until_s for one in self._restarts)
+
+    def may_lose_steps(self, has_saved: bool) -> bool:
+        """Return whether the job may roll back. Once it ``has_saved``, it knows how long that takes."""
+        history, needed_s = self._history, self.unsaveable_s
+        if costs.PREEMPTION in self._last_saves or not has_saved:
+            needed_s += history.step_s + 2 * history.save_s  # a step and a save may have just begun
+        return self.is_state_lost or (bool(self._last_saves) and needed_s > costs.LAST_SAVE_S)
+
+    def stall_s(self) -> float:
+        """Return for how long the survivors may stall, in all."""
+        history, total_s = self._history, 0.0
+        for charge in self.charges:
+            cost = charge.cost
+            total_s += cost.stall_s * costs.scale(cost, history) + cost.stalls * charge.lasts_s
+            total_s += costs.catch_up_stall_s(history)
+        return total_s
+
+    def due_s(self) -> float:
+        """Return the time by which all replicas must have trained a step again."""
+        history, due_s = self._history, self.whole_s
+        for charge in self.charges:
+            cost = charge.cost
+            wait_s = (cost.alone_s if self._has_lost_quorum else cost.wait_s) * costs.scale(cost, history)
+            due_s = max(due_s, charge.at_s + cost.waits * charge.lasts_s) + wait_s + charge.backoff_s
+            due_s += costs.catch_up_s(history)
+            if cost.restarts or cost in (costs.LAUNCH, costs.RELAUNCH, costs.STORAGE_OUTAGE):
+                due_s += costs.restart_s(history)
+        return due_s

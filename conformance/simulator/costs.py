@@ -1,0 +1,182 @@
+"""The table of what each kind of fault may cost with the default settings.
+
+docs/guarantees.md is generated from this file, and the judge has no other bounds. So whoever relaxes the
+judge changes the promise. Nothing here is imported from the runtime, whose timeouts must follow the table.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Final, NamedTuple
+
+from .history import History
+
+PLAIN_STEP_S: Final = 10.0  # with longer steps, the bounds of silent faults grow in proportion
+BRIEF_S: Final = 8.0  # a shorter silence restarts nothing
+GRACE_S: Final = 100.0  # a shorter network outage loses no step
+HOST_GRACE_S: Final = 50.0  # the same if it hits one of a replica's hosts, and there is a spare
+LAST_SAVE_S: Final = 22.0  # what a last save may need after SIGTERM
+GIVE_UP_S: Final = 600.0  # after so long without hosts or a store, a start may fail
+RETRIES: Final = 5
+CATCH_UP_STEPS: Final = 5
+WARM_UP_STEPS: Final = 3
+STEP_SLACK_S: Final = 0.2  # for the all-reduce and the commit
+FTAR_POLLS_S: Final = 0.5  # added to that, because the simulator slows FTAR's polling down
+RECONNECT_S: Final = 3.0  # an outage of the store is over only when all have connected again
+GOODPUT_ERROR: Final = 0.05
+UNCOUNTED_S: Final = 5.0  # what a killed launcher may leave out of the goodput
+
+
+class Loss(enum.Enum):
+    """The steps that are lost if no other replica holds the newest state."""
+
+    NONE = "none"
+    NONE_IF_SAVED = "none; it saves first"
+    UNSAVED = "unsaved ones"
+
+
+class Cost(NamedTuple):
+    """A row of the table.
+
+    stall_s:    for how long the surviving replicas may stall, in all
+    wait_s:     how long it may take until the replica that was hit begins to recover
+    alone_s:    the same if no quorum survives, as with one replica
+    restarts:   whether the replica's processes may be replaced
+    is_silent:  only a timeout can detect it, so its bounds grow with the step
+    waits:      how many times the fault's duration is added to ``wait_s`` and ``alone_s``
+    stalls:     how many times it is added to ``stall_s``
+    """
+
+    fault: str
+    stall_s: float
+    wait_s: float
+    alone_s: float
+    loss: Loss = Loss.NONE
+    restarts: bool = False
+    is_silent: bool = False
+    waits: int = 0
+    stalls: int = 0
+
+
+# Retransmissions and retries back off, so they can notice the end of an outage twice as late.
+LAUNCH: Final = Cost("a launch", 0, 5, 5, waits=1)
+RELAUNCH: Final = Cost("a later launch on nodes", 5, 15, 15, waits=1)
+KILL: Final = Cost("a rank is killed", 1, 2, 2, Loss.UNSAVED, restarts=True)
+ERROR: Final = Cost("an exception", 1, 3, 3, Loss.NONE_IF_SAVED, restarts=True)
+PREEMPTION: Final = Cost("preemption or drain", 1, 5, 5, Loss.NONE_IF_SAVED, restarts=True, waits=1)
+HANG: Final = Cost("a rank hangs", 20, 90, 90, Loss.NONE_IF_SAVED, restarts=True, is_silent=True)
+FREEZE: Final = Cost("a rank freezes", 20, 90, 90, Loss.UNSAVED, restarts=True, is_silent=True)
+UNTIMED_HANG: Final = Cost(
+    "a hang or freeze outside the measured steps",
+    20,
+    840,
+    840,
+    Loss.NONE_IF_SAVED,
+    restarts=True,
+    is_silent=True,
+)
+LOST_HOST: Final = Cost("a host is lost", 20, 35, 135, Loss.UNSAVED, restarts=True, is_silent=True, waits=1)
+CUT_OFF: Final = Cost("one replica loses the network", 20, 15, 15, restarts=True, is_silent=True, waits=2)
+NETWORK_OUTAGE: Final = Cost("a partition or network outage", 15, 15, 15, restarts=True, waits=2, stalls=2)
+DELAY: Final = Cost(f"a slow link, or a silence of under {BRIEF_S:g} s", 1, 1, 1, waits=2, stalls=2)
+STORE_OUTAGE: Final = Cost("the store is down", 5, 5, 5, waits=1, stalls=1)
+LAUNCHER_OUTAGE: Final = Cost("the launcher is down", 0, 2, 2, waits=1)
+STORAGE_OUTAGE: Final = Cost("the checkpoint storage is down or slow", 0, 5, 5, waits=2)
+PAUSE: Final = Cost("`job.pause()`", 1, 1, 1, waits=1)
+ROLLBACK: Final = Cost("`tell go-back`, or a damaged checkpoint", 0, 15, 15)
+UNHEARD_EXIT: Final = Cost("a replica exits without the store's knowledge", 0, 120, 120)
+
+TABLE: Final = (
+    LAUNCH,
+    RELAUNCH,
+    KILL,
+    ERROR,
+    PREEMPTION,
+    HANG,
+    FREEZE,
+    UNTIMED_HANG,
+    LOST_HOST,
+    CUT_OFF,
+    NETWORK_OUTAGE,
+    DELAY,
+    STORE_OUTAGE,
+    LAUNCHER_OUTAGE,
+    STORAGE_OUTAGE,
+    PAUSE,
+    ROLLBACK,
+    UNHEARD_EXIT,
+)
+
+NOTES: Final = f"""\
+- Once its recovery begins, a replica trains again within its script's start, {WARM_UP_STEPS} warm-up steps,
+  three saves, four transfers of the state, and {CATCH_UP_STEPS} steps with their replays.
+- Survivors also wait for slow replays, for a fetch that outlasts `catch_up.window`, and for one step if they
+  take over the missing samples.
+- The column for one replica applies whenever fewer than `min_replicas` survive.
+- Costs add up until all replicas have trained a step together. A replica that fails again gets a backoff, and
+  may be given up after {RETRIES} failures. A start may fail after {GIVE_UP_S:g} s without hosts or a store.
+- The measured steps leave out a start, its first step, a pause, the code after the loop, and the second try
+  after a hang. Each further hang there doubles the bound.
+- A last save may fail if faults delay it for {LAST_SAVE_S:g} s. After SIGTERM, and before the job's first
+  save, a step and two saves count towards that time.
+- If other hosts can take over, an outage of over {GRACE_S:g} s may lose the unsaved steps, and so may one of
+  {HOST_GRACE_S:g} s at one of the replica's hosts.
+- The reported goodput is true to {100 * GOODPUT_ERROR:g} points and one step, and to {UNCOUNTED_S:g} s for
+  each launcher that was killed. It can be too low after the launcher was frozen."""
+
+
+def scale(cost: Cost, history: History) -> float:
+    """Return the factor by which long steps stretch the seconds of ``cost``."""
+    return max(1.0, history.step_s / PLAIN_STEP_S) if cost.is_silent else 1.0
+
+
+def step_s(history: History) -> float:
+    """Return the longest time between two commits of a whole job."""
+    return history.step_s + STEP_SLACK_S + FTAR_POLLS_S * history.has_ftar
+
+
+def catch_up_stall_s(history: History) -> float:
+    """Return what the survivors may spend on a replica that drops out, beyond the table's stall."""
+    settings, seconds = history.settings, replays_s(history)
+    if history.fetch_s > (settings.get("catch_up", {}).get("window", 64) - 2) * history.step_s:
+        seconds += 2 * history.fetch_s
+    is_constant = settings.get("batch") == "constant" or any(launch.elastic for launch in history.launches)
+    if is_constant or "max_stream_lag" in settings:
+        seconds += history.step_s  # they train its samples
+    return seconds
+
+
+def restart_s(history: History) -> float:
+    """Return the time of a restart's own work: the last saves, the start, the warm-up and their I/O."""
+    warm_up_steps = WARM_UP_STEPS if history.script == "trainer" else 0
+    start_s = history.start_s + history.compile_s + warm_up_steps * history.step_s
+    return start_s + 3 * history.save_s + history.fetch_s
+
+
+def replays_s(history: History) -> float:
+    """Return the time to replay the steps that the others train during a catch-up."""
+    steps = CATCH_UP_STEPS + 2 * history.fetch_s / max(history.step_s, 0.01)
+    return 2 * steps * history.replay_s
+
+
+def catch_up_s(history: History) -> float:
+    """Return the time from joining the job to a commit. A fetch that falls behind may be repeated."""
+    return 3 * history.fetch_s + replays_s(history) + CATCH_UP_STEPS * step_s(history)
+
+
+def as_markdown() -> str:
+    """Return the table for the manual."""
+
+    def cell(seconds: float, durations: int, cost: Cost) -> str:
+        fixed = f"{seconds:g} s" + ("\\*" if cost.is_silent else "")
+        return ("", "D + ", "2 D + ")[durations] + fixed
+
+    lines = [
+        "| fault | survivors stall | recovery begins | with one replica | lost steps with one replica |",
+        "|---|--:|--:|--:|---|",
+    ]
+    for cost in TABLE:
+        waits = (cell(seconds, cost.waits, cost) for seconds in (cost.wait_s, cost.alone_s))
+        cells = cost.fault, cell(cost.stall_s, cost.stalls, cost), *waits, cost.loss.value
+        lines.append(f"| {' | '.join(cells)} |")
+    return "\n".join([*lines, "", NOTES])

@@ -1,0 +1,83 @@
+"""Judges time by the job's commits: stalls, catch-up convergence, and the goodput that it reports."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection
+from typing import Final, NamedTuple
+
+from . import costs
+from .account import Account
+from .history import History
+
+END_S: Final = 5.0  # for a script's export, and the exits of all processes
+
+
+class Timekeeper:
+    """Holds the job to the bounds of ``account``, and gives ``report`` a label and a detail."""
+
+    def __init__(self, history: History, account: Account, report: Callable[[str, str], object]) -> None:
+        self._history = history
+        self._account = account
+        self._report = report
+
+    def committed(self, now: float, step: int, trainers: Collection[int], expected: Collection[int]) -> None:
+        """Judge the commit of ``step``. The replicas that are ``expected`` have data and retries left."""
+        account = self._account
+        late_s = now - account.committed_s - self._history.step_s
+        if account.has_quorum():
+            account.stalled_s += max(0.0, now - account.committed_s - costs.step_s(self._history))
+            if account.stalled_s > account.stall_s():
+                bound = f"at most {account.stall_s():.1f} s in all are allowed"
+                self._report("stall", f"healthy replicas wait {late_s:.1f} s for step {step}, but {bound}")
+                account.stalled_s = 0.0
+        elif now > self._next_commit_s():
+            bound = f"{now - self._next_commit_s():.1f} s more than is allowed"
+            self._report("downtime", f"the job stands still for {late_s:.1f} s before step {step}, {bound}")
+        if (missing := sorted({*expected} - {*trainers})) and now > account.due_s():
+            self._report("convergence", f"replicas {missing} should train by now, but miss step {step}")
+        account.committed(now, trainers)
+
+    def overdue_s(self, now: float) -> float:
+        """Return the time since the job should have committed its next step, or ended."""
+        return now - self._next_commit_s() - 3 * self._history.save_s - END_S
+
+    def _next_commit_s(self) -> float:
+        account = self._account
+        step_s = costs.step_s(self._history) + account.stall_s()
+        return max(account.due_s(), account.committed_s + step_s)
+
+
+class _Step(NamedTuple):
+    number: int
+    least_s: float
+    most_s: float
+
+
+class Goodput:
+    """Measures the share of the time since ``began_s`` that went into the steps that a job has kept."""
+
+    def __init__(self, history: History, began_s: float) -> None:
+        self._step_s, self._longest_step_s = history.step_s, costs.step_s(history)
+        self._began_s = self._committed_s = began_s
+        self.was_watched = True  # by a launcher that was never frozen
+        self.unseen_s = 0.5  # until the launcher runs
+        self._steps: list[_Step] = []
+
+    def committed(self, now: float, step: int, share: float, is_first: bool, is_slowed: bool) -> None:
+        """Note a step that a ``share`` of the replicas trained. A launch's first may count as its start, and
+        one that ``is_slowed`` by a link may count in full."""
+        longest_s = min(now - self._committed_s, math.inf if is_slowed else self._longest_step_s)
+        self.rolled_back(step - 1)
+        self._steps.append(_Step(step, 0.0 if is_first else share * self._step_s, share * longest_s))
+        self._committed_s = now
+
+    def rolled_back(self, step: int) -> None:
+        self._steps = [one for one in self._steps if one.number <= step]
+
+    def bounds(self) -> tuple[float, float]:
+        """Return the lowest and the highest goodput that a true report can give."""
+        total_s = max(self._committed_s - self._began_s, 1e-3)
+        error = costs.GOODPUT_ERROR + (self._step_s + self.unseen_s) / total_s
+        least_s, most_s = sum(one.least_s for one in self._steps), sum(one.most_s for one in self._steps)
+        return least_s / total_s - error if self.was_watched else 0.0, most_s / total_s + error
