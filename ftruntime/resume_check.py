@@ -4,35 +4,41 @@
     -----------------------------------------------------------------  ---------------------------------
     the optimizer's own count is higher than at the first start        has resumed
     its weights are in a file that it has read, and wrote in training  has resumed
-    the optimizer is restored, and it has not been saved since         goes on, but may overwrite nothing
-    anything else, unless rank 0 goes on                               is stopped
+    anything else, unless rank 0 has resumed                           has begun anew
 
-It is stopped sooner if it is about to replace or delete a binary file of that training. Scripts that resume
-rewrite logs and settings too, so text files are put back instead.
+One that has begun anew trains on, and is stopped only when it is about to replace or delete a checkpoint of
+its earlier training. Before its first step it may tidy up, so such files are kept, and put back if it is
+stopped. Saves to an object store cannot be seen, so it is stopped at once if it had saved several times.
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import datetime
 import functools
-import gc
+import glob
 import mmap
 import os
 import re
+import shlex
 import stat
 import sys
 import threading
 import time
+import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+from ._kept_files import KeptFiles
 from .after_import import when_imported
-from .copies import callers, joiners_in_script, watch_until_joined
+from .copies import callers, watch_until_joined
 from .step_count import STATE_MAKER, Earlier, StepCounter, file_time, own_count
 
-TEXT_BYTES: Final = 64 << 20  # of text files, which are kept in memory
+SMALL_BYTES: Final = 64 << 20  # of logs and other files that are no checkpoints, which are kept in memory
+SHARD_BYTES: Final = 1 << 20  # a binary file of this size may be a part of any model
+TENSOR_FILE: Final = re.compile(rb"PK|\x80|.{7}\0\{|\x89HDF|\x93NUMPY", re.DOTALL)  # the third is safetensors
 SAMPLE: Final = 16  # elements of a parameter that are sought in files
 RANK_0_S: Final = 600.0  # for which the others wait for its verdict
 PUT_BACK_S: Final = 0.5  # for the other ranks, which the launcher kills when this one exits
@@ -61,16 +67,18 @@ class ResumeCheck:
         self._variables = dict(os.environ)
         self._restarted_at = file_time()
         self._is_watching = True
-        self._is_guarding = earlier.must_resume
+        self._is_guarding = earlier.must_resume and earlier.has_stepped
         self._is_decided = False
         self._inside = threading.local()  # the check opens files too
         self._read: list[Path] = []
-        self._texts: dict[Path, bytes] = {}
+        self._small: dict[Path, bytes] = {}
+        self._kept = KeptFiles()
+        self._checkpoint_bytes = 0  # the least that can hold a rank's weights, once the optimizer is known
 
     def start(self) -> None:
         sys.addaudithook(self._audit)
-        # A worker would never learn the verdict, and may be the one that saves.
-        os.register_at_fork(after_in_child=lambda: setattr(self, "_is_watching", False))
+        os.register_at_fork(after_in_child=self._forked)
+        atexit.register(self._exiting)
         watch_until_joined(self)
         when_imported("torch", self._watch_optimizers)
         for module, *function in NATIVE:
@@ -79,7 +87,20 @@ class ResumeCheck:
     def remove(self) -> None:
         self._is_watching = False  # an audit hook cannot be removed
         self._is_decided = True
-        self._texts = {}
+        self._small = {}
+        self._kept.discard()
+
+    def _forked(self) -> None:
+        self._is_watching &= self._is_decided  # a worker would never learn the verdict, and may save
+        self._kept = KeptFiles()
+
+    def _exiting(self) -> None:
+        """Settle the kept files of a script that ends before its first step."""
+        self._is_watching = False
+        if self._read:
+            self._kept.discard()
+        else:
+            self._kept.put_back()
 
     # -- files ---------------------------------------------------------------------------------
 
@@ -109,18 +130,17 @@ class ResumeCheck:
     def _see(self, event: str, arguments: tuple[Any, ...]) -> None:
         target = arguments[event in ("os.rename", "subprocess.Popen")]
         if event in ("os.system", "subprocess.Popen"):
-            if self._is_guarding and not self._is_decided and DELETES.search(str(target)):
-                self._stop_unless_loaded("it is about to run rm")
+            if self._is_guarding and DELETES.search(str(target)):
+                for path in _named_in(target):
+                    self._will_remove(path)
             return
         if not isinstance(target, str | bytes | os.PathLike):
             return
         path = Path(os.fsdecode(target)).absolute()
-        if event == "shutil.rmtree":
-            for file in path.rglob("*"):
-                self._will_replace(file)
-        elif event != "open":
-            if not path.is_symlink():
-                self._will_replace(path)
+        if event not in ("open", "os.truncate"):
+            self._will_remove(path)
+        elif event == "os.truncate":
+            self._will_replace(path)
         elif not arguments[2] & (os.O_WRONLY | os.O_TRUNC):
             self._will_read(path)
         elif not arguments[2] & (os.O_APPEND | os.O_EXCL):
@@ -145,22 +165,33 @@ class ResumeCheck:
         elif path.name.endswith("config.json"):  # from_pretrained opens the weights beside it in native code
             self._read += filter(self._is_earlier_work, path.parent.glob("*.safetensors"))
 
-    def _will_replace(self, path: Path) -> None:
+    def _will_remove(self, path: Path) -> None:
+        if self._is_guarding and not path.is_symlink():
+            for file in [path, *path.rglob("*")]:
+                self._will_replace(file, is_rewritten=False)
+
+    def _will_replace(self, path: Path, is_rewritten: bool = True) -> None:
         if not (self._is_guarding and self._is_earlier_work(path)) or DRAFT.search(path.name):
             return
-        if _is_binary(path) or path.stat().st_size + sum(map(len, self._texts.values())) > TEXT_BYTES:
-            self._stop_unless_loaded(f"it is about to replace or delete {path}")
+        if not self._is_checkpoint(path):
+            if path.stat().st_size + sum(map(len, self._small.values())) <= SMALL_BYTES:
+                self._small[path] = path.read_bytes()
+        elif self._is_decided:
+            self._stop(f"it has begun anew, and is about to replace or delete {path}")
         else:
-            self._texts[path] = path.read_bytes()
+            try:
+                self._kept.keep(path, is_rewritten)
+            except OSError as error:
+                if path.exists() and not self._read:
+                    self._stop(f"it is about to replace or delete {path}, which cannot be kept ({error})")
 
-    def _stop_unless_loaded(self, finding: str) -> None:
-        """A script may evaluate and save between its load and its first step, as nanoGPT does."""
-        optim = sys.modules.get("torch.optim") if self._read else None
-        optimizers = [one for one in gc.get_objects() if optim and optim.Optimizer in type(one).__mro__]
-        if any(_written_at(optimizer, self._read) for optimizer in optimizers):
-            self._is_guarding = False
-        else:
-            self._stop(finding)
+    def _is_checkpoint(self, path: Path) -> bool:
+        with path.open("rb") as file:
+            start = file.read(16)
+        if start.startswith(b"PK") and not zipfile.is_zipfile(path):  # torch.save was interrupted
+            return False
+        least = self._checkpoint_bytes if TENSOR_FILE.match(start) else SHARD_BYTES
+        return path.stat().st_size >= least and _is_binary(path)
 
     # -- the first step ------------------------------------------------------------------------
 
@@ -178,15 +209,31 @@ class ResumeCheck:
         earlier, count = self._earlier, own_count(optimizer)
         self._counter.note(began=count or 0)  # a compiled step cannot
         has_resumed = not earlier.has_stepped or (count or 0) > earlier.began
-        if not has_resumed and not count and (loaded_at := _written_at(optimizer, self._read)):
+        read = [self._kept.copies.get(path, path) for path in self._read]
+        if not has_resumed and not count and (loaded_at := _written_at(optimizer, read)):
             self._counter.note(loaded_at=loaded_at)
             has_resumed = True
-        is_restored = bool(optimizer.state) if count is None else 0 < count == earlier.began
-        repeats = not has_resumed and is_restored and not earlier.has_saved
-        if earlier.must_resume and not self._agree(has_resumed or repeats or not self._is_guarding):
-            self._stop(f"it begins at step {count} again" if count else "it has loaded nothing that it saved")
-        if not (repeats and self._is_guarding):
+        if not self._is_guarding or self._agree(has_resumed):
             self.remove()
+            return
+        if earlier.saves > 1 and (count is not None or not optimizer.state):
+            self._stop(f"it begins at step {count} again" if count else "it has loaded nothing that it saved")
+        weights = sum(one.numel() for one in _trained(optimizer))
+        self._checkpoint_bytes = min(SHARD_BYTES, 2 * weights // int(self._variables["WORLD_SIZE"]))
+        self._settle_kept()
+
+    def _settle_kept(self) -> None:
+        """Deal with what a script that has begun anew has replaced or deleted before its first step."""
+        lost = [path for path, copy in self._kept.copies.items() if self._is_checkpoint(copy)]
+        if lost and not self._earlier.was_in_first_save:
+            self._stop(f"it has begun anew, and has replaced or deleted {lost[0]}, which is put back")
+        elif lost:
+            _say(f"the script has removed {lost[0]}, perhaps unfinished; it is kept in {self._kept.folder}")
+            self._kept = KeptFiles()
+        else:
+            self._is_watching = False
+            self._kept.discard()
+            self._is_watching = True
 
     def _agree(self, goes_on: bool) -> bool:
         """Return whether this rank or rank 0 ``goes_on``: rank 0 may load alone, and broadcast."""
@@ -205,24 +252,35 @@ class ResumeCheck:
             return bool(store.get(KEY) == b"True")
         return goes_on
 
-    def _stop(self, finding: str) -> None:
-        if not self._earlier.has_stepped and joiners_in_script():  # it has not reached its Trainer yet
-            self.remove()
-        else:
-            self._exit(finding)
-
-    def _exit(self, finding: str) -> NoReturn:
+    def _stop(self, finding: str) -> NoReturn:
         """Exit without an exception, for which the script might have a handler that saves."""
         self._is_watching = False
         self._counter.note(starts_over=True)
-        for path, text in self._texts.items():
+        self._kept.put_back()
+        for path, content in self._small.items():
             with contextlib.suppress(OSError):
                 path.parent.mkdir(parents=True, exist_ok=True)
-                path.write_bytes(text)
-        with contextlib.suppress(OSError):
-            os.write(2, os.fsencode(f"ConfigError: the restarted script does not resume: {finding}\n"))
+                path.write_bytes(content)
+        _say(f"ConfigError: the restarted script does not resume: {finding}")
         time.sleep(PUT_BACK_S)
         os._exit(1)
+
+
+def _say(line: str) -> None:
+    with contextlib.suppress(OSError):
+        os.write(2, os.fsencode(line + "\n"))
+
+
+def _named_in(command: Any) -> list[Path]:
+    """Return the existing paths among the words of a shell command, or of a list of arguments."""
+    parts = [command] if isinstance(command, str | bytes) else command
+    words = [word for part in parts for word in shlex.split(os.fsdecode(part).replace(";", " "))]
+    patterns = [os.path.expanduser(os.path.expandvars(word)) for word in words]
+    return [Path(name).absolute() for pattern in patterns for name in glob.glob(pattern)]
+
+
+def _trained(optimizer: Any) -> list[Any]:
+    return [one for group in optimizer.param_groups for one in group["params"] if one.requires_grad]
 
 
 def _is_binary(path: Path) -> bool:
@@ -243,7 +301,7 @@ def _written_at(optimizer: Any, files: list[Path]) -> float:
 def _samples(optimizer: Any) -> Iterator[list[bytes]]:
     """Yield the first elements of a few trained parameters, in each precision that holds them exactly."""
     torch = sys.modules["torch"]
-    trained = [one for group in optimizer.param_groups for one in group["params"] if one.requires_grad]
+    trained = _trained(optimizer)
     for index in sorted({0, len(trained) // 2, len(trained) - 1}):
         tensor = trained[index].detach()
         tensor = tensor.to_local() if hasattr(tensor, "to_local") else tensor

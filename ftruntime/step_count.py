@@ -22,7 +22,7 @@ from .copies import callers, watch_until_joined
 
 VARIABLE: Final = "FTHSDP_STEP_COUNT"
 EARLIER: Final = "FTHSDP_EARLIER_WORK"
-SLOT: Final = struct.Struct("qqqdd???")
+SLOT: Final = struct.Struct("qqqddq???")
 CLOCK_REALTIME_COARSE: Final = 5
 STATE_MAKER: Final = "torch.distributed.checkpoint.state_dict"  # steps on zeros before it loads a state
 
@@ -36,9 +36,10 @@ class StepCount(NamedTuple):
     began:        the optimizer's own count before its first step, which ``step`` includes
     began_at:     the Unix time of that step
     loaded_at:    when the checkpoint with its weights was written, if its optimizer has no count
-    has_saved:    it has taken the optimizer's state since its first step
+    saves:        after how many of its steps it has taken the optimizer's state
     starts_over:  it was stopped because it did not resume (``resume_check.py``)
     has_trainer:  it has made a Trainer after all
+    is_saving:    it has taken that state since its last step
     """
 
     step: int = 0
@@ -46,23 +47,25 @@ class StepCount(NamedTuple):
     began: int = 0
     began_at: float = 0.0
     loaded_at: float = 0.0
-    has_saved: bool = False
+    saves: int = 0
     starts_over: bool = False
     has_trainer: bool = False
+    is_saving: bool = False
 
 
 class Earlier(NamedTuple):
     """Tells a restarted script what it has done earlier in this launch.
 
     since:        the Unix time of its first step if it ``has_stepped``, or else that of the launch
-    must_resume:  it is stopped unless it continues that work
+    must_resume:  it may overwrite that work only if it continues it
     """
 
     since: float
     has_stepped: bool
     began: int
-    has_saved: bool
+    saves: int
     must_resume: bool
+    was_in_first_save: bool = False
 
 
 def merged(counts: Iterable[StepCount]) -> StepCount:
@@ -140,11 +143,15 @@ class StepCounter:
                 return
             self._steps[optimizer] = max(0, (own_count(optimizer) or 0) - 1)
             with contextlib.suppress(AttributeError):  # a wrapper need not call Optimizer.__init__
-                optimizer.register_state_dict_pre_hook(lambda _: self.note(has_saved=True))
+                optimizer.register_state_dict_pre_hook(self._saving)
             if not self.count.began_at:
                 self.note(began=self._steps[optimizer], began_at=file_time())
         self._steps[optimizer] += 1
-        self.note(step=self._steps[optimizer], signs=self.count.signs + 1)
+        self.note(step=self._steps[optimizer], signs=self.count.signs + 1, is_saving=False)
+
+    def _saving(self, optimizer: object) -> None:
+        if not self.count.is_saving:
+            self.note(saves=self.count.saves + 1, is_saving=True)
 
     def note(self, **fields: Any) -> None:
         """Change ``fields`` of the count, and show it to the launcher."""

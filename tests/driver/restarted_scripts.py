@@ -55,6 +55,10 @@ def script(habits, is_restart):
         shutil.rmtree("out", ignore_errors=True)
     if "rm" in habits:
         os.system("rm -rf out")
+    if "tidies" in habits:
+        os.system("rm -rf out/scratch")
+        for draft in Path("out").glob("unfinished*"):
+            draft.unlink()
     os.makedirs("out", exist_ok=True)
     Path("out/log").write_text("begins\n")
     if "from-base" in habits:
@@ -76,6 +80,13 @@ def script(habits, is_restart):
             raise
         if step % 10 == 0 and "unsaved" not in habits:
             save()
+    if "plots" in habits:
+        Path("out/loss.png").write_bytes(b"\x89PNG" + bytes(5000))
+    if "tidies" in habits:
+        save("out/unfinished")
+    if "torn" in habits:
+        save()
+        os.truncate("out/last", 1000)
     Path("out/log").write_text("step 25\n")
 
 
@@ -96,7 +107,11 @@ def live(habits, earlier):
 
 
 def checkpoints():
-    return {path: path.stat().st_mtime_ns for path in Path("out").rglob("*") if path.name.endswith("last")}
+    return {
+        path: path.stat().st_mtime_ns
+        for path in Path("out").rglob("*")
+        if path.is_file() and "last" in path.parts
+    }
 
 
 def outcome(habits):

@@ -220,12 +220,15 @@ def test_an_unasked_restart_trains_only_if_it_resumes_and_destroys_nothing(tmp_p
     resuming = ("", "sgd", "weights-only", "sgd bfloat16", "safetensors", "dcp", "saves-first", "from-base")
     others = (
         *("adam", "sgd", "sgd unseeded", "peeks", "peeks sgd unseeded", "peeks saves-first", "clears", "rm"),
-        *("saves-first", "saves-first renames", "saves-first safetensors", "saves-first dcp", "unsaved"),
+        *("saves-first", "saves-first renames", "saves-first safetensors", "saves-first dcp"),
+        *("weights-only", "safetensors", "clears weights-only", "rm weights-only", "tidies"),
         *("from-base", "from-base weights-only"),
     )
     expected = dict.fromkeys(
         [*(f"loads {more}" for more in resuming), "from-base unsaved", "asked"], "trains"
     )
+    expected |= dict.fromkeys(["unsaved", "unsaved plots", "unsaved torn", "unsaved tidies"], "trains")
+    expected |= dict.fromkeys(["loads tidies", "loads tidies sgd", "loads saves-first sgd"], "trains")
     expected |= dict.fromkeys(others, "stops")
     command = [sys.executable, "-m", "tests.driver.restarted_scripts", *expected]
     found = subprocess.check_output(command, cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)})

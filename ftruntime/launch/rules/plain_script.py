@@ -10,7 +10,7 @@ from typing import Final
 
 from ftruntime.step_count import Earlier, StepCount
 
-from .life_end import Cause, Ended, LifeEnd
+from .life_end import Cause, LifeEnd
 
 REMEDY: Final = "give --max-restarts to restart it anyway"
 
@@ -27,7 +27,8 @@ class PlainScript:
         self._is_expected = is_expected
         self._is_asked = is_asked
         self._first = StepCount()  # of the first life that took a step
-        self._has_saved = self._has_resumed = self.has_trainer = False
+        self._saved = StepCount()  # of the newest life that has saved most often
+        self._has_resumed = self.has_trainer = False
         self._failure = ""  # the one before the newest life
         self.count = StepCount()
 
@@ -38,7 +39,8 @@ class PlainScript:
     def see(self, count: StepCount) -> None:
         self.has_trainer |= count.has_trainer
         self.count = StepCount() if self.has_trainer else count
-        self._has_saved |= count.has_saved
+        if count.saves >= self._saved.saves:
+            self._saved = count
         if not self._first.step:
             self._first = self.count
         elif count.loaded_at or count.began > self._first.began:
@@ -53,7 +55,8 @@ class PlainScript:
             since=first.began_at or launched_at,
             has_stepped=first.step > 0,
             began=first.began,
-            has_saved=self._has_saved,
+            saves=self._saved.saves,
+            was_in_first_save=self._saved.saves == 1 and self._saved.is_saving,
             must_resume=not (self._is_asked or self._has_resumed),
         )
 
@@ -70,6 +73,4 @@ class PlainScript:
             return ""
         if not self._first.step:
             return f"{end.reason}; it took no optimizer step, so nothing shows that it would resume: {REMEDY}"
-        if end.how is Ended.ERROR:
-            return f"{before}; its restart failed before it had resumed ({end.reason}): {REMEDY}"
         return ""

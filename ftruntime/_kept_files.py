@@ -1,0 +1,44 @@
+"""Keeps the files that a restarted script replaces or deletes, until it is known whether it resumes."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import tempfile
+from pathlib import Path
+
+
+class KeptFiles:
+    """Holds ``copies`` of files, by their paths, in a hidden ``folder`` of the working directory."""
+
+    def __init__(self) -> None:
+        self._home = Path.cwd()
+        self.folder: Path | None = None
+        self.copies: dict[Path, Path] = {}
+
+    def keep(self, path: Path, is_rewritten: bool) -> None:
+        """Keep ``path``, as a hard link unless it ``is_rewritten`` in place. Raises OSError."""
+        if self.folder is None:
+            home = self._home if os.access(self._home, os.W_OK) else None
+            self.folder = Path(tempfile.mkdtemp(prefix=".fthsdp-kept-", dir=home))
+        copy = self.copies.get(path) or self.folder / f"{len(self.copies)}-{path.name}"
+        copy.unlink(missing_ok=True)
+        if not is_rewritten:
+            with contextlib.suppress(OSError):  # as on another file system
+                os.link(path, copy)
+        if not copy.exists():
+            shutil.copy2(path, copy)
+        self.copies[path] = copy
+
+    def put_back(self) -> None:
+        with contextlib.suppress(OSError):  # what could not be moved stays in the folder
+            for path, copy in self.copies.items():
+                path.parent.mkdir(parents=True, exist_ok=True)
+                shutil.move(copy, path)
+            self.discard()
+
+    def discard(self) -> None:
+        folder, self.folder, self.copies = self.folder, None, {}
+        if folder is not None:
+            shutil.rmtree(folder, ignore_errors=True)
