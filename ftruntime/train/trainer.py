@@ -165,4 +165,5 @@ class Trainer(Job):
         # A dry run without replicas never restarts, and a whole replica has looked before any can shrink.
         if self.execution.resumes and not self.me.missing:
             forgotten = ForgottenState(self.trainee, self._process.hooks._asdict(), self._buffers)
-        return Guards(self.trainee, self._body, self.me.replicas == self.me.ranks == 1, forgotten)
+        alone = self.me.replicas == self.me.ranks == 1
+        return Guards(self.trainee, self._body, alone, forgotten, self._process.entry.branched_at)

@@ -75,12 +75,16 @@ def baseline(it, x):
         ((distilled, average), r"it\.teacher\.weight"),
         ((centred, move_centre), r"it\.held\['centre'\]"),
         ((queued,), r"it\.held\['queue'\]"),
-        ((baseline,), r"it\.total"),
     ],
 )
 def test_a_tensor_on_which_training_depends_is_refused_by_name(script, name):
     with pytest.raises(ConfigError, match=rf"^training changes {name}.*state="):
         train(*script)
+
+
+def test_a_tensor_that_the_step_writes_before_it_uses_it_gets_a_warning(capfd):
+    train(baseline)
+    assert "training changes it.total" in capfd.readouterr().err
 
 
 def logged(it, x):

@@ -114,12 +114,13 @@ DIVIDED = {
 
 
 @pytest.mark.parametrize("loss", DIVIDED)
-def test_a_division_by_the_microbatches_is_refused_whatever_the_loss(loss):
+def test_a_division_by_the_microbatches_gets_one_warning_whatever_the_loss(loss, capfd):
     model = network()
-    with pytest.raises(ConfigError, match="divided by 4"):
-        updated_with(model, lambda step, index, x, y: step.backward(DIVIDED[loss](model(x) - y)), 4)
+    updated_with(model, lambda step, index, x, y: step.backward(DIVIDED[loss](model(x) - y)), 4)
+    assert capfd.readouterr().err.count("divided by 4") == 1
 
 
-def test_a_sum_may_be_divided_by_as_many_samples_as_there_are_microbatches():
+def test_a_sum_may_be_divided_by_as_many_samples_as_there_are_microbatches(capfd):
     model = network()
     assert updated_with(model, lambda step, index, x, y: step.backward((model(x) - y).square().sum() / 4), 4)
+    assert "divided by" not in capfd.readouterr().err

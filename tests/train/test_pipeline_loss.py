@@ -11,7 +11,6 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 from fthsdp import Trainer
-from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.loop.pipeline_loss import Losses
 
 LABELS = torch.tensor([0, 1, 2, 1])
@@ -59,26 +58,26 @@ def check(loss_fn, weight):
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_a_mean_in_a_pipelines_loss_function_is_refused(name):
-    with pytest.raises(ConfigError, match="returns a mean"):
-        check(*WRONG[name])
+def test_a_mean_in_a_pipelines_loss_function_gets_a_warning(name, capfd):
+    check(*WRONG[name])
+    assert "returns a mean" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("name", RIGHT)
-def test_a_loss_that_fits_its_weight_is_accepted(name):
+def test_a_loss_that_fits_its_weight_is_accepted(name, capfd):
     check(*RIGHT[name])
+    assert not capfd.readouterr().err
 
 
-def test_the_trainer_refuses_a_pipelines_mean_loss_in_the_warm_up(request):
+def test_the_trainer_warns_of_a_pipelines_mean_loss(request, capfd):
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     request.addfinalizer(dist.destroy_process_group)
     model, data = torch.nn.Linear(3, 3), DataLoader(TensorDataset(torch.ones(4, 3), LABELS), 4)
     stage = PipelineStage(model, 0, 1, torch.device("cpu"))
     schedule = ScheduleGPipe(stage, 2, WRONG["default reduction"][0], scale_grads=False)
     job = Trainer(model, torch.optim.SGD(model.parameters()), data=data)
-    with pytest.raises(ConfigError, match="returns a mean, which the step's weight of 4"):
-        for step in job.steps(until=1):
-            for x, y in step:
-                schedule.step(x, target=y, losses=(losses := []))
-                step.record(sum(losses).item(), weight=y.numel())
-    assert step.warm_up
+    for step in job.steps(until=1):
+        for x, y in step:
+            schedule.step(x, target=y, losses=(losses := []))
+            step.record(sum(losses).item(), weight=y.numel())
+    assert "returns a mean, which the step's weight of 4" in capfd.readouterr().err

@@ -2,7 +2,7 @@
 
 It raises ConfigError in two cases. The first is a parameter outside the saved state that is changed by a
 hook, or changes although it is frozen (a teacher model). The second is a tensor that changes in every step
-and whose old value enters the loss (a queue of features).
+and that enters the loss before the step has written to it (a queue of features).
 
 It ignores scalars, and tensors that are overwritten before the step reads them (an input buffer).
 
@@ -147,7 +147,9 @@ class ForgottenState:
         self._changing = changed & self._changing if number > 1 else changed
         self._seen = {name: _Seen(tensor) for name, tensor in found.items()}
         if number == FOLLOWED + 1 and (used := sorted(self._changing & self._flow.used)):
-            raise _forgotten(used, "and the next step's loss depends on it")
+            if certain := [name for name in used if name not in self._flow.written]:
+                raise _forgotten(certain, "and the next step's loss depends on it")
+            self._kept |= dict.fromkeys(used)
         names = [name for name in self._kept if name not in self._flow.overwritten | self._mentioned]
         if number > FOLLOWED and names and self._trainee.address[1] == 0:
             self._mentioned.update(names)
@@ -232,11 +234,14 @@ class _Flow:
 
     used:         the names of the tensors whose values from before the step have reached a loss
     overwritten:  the names of the tensors that the step has overwritten before that could happen
+    written:      those that it has changed in any way before their first use, perhaps wholly
     """
 
     def __init__(self) -> None:
         self.used: set[str] = set()
         self.overwritten: set[str] = set()
+        self.written: set[str] = set()
+        self._unused: dict[str, tuple[Tensor, _Seen]] = {}
         self._marked: dict[int, tuple[weakref.ref[Tensor], frozenset[str]]] = {}  # by id, with its sources
         self._were_marked = dict(self._marked)  # the same, once the step has ended
         self._entries: dict[Any, frozenset[str]] = {}  # the nodes of the autograd graph at which values enter
@@ -244,6 +249,8 @@ class _Flow:
     @contextmanager
     def following(self, tensors: Mapping[str, Tensor]) -> Iterator[None]:
         _Followed.flow = self
+        aliases = {name: tensor.detach() for name, tensor in tensors.items()}  # these are not followed
+        self._unused = {name: (alias, _Seen(alias)) for name, alias in aliases.items()}
         for name, tensor in tensors.items():
             self._mark(tensor, frozenset([name]))
         try:
@@ -254,7 +261,7 @@ class _Flow:
                 if (marked := reference()) is not None:
                     marked.__class__ = Tensor
             self._were_marked, self._marked = self._marked, {}
-            self._entries = {}
+            self._entries, self._unused = {}, {}
 
     def sources_of(self, tensor: Tensor) -> frozenset[str]:
         """Return the names of the followed tensors whose old values have gone into ``tensor``."""
@@ -265,6 +272,12 @@ class _Flow:
         if type(tensor) is Tensor and not tensor.requires_grad:
             self._marked[id(tensor)] = weakref.ref(tensor), names
             tensor.__class__ = _Followed
+
+    def _note_use(self, names: frozenset[str]) -> None:
+        for name in names & self._unused.keys():
+            alias, seen = self._unused.pop(name)
+            if seen.differs(alias):
+                self.written.add(name)
 
     def _note_loss(self, root: Any) -> None:
         for node in nodes_of(root):
@@ -289,6 +302,7 @@ class _Flow:
             for output in tree_leaves(result):
                 if isinstance(output, Tensor) and output.grad_fn is not None:
                     self._entries[output.grad_fn] = names
+                    self._note_use(names)
                 elif isinstance(output, Tensor):
                     self._mark(output, names)
         for key, own in sources.items():

@@ -3,13 +3,15 @@
 The loop's body may run twice, or not at all in a replica that catches up, so it must only compute gradients.
 Changes are detected by tensor version counters. Writes through ``.data`` bypass the counters, so gradient
 norms are compared too. In a process's first steps, the norms of the state tensors are also compared. Any
-other change is left to the comparison of replicas (design 3.10).
+other change is left to the comparison of replicas (design 3.10). What only looks like a mistake gets a
+warning.
 """
 
 from __future__ import annotations
 
+import functools
 import gc
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
@@ -21,6 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad
 from torch.optim.swa_utils import AveragedModel
 
+from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.bucket_groups import TYPES, WRAPPERS, local
 from ftruntime.train.state.optimizers import not_in_the_model
@@ -30,7 +33,7 @@ from .body import Body
 from .forgotten import ForgottenState
 from .gradients import Gradients, elements_of
 from .loss_graphs import around_backward, before_backward, is_mean
-from .pipeline_loss import pipeline_means_refused
+from .pipeline_loss import pipeline_means_noticed
 from .step import Step, WeightedStep
 
 PLAIN_TYPES: Final = (nn.Parameter, DTensor)  # quantised parameters may have no norm
@@ -75,10 +78,12 @@ class StateGuards:
     def __init__(self, trainee: TorchTrainee) -> None:
         self._trainee = trainee
         self._has_changed_data = False  # through ``.data``, which leaves no other trace
+        self._warn = functools.cache(say)  # each line once
 
     @contextmanager
     def watching(self, step: Step) -> Iterator[None]:
         """Raise ConfigError if the wrapped block calls ``optimizer.step()`` or changes the training state."""
+        step._warn = self._warn
         with _before_steps(self._trainee, _refuse_step):
             yield
         self.check_state()
@@ -110,14 +115,22 @@ class Guards(StateGuards):
     """Raises ConfigError if the script modifies the gradients or state of ``trainee``, until ``close``.
 
     ``alone`` says that the job has only one rank. The update then uses that rank's own gradients, so the
-    loop's body may change them through ``.data``, as a plain loop may.
+    loop's body may change them through ``.data``, as a plain loop may. ``first_step`` is the step at which
+    the job began.
     """
 
     def __init__(
-        self, trainee: TorchTrainee, body: Body, alone: bool, forgotten: ForgottenState | None = None
+        self,
+        trainee: TorchTrainee,
+        body: Body,
+        alone: bool,
+        forgotten: ForgottenState | None = None,
+        first_step: int = 0,
     ) -> None:
         super().__init__(trainee)
         self._forgotten = forgotten
+        self._first_step = first_step
+        self._changed_at: int | None = None  # the step whose body has last changed the state
         self._model = model = body.model
         assert isinstance(body.gradients, Gradients)
         self._gradients = body.gradients
@@ -159,7 +172,9 @@ class Guards(StateGuards):
         self._scalers = [s for s in found if isinstance(s, GradScaler) and getattr(s, "_scale", 1) is None]
         known = {p.tensor.data_ptr() for p in state.parts if p.name.endswith("n_averaged")}
         known |= {b.data_ptr() for n, b in self._model.named_buffers() if n.endswith("n_averaged")}
-        counters = [one.n_averaged for one in found if isinstance(one, AveragedModel)]
+        shapes = {param.shape for param in self._names}
+        averages = (one for one in found if isinstance(one, AveragedModel))
+        counters = [one.n_averaged for one in averages if {p.shape for p in one.parameters()} <= shapes]
         self._averages = [(count, count._version) for count in counters if count.data_ptr() not in known]
 
     def _arrived(self, param: Tensor) -> None:
@@ -182,13 +197,13 @@ class Guards(StateGuards):
         self._grads[param] = param.grad, param.grad._version
 
     def _check_second_loss(self, first: bool) -> None:
-        """Raise ConfigError if a later loss of a microbatch trains other optimizers than the first loss did.
+        """Warn if a later loss of a microbatch trains other optimizers than the first loss did.
         Unnamed losses are averaged as chunks of one loss, which would be wrong for two such losses."""
         if first:
             self._reached_first = self._reached
         elif self._reached and self._reached_first and self._reached != self._reached_first:
-            raise ConfigError(
-                "two losses of a microbatch train different optimizers, and would be averaged as one: give "
+            self._warn(
+                "two losses of a microbatch train different optimizers, and are averaged as one: give "
                 'the Trainer losses={"critic": critic, ...}, and write step.backward(loss, name="critic")'
             )
         self._reached = set()
@@ -210,21 +225,22 @@ class Guards(StateGuards):
         """Raise ConfigError if the wrapped block steps the optimizer, clips, or modifies gradients or
         state."""
         self._step = step
+        step._warn = self._warn
         step.after_loss = self._check_second_loss
         step.after_last_loss = self._take_norms
         with _before_steps(self._trainee, _refuse_step) as stack:
             # Its foreach kernels leave the version of a DTensor as it is.
-            stack.enter_context(_replaced(clip_grad, "_clip_grads_with_norm_", _refuse_clipping))
-            stack.enter_context(_replaced(nn.utils, "clip_grads_with_norm_", _refuse_clipping))
+            stack.enter_context(_clipping_refused(clip_grad, "_clip_grads_with_norm_", self._names))
+            stack.enter_context(_clipping_refused(nn.utils, "clip_grads_with_norm_", self._names))
             stack.enter_context(around_backward(self._gradients.own_backward))
             if self._forgotten is not None:
                 stack.enter_context(self._forgotten.watching(step.first_attempt))
             if self._attempts < ATTEMPTS_COMPARED:
-                stack.enter_context(self._norms_of_state_kept())
+                stack.enter_context(self._norms_of_state_kept(step.number))
             if not self._attempts and isinstance(step, WeightedStep):
-                stack.enter_context(pipeline_means_refused(step))
+                stack.enter_context(pipeline_means_noticed(step))
             elif not self._attempts:
-                stack.enter_context(_means_refused(step))
+                stack.enter_context(_means_noticed(step))
             yield
         self._step = None
         self._attempts += 1
@@ -233,9 +249,10 @@ class Guards(StateGuards):
         self.check_state()
 
     @contextmanager
-    def _norms_of_state_kept(self) -> Iterator[None]:
+    def _norms_of_state_kept(self, number: int) -> Iterator[None]:
         """Raise ConfigError if the block changes the norm of a parameter or of a tensor given in
-        ``state=``."""
+        ``state=``. A job that has trained already only warns, as when a clamp has begun to act, unless a
+        repetition of step ``number`` changes it further."""
         device = self._trainee.device
         content = self._trainee.content
         tensors: dict[str, Tensor] = {n: p for p, n in content.param_names.items() if type(p) in PLAIN_TYPES}
@@ -252,15 +269,23 @@ class Guards(StateGuards):
         before = norms()
         yield
         self.check_state()
-        for name, changed in zip(shards, (before != norms()).tolist(), strict=True):
-            if changed:
-                self._has_changed_data = True
-                raise ConfigError(
-                    f"the script changed {name} through .data outside an update, so replicas would differ: "
-                    "do that in after_update=, or before the Trainer is made"
-                )
+        changed = [
+            name for name, differs in zip(shards, (before != norms()).tolist(), strict=True) if differs
+        ]
+        if not changed:
+            return
+        finding = (
+            f"the script changed {changed[0]} through .data outside an update, so replicas would differ: "
+            "do that in after_update=, or before the Trainer is made"
+        )
+        if number in (self._first_step, self._changed_at):
+            self._has_changed_data = True
+            raise ConfigError(finding)
+        self._changed_at = number
+        self._warn(finding)
 
     def _check_helpers(self) -> None:
+        self._scalers = [scaler for scaler in self._scalers if not _has_stepped(scaler)]
         if any(scaler._scale is not None for scaler in self._scalers):
             raise ConfigError(
                 "the loop uses a GradScaler, whose scale would differ between replicas: remove it, and "
@@ -333,14 +358,24 @@ def _refuse_step(*unused: object) -> None:
     )
 
 
-def _refuse_clipping(*unused: object, **more: object) -> None:
-    raise ConfigError("the loop clips gradients before replicas sum them: replace that line by max_norm=")
+def _has_stepped(scaler: GradScaler) -> bool:
+    """Return whether ``scaler`` has stepped an optimizer, which cannot have been the Trainer's."""
+    return scaler._scale is not None and bool(scaler.state_dict()["_growth_tracker"])
 
 
 @contextmanager
-def _replaced(module: Any, name: str, function: object) -> Iterator[None]:
+def _clipping_refused(module: Any, name: str, trained: Container[Tensor]) -> Iterator[None]:
     original = getattr(module, name)
-    setattr(module, name, function)
+
+    def clip(parameters: Any, *args: Any, **kwargs: Any) -> None:
+        listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+        if any(param in trained for param in listed):
+            raise ConfigError(
+                "the loop clips gradients before replicas sum them: replace that line by max_norm="
+            )
+        original(listed, *args, **kwargs)
+
+    setattr(module, name, clip)
     try:
         yield
     finally:
@@ -348,13 +383,13 @@ def _replaced(module: Any, name: str, function: object) -> Iterator[None]:
 
 
 @contextmanager
-def _means_refused(step: Step) -> Iterator[None]:
-    """Raise ConfigError if the block runs backward on mean losses; ``Trainer(source=...)`` needs sums."""
+def _means_noticed(step: Step) -> Iterator[None]:
+    """Warn if the block runs backward on mean losses; ``Trainer(source=...)`` needs sums."""
     means: list[bool] = []
     with before_backward(lambda root: means.append(is_mean(getattr(root, "grad_fn", None)))):
         yield
     if means and all(means) and len(means) < len(step.samples):  # a mean within one sample is right
-        raise ConfigError(
-            "the loss is a mean, and would be divided by the samples again: make it a sum over the "
+        step._warn(
+            "the loss is a mean, and is divided by the samples again: make it a sum over the "
             "samples, or give the source as data= and write step.backward(loss)"
         )

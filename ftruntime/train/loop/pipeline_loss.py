@@ -1,4 +1,4 @@
-"""Raises ConfigError if a pipeline's loss function returns a mean, which the runtime would average again.
+"""Warns if a pipeline's loss function returns a mean, which the runtime would average again.
 
 It inspects the last operations of each loss's autograd graph, before the backward pass frees their constants.
 A loss that may be a sum is accepted, and so is a compiled one, whose operations are hidden.
@@ -15,7 +15,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from ftruntime.protocol.errors import ConfigError
+from ftruntime.observe import say
 
 from .loss_graphs import is_mean
 from .step import WeightedStep
@@ -25,10 +25,10 @@ LINEAR: Final = ("ToCopyBackward0", "NegBackward0", "AddBackward0", "SubBackward
 
 
 @contextmanager
-def pipeline_means_refused(step: WeightedStep) -> Iterator[None]:
+def pipeline_means_noticed(step: WeightedStep) -> Iterator[None]:
     """Examine the losses that pipeline schedules compute inside the block, which is the body of ``step``.
 
-    The body may also construct the schedule. Raises ConfigError at the last stage if the losses are means.
+    The body may also construct the schedule. Warns at the last stage if the losses are means.
     """
     pipelining = sys.modules.get("torch.distributed.pipelining.schedules")
     if pipelining is None:
@@ -80,7 +80,7 @@ class Losses:
         self._has_other_terms = True
 
     def check(self, weight: Tensor | float) -> None:
-        """Raise ConfigError if the losses are means that the step's ``weight`` would divide again.
+        """Warn if the losses are means that the step's ``weight`` would divide again.
 
         Means are accepted if ``weight`` is at most their number, so that each counts as one item. A sum
         divided by a count is taken for a mean only if all such counts add up to ``weight``.
@@ -89,7 +89,7 @@ class Losses:
         if self._has_other_terms or not terms or (items := float(weight)) <= terms:
             return
         if not self._divisors or math.isclose(sum(self._divisors), items, rel_tol=1e-5):
-            raise ConfigError(
+            say(
                 f"the loss_fn of the pipeline returns a mean, which the step's weight of {items:g} would "
                 "divide again: return the sum over the microbatch, as with reduction='sum'"
             )

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
+from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.feeds import Batch
 from ftruntime.train.state.buffers import Buffers
@@ -49,6 +50,7 @@ class Step:
         # The guards set these. The argument says whether the loss is the first of its microbatch.
         self.after_loss: Callable[[bool], object] = lambda first: None
         self.after_last_loss: Callable[[], object] = lambda: None
+        self._warn: Callable[[str], object] = say
         self.before_batches: Callable[[], object] = lambda: None
         # Runs before a second microbatch. The argument says whether the first was trained by itself,
         # and the result whether the step ends there.
@@ -147,7 +149,7 @@ class WeightedStep(Step):
     """A step in which the script reports each loss with its weight, such as its number of tokens.
 
     tally:            the running sums of the reported losses, weights and metrics
-    checks_division:  whether to raise ConfigError for a loss that is divided by the number of microbatches
+    checks_division:  whether to warn of a loss that is divided by the number of microbatches
     metric_names:     the names of the metrics and losses that the Trainer was given
     """
 
@@ -290,7 +292,7 @@ class WeightedStep(Step):
             raise ConfigError(f"step.backward got {given}: give it the mean loss, a tensor of one element")
         count = self._accumulation
         if self.checks_division and count > 1 and is_divided_by(loss.grad_fn, count):
-            raise ConfigError(
+            self._warn(
                 f"the loss is divided by {count}, the number of microbatches: remove that, "
                 f"step.backward averages over them; or write * {1 / count:g} if it is meant"
             )
@@ -302,7 +304,7 @@ class WeightedStep(Step):
         covered = self._pending()
         weight = self._weight(weight, covered)
         if is_mean(getattr(loss_sum, "grad_fn", None)) and weight != 1:
-            raise ConfigError("step.record got a mean: run backward on a sum, or use step.backward")
+            self._warn("step.record got a mean: run backward on a sum, or use step.backward")
         if not all(covered or [self.batch_samples]):
             if any(covered) or loss_sum != 0:
                 raise ConfigError(
