@@ -54,7 +54,7 @@ def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
 
     - Milestones, which are never deleted.
     - Candidates, and checkpoints made while updates were being skipped. Each is deleted as soon as a newer
-      one is listed.
+      one is listed in its place.
 
     Raises OSError.
     """
@@ -67,6 +67,7 @@ def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
     for path in sorted(folder.glob("step-*")):  # a checkpoint before its upload
         if named := NAME_OR_DRAFT.fullmatch(path.name):
             stays = named["kind"] == MILESTONE and PART not in path.name
+            stays |= named["kind"] == CANDIDATE and any(path.name.startswith(one.name) for one in listed)
             is_doubtful = named["kind"] in (SKIPPING, CANDIDATE)
             if not stays and int(named["step"]) < (newest if is_doubtful else oldest):
                 obsolete.append(partial(_delete_if_own, path))

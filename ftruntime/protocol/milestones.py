@@ -6,13 +6,13 @@ remain in the storage, where a new job can begin with them.
 
 If an update was skipped for non-finite gradients, the weights may be non-finite too. A checkpoint of such a
 state preserves the position in the data, but never causes another to be deleted (!), and is listed only until
-there is a newer one. The same holds for a *candidate*, which was saved after an error that its state may have
-caused.
+there is a newer one. A *candidate* was saved when the script had left its loop, perhaps after an error that
+its state has caused. It may be withdrawn, so it displaces no ordinary checkpoint, nor its predecessor.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from .config import JobConfig
@@ -43,11 +43,19 @@ def checkpoint_of(config: JobConfig, head: Head, held: Held, is_candidate: bool 
 
 def listed(config: JobConfig, checkpoints: Iterable[Checkpoint]) -> tuple[Checkpoint, ...]:
     """Return the ``checkpoints`` that the head goes on listing, sorted by step: the last ``checkpoints_kept``
-    ordinary ones, the last ``MILESTONES_LISTED`` milestones, and the newest of all."""
+    ordinary ones, the last ``MILESTONES_LISTED`` milestones, the ``kept_candidates``, and the newest
+    of all."""
     ordered = sorted(checkpoints, key=lambda c: c.step)
     rotating = [c for c in ordered if c.rotates][-config.checkpoints_kept :]
     milestones = [c for c in ordered if c.milestone][-MILESTONES_LISTED:]
-    return tuple(c for c in ordered if c in rotating or c in milestones or c is ordered[-1])
+    kept = [*rotating, *milestones, *kept_candidates(ordered, config.checkpoints_kept)]
+    return tuple(c for c in ordered if c in kept or c is ordered[-1])
+
+
+def kept_candidates(ordered: Sequence[Checkpoint], kept: int) -> list[Checkpoint]:
+    """Return the newest candidate and ``kept`` before it, unless an ordinary checkpoint is newer."""
+    ordinary = max((c.step for c in ordered if c.rotates), default=0)
+    return [c for c in ordered if c.name.endswith(CANDIDATE) and c.step > ordinary][-kept - 1 :]
 
 
 def _milestone_is_due(config: JobConfig, head: Head, held: Held, is_skipping: bool) -> bool:

@@ -22,7 +22,7 @@ from ftruntime.train.state.trainee import TorchTrainee
 
 def committed_state():
     torch.manual_seed(0)
-    model = torch.nn.Sequential(torch.nn.Embedding(1000, 768), torch.nn.Linear(768, 3))
+    model = torch.nn.Sequential(torch.nn.Embedding(1000, 768), torch.nn.Linear(768, 40))
     model[1].bias.requires_grad_(False)
     average = torch.nn.Linear(8, 8)
     trainee = TorchTrainee(model, torch.optim.AdamW(model.parameters()), state={"average": average})
@@ -56,6 +56,13 @@ def test_a_changed_state_is_not_copied_and_later_steps_wait_for_the_copy(change)
     assert state.worker._inbox.empty()
     state.begin_checked_copy()
     assert not state.worker._inbox.empty()
+
+
+def test_a_small_tensor_that_the_loop_has_changed_is_saved_with_its_committed_value():
+    state, _, average = committed_state()
+    committed = b"".join(state.trainee.state())
+    average.bias.data.clamp_(max=-1)
+    assert bytes(state.begin_checked_copy()()) == committed
 
 
 def test_an_update_waits_until_a_late_copy_has_what_it_changes():
@@ -106,10 +113,10 @@ def test_perturbed_weights_are_not_served_to_a_recovering_replica(trains_on):
     assert served == [None, None if trains_on else committed]
 
 
-def candidate(folder, lineage):
-    path = folder / f"step-16-{lineage}-candidate"
+def candidate(folder, lineage, step=16):
+    path = folder / f"step-{step}-{lineage}-candidate"
     path.mkdir(parents=True)
-    seal(path, Written(Checkpoint(path.name, 16, lineage, (0,))))
+    seal(path, Written(Checkpoint(path.name, step, lineage, (0,))))
     return path
 
 
@@ -121,6 +128,12 @@ def test_a_job_goes_back_from_a_candidate_only_once_at_a_step(tmp_path, later_ru
     second = candidate(tmp_path / later_run, "bb")
     assert [failed_at(second, False), failed_at(second, True)] == [False, False]
     assert recorded(tmp_path) == [second]
+
+
+def test_a_candidate_from_which_the_job_has_trained_on_is_not_withdrawn(tmp_path):
+    earlier, later = candidate(tmp_path / "first", "aa"), candidate(tmp_path / "second", "bb", 20)
+    failed_at(earlier, False)
+    assert [failed_at(later, False), failed_at(later, True), failed_at(earlier, True)] == [False, True, False]
 
 
 def test_a_candidate_that_was_saved_at_a_break_is_never_withdrawn(tmp_path):

@@ -7,11 +7,12 @@ read the state on background threads, and a change waits for those that are unde
 from __future__ import annotations
 
 import hashlib
+import threading
 import zlib
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from ftruntime.driver.compute_memory import ComputeMemory, block_check
 from ftruntime.driver.worker import (
@@ -26,6 +27,7 @@ from ftruntime.driver.worker import (
     compared_parts,
 )
 from ftruntime.memory import Bytes
+from ftruntime.observe import say
 from ftruntime.protocol.ids import Lineage, Step
 from ftruntime.protocol.plan import Base, Plan
 from ftruntime.wire import Loop
@@ -33,6 +35,8 @@ from ftruntime.wire import Loop
 from .staged_state import StagedState
 from .state_copy import StateCopy
 from .threads import DeviceThreads
+
+STEP_END_S: Final = 1.0  # for which a copy waits for the end of a step that may be changing the state
 
 
 class Uncommitted(Exception):
@@ -130,26 +134,57 @@ class RankState:
         has changed the state.
 
         The next step normally runs beside the copy. It waits if this script has spoilt a copy before, or if
-        there is no sample yet.
+        there is no sample yet. A change that outlasts a step, as a clamp's does, is one that the job trains
+        with, so a save between two steps includes it.
         """
+        is_save = copy is None
         copy, sample, last_change = copy or self.begin_copy(for_save=True), self._sample, self.last_change
+        between_steps = threading.Event()
+        may_last = is_save and self._was_altered
+
+        def hold() -> None:
+            if may_last and sample is not None:
+                self.memory.fetch(sample.block, self.memory.mark())  # the device has finished the step too
+            between_steps.set()
+            copy.result()
+
         if self._sampled is not None and (sample is None or self._was_altered):
-            self.worker.put(Order(copy.result, lambda: None))
+            self.worker.put(Order(hold, lambda: None))
 
         def make() -> Bytes | None:
+            is_lasting = may_last and between_steps.wait(STEP_END_S)
             if (data := copy.make()) is None or sample is None:
                 return data
-            expected = self.memory.fetch(sample.block, last_change)
-            for name, place in sample.places:
-                found = data[place].tobytes()
-                self.is_altered = len(data) != self.size_bytes or found != expected[: len(found)].tobytes()
-                if self.is_altered:
-                    self._was_altered = True
-                    raise Uncommitted(f"the script has changed {name} outside an update")
-                expected = expected[len(found) :]
+            name = self._altered(data, sample, last_change)
+            self.is_altered = bool(name) and not (is_lasting and len(data) == self.size_bytes)
+            if self.is_altered:
+                self._was_altered = True
+                raise Uncommitted(f"the script has changed {name} outside an update")
+            if name:
+                say(
+                    f"{name} is saved as the loop has changed it: to resume exactly, do that in after_update="
+                )
             return data
 
         return make
+
+    def _altered(self, data: Bytes, sample: StateSample, after: Any) -> str:
+        """Return the name of a tensor that differs between the copy ``data`` and ``sample``, or "". If only
+        tensors differ that ``sample`` holds whole, such as a clamped temperature, they are put right."""
+        rest = self.memory.fetch(sample.block, after)
+        small = []
+        for name, place in sample.places:
+            found = data[place]
+            expected, rest = rest[: len(found)], rest[len(found) :]
+            if len(data) != self.size_bytes:
+                return name
+            if found.tobytes() != expected.tobytes():
+                if place.step != 1 or getattr(self.trainee, "is_frozen", False):  # a pause shares its copy
+                    return name
+                small.append((found, expected))
+        for found, expected in small:
+            found[:] = expected
+        return ""
 
     def unfinished_copies(self) -> tuple[StateCopy, ...]:
         self._copies = [copy for copy in self._copies if not copy.over]

@@ -8,6 +8,7 @@ The state may have caused the error, as after one corrupt gradient, and every re
     it has just saved, at a step whose candidate was withdrawn      nothing: the state was not the cause
     it has started from, and that is suspect                        the candidate is withdrawn
     it has started from, and that is not, as after a ``break``      nothing
+    it has gone back to, from one that was withdrawn                nothing: the job has trained on from it
 
 A rank applies this after an exception, and the launcher after an exit status, which the rank cannot see.
 """
@@ -38,10 +39,10 @@ def failed_at(candidate: Path, has_started_from: bool) -> bool:
     if not (candidate / RECORDED).exists():
         return False
     if not has_started_from:
-        if not _was_tried_before(candidate):
+        if step_in(candidate) not in map(step_in, _withdrawn(candidate)):
             write_note(candidate / SUSPECT, True)
         return False
-    if (candidate / SUSPECT).exists() and not (candidate / WITHDRAWN).exists():
+    if (candidate / SUSPECT).exists() and not (candidate / WITHDRAWN).exists() and not _was_passed(candidate):
         say(
             f"the job has failed again from {candidate}, which was saved after an error. That state may be "
             "the cause, so the job withdraws it, and tries the checkpoint before it"
@@ -50,10 +51,17 @@ def failed_at(candidate: Path, has_started_from: bool) -> bool:
     return (candidate / WITHDRAWN).exists()
 
 
-def _was_tried_before(candidate: Path) -> bool:
+def _withdrawn(candidate: Path) -> list[Path]:
     # Without a launcher each restart is a run with its own folder.
-    markers = candidate.parent.parent.glob(f"*/step-{step_in(candidate)}-*{CANDIDATE}/{WITHDRAWN}")
-    return any(read_seal(marker.parent).job == read_seal(candidate).job for marker in markers)
+    markers = candidate.parent.parent.glob(f"*/step-*{CANDIDATE}/{WITHDRAWN}")
+    return [marker.parent for marker in markers if read_seal(marker.parent).job == read_seal(candidate).job]
+
+
+def _was_passed(candidate: Path) -> bool:
+    """Whether the job has trained on from ``candidate``, to one that it has withdrawn."""
+    written = (candidate / RECORDED).stat().st_mtime
+    later = (one for one in _withdrawn(candidate) if (one / RECORDED).stat().st_mtime >= written)
+    return any(step_in(one) > step_in(candidate) for one in later)
 
 
 def candidate_of(head: Head | None) -> str:
