@@ -481,7 +481,12 @@ def whole(path: Path) -> bool:
     return not damage(path, HASHED_BYTES)
 
 
-def damage(path: Path, hashed_bytes: float = math.inf) -> str:
+def is_restorable(path: Path) -> bool:
+    """Whether the checkpoint is ``whole``, apart from frozen weights, which a script may have itself."""
+    return not damage(path, HASHED_BYTES, frozen_too=False)
+
+
+def damage(path: Path, hashed_bytes: float = math.inf, frozen_too: bool = True) -> str:
     """Read the checkpoint at ``path``, and return what is wrong with it, or "" if nothing is. Checksums are
     verified for at most ``hashed_bytes`` bytes. The remaining files only have to exist."""
     try:
@@ -492,7 +497,7 @@ def damage(path: Path, hashed_bytes: float = math.inf) -> str:
         shards = sorted(fnmatch.filter(sizes, "rank-*.shard"))
         for shard in shards[: _fitting([sizes[name] for name in shards], hashed_bytes)]:
             read_shard(folder / shard)
-        return "" if shards else _torch_damage(folder, sizes, hashed_bytes)
+        return "" if shards else _torch_damage(folder, sizes, hashed_bytes, frozen_too)
     except FileNotFoundError as error:
         return f"{error.filename or error} is missing"
     except (OSError, BadCheckpoint) as error:
@@ -504,7 +509,7 @@ def _fitting(sizes: Sequence[int], budget: float) -> int:
     return sum(total <= budget for total in itertools.accumulate(sizes))
 
 
-def _torch_damage(folder: Path, sizes: dict[str, int], hashed_bytes: float) -> str:
+def _torch_damage(folder: Path, sizes: dict[str, int], hashed_bytes: float, frozen_too: bool) -> str:
     """Return what is wrong with a checkpoint in torch's format, or "". Its metadata is a pickle, so it is
     searched for the names of files and never loaded."""
     stored = format_of(folder)
@@ -527,6 +532,8 @@ def _torch_damage(folder: Path, sizes: dict[str, int], hashed_bytes: float) -> s
     for name in sorted(named - sums.keys()):
         return f"{folder / name} has no checksum: a file sums-*.json is missing"
     for name, expected in sums.items():
+        if not frozen_too and re.fullmatch(r"__\d+_\d{6,}\.distcp", name):  # its number is a hash
+            continue
         if name not in sizes:
             return f"{folder / name} is missing"
         hashed_bytes -= sizes[name]

@@ -13,7 +13,7 @@ from pathlib import Path
 from ftruntime.protocol.config import Origin
 from ftruntime.protocol.errors import ConfigError
 
-from .catalogue import RECORDED, BadCheckpoint, check_format, recorded, step_in, whole
+from .catalogue import RECORDED, BadCheckpoint, check_format, is_restorable, recorded, step_in
 from .choice import Action, Choice, JobNote, Saved, Start, StoredJob, choose
 from .notes import read_note, write_note
 from .phase_ends import earlier_ends
@@ -53,7 +53,9 @@ def given_jobs(path: Path) -> list[StoredJob]:
         check_format(one)
     jobs = []
     for job in _grouped(paths):
-        if saved := next(dropwhile(lambda one: not whole(by_name[one.path]), reversed(job.saved)), None):
+        if saved := next(
+            dropwhile(lambda one: not is_restorable(by_name[one.path]), reversed(job.saved)), None
+        ):
             jobs.append(job._replace(saved=(saved,)))
     if not jobs:
         raise BadCheckpoint(f"{path} has {len(paths)} recorded checkpoints, and all are damaged")

@@ -30,7 +30,7 @@ from ftruntime.formats import refusal_of_json
 from ftruntime.train.state.state_tensor import PER_RANK
 
 from .shard_search import ShardSearch, Stage
-from .tensor_files import has_block_sums, pieces_of, read_pieces
+from .tensor_files import has_block_sums, is_stored_as, pieces_of, read_pieces
 
 EXTRA = "fthsdp.extras."  # prefix of the keys that hold the plain values of each rank
 # Saving or training without a process group is intended here.
@@ -83,9 +83,10 @@ class CheckpointReader:
         """Yield the indexes that list what ``ranks`` have written, each once."""
         return map(self.index, ranks if self._format.indexes else [0])
 
-    def fill(self, tensors: Mapping[str, Tensor], near: int) -> None:
+    def fill(self, tensors: Mapping[str, Tensor], near: int, only_others: bool = False) -> None:
         """Load ``tensors`` in place from the checkpoint, by their flattened keys. The search for shards
-        begins in the metadata that rank ``near`` wrote. Per-rank tensors are looked for only there."""
+        begins in the metadata that rank ``near`` wrote. Per-rank tensors are looked for only there.
+        With ``only_others``, a shard that has the stored checksums already is not read."""
         search = ShardSearch(tensors)
         search.take(self.index(near), near)
         if self._format.indexes and not any(map(is_of_one_rank, search.missing)):
@@ -103,7 +104,12 @@ class CheckpointReader:
                 raise BadCheckpoint(
                     f"{self.name}: its {key} is {list(stored)}, not {list(tensors[key].shape)}"
                 )
-        pieces = [piece for overlap in search.overlaps() for piece in pieces_of(*overlap)]
+        pieces = [
+            piece
+            for entry, stored, wanted, target in search.overlaps()
+            if not (only_others and stored == wanted and is_stored_as(target, entry))
+            for piece in pieces_of(entry, stored, wanted, target)
+        ]
         with _reading(self._folder):
             whole = {piece.entry.relative_path for piece in pieces if not has_block_sums(piece.entry)}
             for name in sorted(whole - self._verified):  # its name contains the rank that wrote it

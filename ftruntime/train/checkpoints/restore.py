@@ -22,6 +22,7 @@ from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.driver.checksums import range_check
 from ftruntime.driver.compute_memory import host_copy
 from ftruntime.memory import Bytes
+from ftruntime.observe import say
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.model.bucket_groups import WRAPPERS, local
 from ftruntime.train.model.replica_collectives import distinct, first_given, largest
@@ -68,7 +69,7 @@ def load_state(
         if is_cut_anew:
             # A tensor that is not a DTensor may be a shard, and nothing says where it belongs now (!).
             _refuse_differences(reader, position, ranks, ("model.", "optimizer."))
-        _fill(reader, names, state, position, ranks, skip)
+        is_intact = _fill(reader, names, state, position, ranks, skip)
     loaded = [skip not in part.path[:-1] for part in trainee.content.stored if local(part.tensor).numel()]
     at = 0
     for view, is_loaded in zip(trainee.state(), [*loaded, True], strict=True):
@@ -76,7 +77,7 @@ def load_state(
             trainee.place.load([view], state[at : at + len(view)])
         at += len(view)
     trainee.installed()
-    if reader.ranks == ranks and not is_cut_anew and path.name != INITIAL and not is_url(path):
+    if is_intact and reader.ranks == ranks and not is_cut_anew and path.name != INITIAL and not is_url(path):
         with contextlib.suppress(BadCheckpoint):  # it need not have the buffers that were skipped
             if not all(loaded):
                 skipped = (part for part in names.parts(state) if skip in part.path[:-1])
@@ -174,18 +175,29 @@ def whole_index(path: Path) -> Metadata:
     return joined(reader.indexes(range(reader.ranks)))
 
 
-def _fill(reader: CheckpointReader, names: Names, state: Bytes, position: int, ranks: int, skip: str) -> None:
+def _fill(reader: CheckpointReader, names: Names, state: Bytes, position: int, ranks: int, skip: str) -> bool:
+    """Fill ``state``. Return False if the script's frozen weights have had to replace a damaged file."""
     near, _ = _share(reader, position, ranks)
     values = _buffer(reader, near, f"{EXTRA}{near}")
     if len(values) > names.values_bytes:
         raise BadCheckpoint(f"{reader.name}: its plain values need values_bytes={len(values)} or more")
-    reader.fill({**_tensors(names, state, near, skip), f"{EXTRA}{near}": values}, near)
+    tensors = {**_tensors(names, state, near, skip), f"{EXTRA}{near}": values}
+    is_intact = True
+    try:
+        reader.fill(tensors, near)
+    except BadCheckpoint as damage:  # all checkpoints share the files of frozen weights
+        if not names.copy_frozen(state):
+            raise
+        reader.fill(tensors, near, only_others=True)
+        say(f"{damage}; the script's frozen weights have the stored checksums, and are used instead")
+        is_intact = False
     if reader.ranks != ranks:
         kinds = ("model.", "optimizer.", "state.", OTHERS, *([] if skip else [f"{NOT_PERSISTENT}."]))
         _refuse_differences(reader, position, ranks, kinds)
     room = state[-names.values_bytes :]
     room[: len(values)] = values.numpy()
     room[len(values) :] = 0
+    return is_intact
 
 
 def _tensors(names: Names, state: Bytes, position: int, skip: str) -> dict[str, Tensor]:

@@ -20,6 +20,7 @@ from ftruntime.memory import Bytes
 from ftruntime.train.model.accelerator import host_mesh
 from ftruntime.train.model.bucket_groups import WRAPPERS, local
 from ftruntime.train.model.replica_collectives import distinct
+from ftruntime.train.model.tensor_memory import bytes_of
 from ftruntime.train.state.frozen_weights import PartialCopy
 from ftruntime.train.state.state_tensor import PER_RANK, Part
 from ftruntime.train.state.trainee import TorchTrainee
@@ -34,6 +35,7 @@ class Names:
     """
 
     def __init__(self, trainee: TorchTrainee) -> None:
+        self._content, self._place = trainee.content, trainee.place
         self._optimizers = trainee.optimizers
         self._names = trainee.content.param_names
         self._parts = [part._replace(tensor=_without_memory(part.tensor)) for part in trainee.content.stored]
@@ -59,6 +61,18 @@ class Names:
             size = shard.numel() * shard.element_size()
             yield part._replace(tensor=_shaped(state[at : at + size], part.tensor, shard, on_host))
             at += size
+
+    def copy_frozen(self, state: Bytes) -> bool:
+        """Copy the script's frozen parameters to their places in ``state``, and return whether it has any."""
+        content = self._content
+        frozen = {part.path: part.tensor for part in content.stored if part.path in content.frozen_paths}
+        at = 0
+        for part in self._parts:
+            size = local(part.tensor).nbytes
+            if size and part.path in frozen:
+                state[at : at + size] = self._place.fetch(bytes_of(frozen[part.path]))
+            at += size
+        return bool(frozen)
 
     def empty(self, path: tuple[str, ...]) -> tuple[Bytes, Tensor]:
         """Allocate the tensor at ``path``, and return its bytes and a view of them."""

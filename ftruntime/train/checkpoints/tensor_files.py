@@ -13,6 +13,7 @@ import math
 import pickle
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -146,12 +147,8 @@ class TensorWriter(StorageWriter):
         """Write the items of ``plan`` into this rank's files."""
 
         def run(task: FileTask) -> list[WriteResult]:
-            has_crc = get_crc32_options()
-            set_crc32_options(False)  # for this thread only. It is slow, and torch.load does not verify it
-            try:
+            with _without_crc():
                 return task()
-            finally:
-                set_crc32_options(has_crc)
 
         tasks = self._files(plan.items, planner)
         is_large = sum(map(_size_bytes, plan.items)) >= STREAM_BYTES
@@ -391,6 +388,24 @@ def _fits(piece: Piece, *parts: memoryview) -> bool:
     found = b"".join(map(xxhash.xxh3_64_digest, views))
     first = (piece.start - piece.entry.offset) // BLOCK_BYTES
     return blocks.sums.startswith(found, first * SUM_BYTES)
+
+
+def is_stored_as(tensor: Tensor, entry: Any) -> bool:
+    """Whether saving ``tensor`` gives the bytes whose checksums the index has in ``entry``."""
+    stream: Any = _HashedItem(lambda content: None, xxhash.xxh3_128(), None)
+    with _without_crc():
+        torch.save(tensor.clone(), stream)
+    return (blocks := _blocks(entry)) is not None and blocks.sums == stream.sums()
+
+
+@contextmanager
+def _without_crc() -> Iterator[None]:
+    has_crc = get_crc32_options()
+    set_crc32_options(False)  # for this thread only. It is slow, and torch.load does not verify it
+    try:
+        yield
+    finally:
+        set_crc32_options(has_crc)
 
 
 def has_block_sums(entry: Any) -> bool:
