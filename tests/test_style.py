@@ -303,6 +303,39 @@ def test_the_protocol_calls_nothing_that_differs_between_processes(file):
             assert node.func.id not in IMPURE_CALLS, f"{file}:{node.lineno} calls {node.func.id}"
 
 
+# The runtime's files that inspect or patch the user's program. This list may only shrink (CONTRIBUTING.md).
+GUESSING = {
+    "reads source or bytecode": "train/membership/script_inputs copies launch/ranks/program "
+    "checkpoints/inventory train/runs/script_program train/state/hook_values",
+    "searches the heap or a stack": "train/loop/forgotten train/loop/guards train/state/reachable "
+    "train/model/layout_checks launch/ranks/warm_generators observe/activity "
+    "driver/handlers/slow_rank_reports",
+    "has an audit hook": "resume_check train/runs/written_files",
+    "replaces a library's code": "train/loop/loss_graphs train/loop/pipeline_loss train/state/optimizers "
+    "train/loop/gradients train/feeds/datasets_state train/membership/failure_report",
+    "watches or tries calls of torch": "step_count train/state/optimizer_trial train/shrink/hooks "
+    "train/torch_internals",
+}
+GUESSING_FILES = {f"ftruntime/{name}.py" for names in GUESSING.values() for name in names.split()}
+INSPECTING = re.compile(
+    r"^\s*(import|from) (ast|dis|linecache)\b|inspect\.(stack|getsource|getclosurevars)|\bexcepthook ="
+    r"|\b(currentframe|_getframe|_current_frames|walk_stack|f_back|f_locals|__code__|get_objects|get_referrers"
+    r"|get_referents|addaudithook|settrace|setprofile|TorchFunctionMode|TorchDispatchMode)\b",
+    re.MULTILINE,
+)
+
+
+@each([f for f in _of("ftruntime") if f not in GUESSING_FILES])
+def test_no_further_file_inspects_the_users_program(file):
+    found = INSPECTING.search((ROOT / file).read_text(encoding="utf-8"))
+    assert not found, f"it uses {found[0].strip()}: take what the user means from an argument"
+
+
+def test_the_list_of_guessing_files_only_shrinks():
+    assert GUESSING_FILES <= CODE_FILES and len(GUESSING_FILES) <= 25
+    assert all(map(INSPECTING.search, ["import ast", "sys._getframe()", "from gc import get_objects"]))
+
+
 @each(CODE)
 def test_sources_have_no_todo_markers(file):
     unfinished = re.compile("|".join(("TO" + "DO", "FIX" + "ME", "Not" + "ImplementedError")))
