@@ -20,34 +20,62 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from ftruntime.protocol.description import differing, some
+from ftruntime.protocol.proof import Result
 
+ARGUMENTS: Final = "the arguments"
+NAME: Final = "the name"
 RANKS: Final = "the number of ranks"
 CALL: Final = "the call of"  # a function; the phases of a script differ in such a setting
+LOOP: Final = "the loop variable"
+VARIABLE: Final = "the variable"  # of the environment
 WEIGHTS: Final = "the initial weights"
 SEED: Final = "the seed"
 OUTPUT_DIR: Final = "output_dir"
-TWINS: Final = (
-    "an earlier job of this command looks the same, so a restart would stop: give each Trainer its own "
-    "job=, or each command an argument of its own"
-)
+NAME_TRIALS: Final = "give each Trainer of a sweep its own job="
+TWINS: Final = f"an earlier job of this command looks the same, so a restart may stop: {NAME_TRIALS}"
 
 
 class Description(msgspec.Struct, frozen=True):
-    """Tells the jobs without a launcher apart. A name that only one of two descriptions has is ignored.
+    """Tells the jobs without a launcher apart. A name that only one of two descriptions has is ignored, so
+    two descriptions without a difference may still be of two trials.
 
-    command:   if this differs, it is another job: the arguments, the task of srun, the variables of loops
-    settings:  what decides the result, such as the optimizer's options
-    hints:     what may differ between two jobs, but also between two starts of one
-    source:    a digest of the code, which tells an edited job from the next trial of a sweep
+    command:     if this differs, it is another job: the arguments, ``job=``, the variables of loops
+    settings:    what the Trainer is given, such as the optimizer's options
+    values:      what tells trials apart if the script is a sweep: data, shapes, and numbers in the loss
+    hints:       what may differ between two jobs, but also between two starts of one
+    source:      a digest of the code, which tells an edited job from the next trial of a sweep
+    may_repeat:  whether the script may make this Trainer several times, in a loop or through a library
+    is_testable: whether a step can be repeated, to compare its gradient
     """
 
     command: dict[str, str] = {}
     settings: dict[str, str] = {}
     hints: dict[str, str] = {}
     source: str = ""
+    values: dict[str, str] = {}
+    may_repeat: bool = False
+    is_testable: bool = False
 
     def changes(self, other: Description) -> list[str]:
-        return differing(self.hints | self.settings, other.hints | other.settings)
+        return differing(
+            self.settings | self.values | self.hints, other.settings | other.values | other.hints
+        )
+
+    def is_edit_of(self, other: Description) -> bool:
+        return other.source not in ("", self.source)
+
+    def has_arguments_of(self, other: Description) -> bool:
+        return self.command.get(ARGUMENTS) == other.command.get(ARGUMENTS)
+
+    @property
+    def is_named(self) -> bool:
+        return self.command.get(NAME) != "job"
+
+    @property
+    def is_anonymous(self) -> bool:
+        """Whether this may be a trial, and no name, folder or loop variable says which."""
+        has_loop = any(name.startswith(LOOP) for name in self.command)
+        return self.may_repeat and not (self.is_named or has_loop or self.hints.get(OUTPUT_DIR))
 
 
 class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -60,6 +88,10 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
                the same ``process``
     key:       ``Job.key``; "" for a job of release 0.4, which derives it from its initial state
     exported:  the last step that a framework has saved in its own format, into ``folder``
+    number:    how many jobs that process had made before
+    gradient:  that of its last step's samples at its final state (``admission/_last_gradient.py``)
+    offered:   the ``number`` of the Trainer whose refusal has named this job as a candidate
+    parent:    the checkpoint from which FTHSDP_BEGIN_WITH has made it begin
     """
 
     host: str = ""
@@ -74,6 +106,13 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     key: str = ""
     exported: int = 0
     started_unix_s: float = 0.0
+    number: int = 0
+    gradient: Result | None = None
+    offered: int | None = None
+    parent: str = ""
+
+    def has_process_of(self, other: JobNote) -> bool:
+        return bool(self.process) and (self.process, self.attempts) == (other.process, other.attempts)
 
     def has_variables_of(self, other: JobNote) -> bool:
         return not differing(dict(self.variables), dict(other.variables))
@@ -109,6 +148,7 @@ class StoredJob(NamedTuple):
 
     links:           names that it shares with the ids that it continues, or that continue it
     folder_is_gone:  whether this host sees that the folder in ``note`` no longer holds the job
+    stopped_at:      the step at which its script has ended its newest run with ``job.stop()``, or 0
     """
 
     id: str
@@ -117,6 +157,12 @@ class StoredJob(NamedTuple):
     saved: tuple[Saved, ...] = ()
     links: frozenset[str] = frozenset()
     folder_is_gone: bool = False
+    stopped_at: int = 0
+
+    @property
+    def is_finished(self) -> bool:
+        """A script that stops its job before the time limit goes on at its next requeue."""
+        return self.note.loop == "followed" or (self.note.loop == "ended" and not self.stopped_at)
 
 
 class Export(NamedTuple):
@@ -152,12 +198,28 @@ class Action(enum.Enum):
 
 class Choice(NamedTuple):
     """What a start does. ``own`` are the stored jobs that it is a start of, even if they have saved nothing.
-    ``message`` is the reason for a refusal, and otherwise a warning or ""."""
+    ``message`` is the reason for a refusal, and otherwise a warning or "".
+
+    candidates:   the jobs that a start without a launcher may be, first the one that it takes
+    gradient:     one that it must compute too, or else it is refused after all
+    needs_proof:  whether it is also refused if its gradients turn out to be random
+    """
 
     action: Action
     checkpoint: str = ""
     own: Sequence[StoredJob] = ()
     message: str = ""
+    candidates: Sequence[StoredJob] = ()
+    gradient: Result | None = None
+    needs_proof: bool = False
+
+
+class _Relation(enum.Enum):
+    """What a stored job of the same command is to a restart."""
+
+    SAME = enum.auto()
+    OTHER = enum.auto()
+    UNSURE = enum.auto()
 
 
 def choose(start: Start, jobs: Sequence[StoredJob]) -> Choice:
@@ -173,7 +235,7 @@ def choose(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     if start.given and (start.note.host or found.action is not Action.REFUSE):
         if len(families := _families(start.given)) > 1:
             return _refusal("the folder holds several jobs", families, "name one checkpoint")
-        return Choice(Action.BRANCH, _newest(start.given), found.own)
+        return _named(start, jobs)._replace(own=found.own)
     return found
 
 
@@ -226,64 +288,186 @@ def _launched(start: Start, jobs: Sequence[StoredJob]) -> Choice:
 
 
 def _restarted(start: Start, jobs: Sequence[StoredJob]) -> Choice:
-    """Find the job that an earlier attempt of this command has run. Their order says nothing, because a
-    script may pass over the Trainers that have finished."""
-    own = start.note.description
-    earlier = [job for job in jobs if start.note.restarts(job.note)]
-    if named := [job for job in earlier if job.id in [one.id for one in start.given]]:
-        return _continued(named[:1])
+    """Find the job that an earlier attempt of this command has run."""
+    trials = [job for job in jobs if start.note.has_command_of(job.note)]
+    return _recognised(start, [job for job in trials if start.note.restarts(job.note)], trials)
 
-    def changes(job: StoredJob) -> list[str]:
-        return own.changes(job.note.description)
 
-    trials = [job.note.description for job in jobs if start.note.has_command_of(job.note)]
-    trials = [trial for trial in trials if not any(name.startswith(CALL) for name in own.changes(trial))]
-    swept = {name for trial in trials for name in trial.changes(trials[0])} - {RANKS}
-    exact = [job for job in earlier if not changes(job)]
-    exact = exact or [job for job in earlier if changes(job) == [RANKS] and job.note.loop != "ended"]
-    if len(exact) == 1:
-        return _continued(exact)
-    possible = [job for job in earlier if not _is_other_trial(own, job.note, swept)]
-    fitting = [job for job in possible if not _other_settings(own, job.note)]
-    candidates = exact or fitting or possible
-    if not exact and len(fitting) == 1 and fitting[0].note.loop == "open":
-        names = changes(fitting[0])
-        # A name with the time in it differs between trials too.
-        if RANKS in names or swept.isdisjoint(set(names) - {OUTPUT_DIR, SEED}):
-            warning = f"this restart continues its job, although it differs in {some(names)}"
-            return _continued(fitting)._replace(message=warning)
+def _named(start: Start, jobs: Sequence[StoredJob]) -> Choice:
+    """Decide what a named checkpoint means to one Trainer. All Trainers of a process see FTHSDP_BEGIN_WITH.
+    If their own command has written it, each goes on with its own job. Otherwise it is their base model."""
+    here, own = start.note, start.note.description
+    branch = Choice(Action.BRANCH, _newest(start.given))
+    named = next((job for job in jobs if job.id == start.given[0].id), StoredJob(""))
+    theirs = named.note.description
+    if not here.process or here.process == named.note.process:
+        return branch
+    beside = [
+        job for job in jobs if job.note.has_process_of(here) or job.note.attempts.keys() & here.attempts
+    ]
+    has_become_sweep = own.is_edit_of(theirs) and own.may_repeat and not theirs.may_repeat
+    if has_become_sweep or not own.has_arguments_of(theirs):
+        for job in (job for job in beside if job.note.parent == branch.checkpoint):
+            names = own.changes(job.note.description)
+            if SEED in names and (own.settings | own.values).keys().isdisjoint(names):
+                why = "FTHSDP_BEGIN_WITH would give two seeds the same weights and random numbers"
+                return _refusal(why, [start.given], "set it only for the command that has written it")
+        warning = f"this Trainer too begins with {branch.checkpoint} (FTHSDP_BEGIN_WITH)"
+        return branch._replace(message=warning if here.number else "")
+
+    family = [job for job in jobs if job.note.has_process_of(named.note)]
+    taken = {job.note.parent for job in beside if job.note.has_process_of(here)}
+    taken |= {job.note.parent for job in beside if job.saved and job.note.attempts != here.attempts}
+    trials = [job for job in family if not differing(own.command, job.note.description.command)]
+    left = [job._replace(saved=start.given[0].saved) if job is named else job for job in trials]
+    left = [job for job in left if _newest([job]) not in taken]
+    is_first = not here.number and branch.checkpoint not in taken
+    if is_first and len(family) == 1 and not named.note.number and (left or not theirs.may_repeat):
+        return branch
+    found = _recognised(start, left, trials)
+    if found.action is not Action.BEGIN:
+        return found._replace(action=Action.BRANCH) if found.checkpoint else found
+    why = "FTHSDP_BEGIN_WITH names a checkpoint of another Trainer of this command"
+    if is_first and not found.own:
+        return _refusal(why, [start.given], "unset it to begin at step 0, or name a copy to branch from it")
+    return Choice(Action.BEGIN, message=f"{why}, so this one begins at step 0")
+
+
+def _recognised(start: Start, earlier: Sequence[StoredJob], trials: Sequence[StoredJob]) -> Choice:
+    """Find this Trainer's job among the ``earlier`` ones. ``trials`` are all jobs of its command."""
+    here, own = start.note, start.note.description
+    named = [job for job in earlier if job.id in [one.id for one in start.given]]
+    if named and named[0].note.offered == here.number:
+        return _continued(named)
+    changes = {job.id: set(own.changes(job.note.description)) for job in trials}
+    trials = [job for job in trials if not any(name.startswith(CALL) for name in changes[job.id])]
+    closest = [job for job in earlier if not any(changes[one.id] < changes[job.id] for one in earlier)]
+    relations = {job.id: _relation(here, job, trials) for job in closest}
+    same = [job for job in closest if relations[job.id] is _Relation.SAME]
+    candidates = same or [job for job in closest if relations[job.id] is _Relation.UNSURE]
+    if named and named[0].note.number == here.number and (named[0] in candidates or len(changes) == 1):
+        return _continued(named)._replace(candidates=named)
     if not _newest(candidates):
-        has_twin = any(not own.changes(trial) for trial in trials)
-        return Choice(Action.BEGIN, own=exact[:1], message=TWINS if has_twin else "")
-    why = "several jobs of this command are alike"
-    remedy = "set FTHSDP_BEGIN_WITH to continue one, or start anew to begin at step 0"
-    if exact:
-        remedy += "; Trainers that differ in job= are told apart"
+        has_twin = len(same) != 1 and any(not changes[job.id] for job in trials)
+        warning = TWINS if has_twin else ""
+        if not candidates and (other := next((job for job in closest if job.saved), None)):
+            warning = (
+                f"it takes {_newest([other])} for another trial's, since they differ in "
+                f"{some(sorted(changes[other.id]))}: {NAME_TRIALS}"
+            )
+        return Choice(Action.BEGIN, own=same[:1], message=warning)
+    if not same:
+        names = own.changes(candidates[0].note.description)
+        return cannot_tell(f"it differs from the earlier start in {some(names)}", candidates)
+    # The order alone says nothing, because a script may pass over the Trainers that have finished.
+    in_turn = same if len(same) == 1 else [job for job in same if job.note.number == here.number]
+    if len(in_turn) != 1:
+        return cannot_tell("several jobs of this command are alike", same)
+    return _taken(here, in_turn[0], [job for job in same if job is not in_turn[0]])
+
+
+def _taken(here: JobNote, job: StoredJob, alike: Sequence[StoredJob]) -> Choice:
+    """Continue ``job``, in which no difference shows another trial, if that is known or can be tested."""
+    own, theirs = here.description, job.note.description
+    names = own.changes(theirs)
+    gradient = _gradient_of(job, own)
+    may_be_passed_over = bool(alike) or (theirs.is_anonymous and job.is_finished and job.note.loop == "ended")
+    needs_proof = may_be_passed_over and not _keeps_order(here, job)
+    if needs_proof and gradient is None:
+        return cannot_tell("nothing tells it from another trial of a sweep", [job])
+    warning = ""
+    if names or job.is_finished or own.is_anonymous:
+        verb = "takes the finished" if job.is_finished else "continues the"
+        although = f", although it differs in {some(names)}" if names else ""
+        warning = f"this restart {verb} job of {_newest([job])}{although}; if that is another, {NAME_TRIALS}"
+    return Choice(*_continued([job])[:3], warning, [job, *alike], gradient, needs_proof)
+
+
+def _keeps_order(here: JobNote, job: StoredJob) -> bool:
+    """Whether this process has made the Trainers before ``job`` again, and so passes over none."""
+    return here.number == job.note.number > 0
+
+
+def _gradient_of(job: StoredJob, own: Description) -> Result | None:
+    """Return the gradient that a start of ``job`` must compute at its newest checkpoint, if one is known."""
+    gradient, theirs = job.note.gradient, job.note.description
+    may_differ = RANKS in own.changes(theirs) or (own.is_edit_of(theirs) and not job.is_finished)
+    if gradient is None or may_differ or not (own.is_testable and job.saved):
+        return None
+    return gradient if gradient.step + 1 == job.saved[-1].step else None
+
+
+def _relation(here: JobNote, job: StoredJob, trials: Sequence[StoredJob]) -> _Relation:
+    """Judge by what the Trainer is given. Other differences count only if the script may be a sweep."""
+    own, theirs = here.description, job.note.description
+    names = set(own.changes(theirs))
+    is_open, is_edited = job.note.loop == "open", own.is_edit_of(theirs)
+    if RANKS in names:  # a script may derive any setting from it, and an elastic restart changes it
+        is_elastic = not job.is_finished or (names == {RANKS} and job.note.loop == "followed")
+        return _Relation.SAME if is_elastic else _Relation.UNSURE
+    is_swept = any(names.intersection(trial.note.description.changes(theirs)) for trial in trials)
+    is_sweep = own.may_repeat or len(trials) > 1
+    has_other_variable = any(name.startswith(VARIABLE) for name in names)
+    decisive = set(own.settings)
+    if is_sweep or is_edited or job.is_finished or (has_other_variable and not is_open):
+        decisive |= {name for name in own.values if is_swept or not (is_open and name.startswith(VARIABLE))}
+    if names & decisive:
+        if is_open:  # it may also have crashed, or run beside this one
+            return _Relation.OTHER if is_swept and not is_edited else _Relation.UNSURE
+        return (
+            _Relation.UNSURE if is_edited and job.note.loop == "ended" and not is_swept else _Relation.OTHER
+        )
+    if is_open:
+        return _relation_to_open(here, job, trials, names)
+    if names and (is_sweep or has_other_variable or OUTPUT_DIR in names):
+        return _relation_to_ended(own, job, names, is_swept)
+    return _Relation.SAME
+
+
+def _relation_to_open(
+    here: JobNote, job: StoredJob, trials: Sequence[StoredJob], hints: set[str]
+) -> _Relation:
+    """Judge an interrupted job by the ``hints`` in which it differs. One counts only if it is all that tells
+    two stored trials apart, since a name with the time in it differs between trials too."""
+    decisive = here.description.settings | here.description.values
+    differences = [trial.note.description.changes(job.note.description) for trial in trials]
+    swept = {name for names in differences if decisive.keys().isdisjoint(names) for name in names}
+    if SEED in hints & swept:
+        return _Relation.OTHER
+    if swept.isdisjoint(hints - {OUTPUT_DIR}) or _keeps_order(here, job):
+        return _Relation.SAME
+    return _Relation.UNSURE
+
+
+def _relation_to_ended(own: Description, job: StoredJob, hints: set[str], is_swept: bool) -> _Relation:
+    """Judge a job that may be a sweep's earlier trial by the ``hints`` in which it differs."""
+
+    def differs_in(*kinds: str) -> bool:
+        return any(name.startswith(kinds) for name in hints)
+
+    # Its loop variables have told it from its successor, and they are this start's.
+    is_told_apart = job.note.loop == "followed" and not (is_swept or own.is_anonymous)
+    if differs_in(SEED, WEIGHTS) and (job.is_finished or is_swept):  # no gradient shows these
+        if not is_told_apart or differs_in(LOOP):
+            return _Relation.OTHER
+    if differs_in(LOOP) and not is_told_apart:
+        return _Relation.OTHER
+    if job.is_finished or is_swept:
+        is_same = _gradient_of(job, own) is not None and not (is_swept and differs_in(VARIABLE))
     else:
-        why = f"it differs from the earlier start in {some(changes(candidates[0]))}"
-    return _refusal(
-        f"this restart cannot tell which job it is, since {why}", [[j] for j in candidates], remedy
-    )
+        is_same = own.is_named or not differs_in(SEED, OUTPUT_DIR)
+    if is_same:
+        return _Relation.SAME
+    return _Relation.OTHER if is_swept or job.note.loop == "followed" else _Relation.UNSURE
 
 
-def _other_settings(own: Description, note: JobNote) -> list[str]:
-    names = differing(own.settings, note.description.settings)
-    # A script may derive any setting from the number of ranks, which an elastic restart changes.
-    return [] if RANKS in names else names
-
-
-def _is_other_trial(own: Description, note: JobNote, swept: set[str]) -> bool:
-    """Whether the job of ``note`` is another one of a sweep, and not this one after a change. ``swept`` names
-    what the jobs of this command are known to differ in."""
-    settings = _other_settings(own, note)
-    is_edited = note.description.source not in ("", own.source)
-    if note.loop == "open":  # it may also have crashed, or run beside this one
-        return not is_edited and not swept.isdisjoint(settings)
-    has_other_weights = any(name.startswith(WEIGHTS) for name in settings)
-    if has_other_weights or not swept.isdisjoint(own.changes(note.description)):
-        return True
-    # A script that ends its loop before the time limit goes on at its next requeue.
-    return bool(settings) and not (is_edited and note.loop == "ended")
+def cannot_tell(why: str, candidates: Sequence[StoredJob]) -> Choice:
+    """Return the refusal of a restart that may be any of ``candidates``, or a new trial."""
+    is_finished = all(job.is_finished for job in candidates)
+    condition = "the script passes over no finished trial" if is_finished else "one is this Trainer's own"
+    remedy = f"{NAME_TRIALS}, which begins it at step 0; only if {condition}, name it in FTHSDP_BEGIN_WITH"
+    why = f"this restart cannot tell which job it is, since {why}"
+    return _refusal(why, [[job] for job in candidates], remedy)._replace(candidates=candidates)
 
 
 def _resumed(start: Start, export: Export, jobs: Sequence[StoredJob]) -> Choice | None:

@@ -420,7 +420,7 @@ class Job:
         has noticed it, which must not wait."""
         if self._is_released:
             return
-        if how is Left.END:
+        if how is Left.END or (self._process.has_ended and not is_garbage):
             self._release(has_ended=True)
             self._restore_random_state()  # the script's next draw must not depend on what this life trained
             self._mode.lead_on(partial(self._process.entry.phase.following, self._process.head))

@@ -19,6 +19,7 @@ from ftruntime.checkpoints.object_path import is_url
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.device.gradient_blocks import GradientBlocks, takes_scales
 from ftruntime.driver.process import FOR_GOOD, exit_at_once
+from ftruntime.driver.worker import Purpose
 from ftruntime.launch.orders.candidates import candidate_of, failed_at, replica_failed
 from ftruntime.log.noted_config import CONFIG
 from ftruntime.log.rank_files import rank_name
@@ -36,6 +37,7 @@ from ftruntime.protocol.skips import Gaps
 from ftruntime.seams import Ranges
 from ftruntime.stores.query import Connect, Unreachable
 
+from .admission._last_gradient import LastGradient
 from .configure import fallbacks
 from .execution import Execution
 from .feeds import Share
@@ -47,6 +49,7 @@ from .membership.environment import Environment, under_torchrun
 from .membership.failure_report import final_refusals
 from .membership.main_rank import is_last_to_leave, trained_last
 from .membership.save_clock import SaveClock
+from .membership.standalone import Standalone
 from .model.accelerator import room_for_sums
 from .runs.script_settings import update_settings
 from .start_up import Entry, Script, StartUp
@@ -59,12 +62,14 @@ class RankProcess:
     updated, hooks:  the module that the optimizer updates, and the script's update hooks
     drivers:         one driver for each position that this process runs, the lowest first; empty if the job
                      has already finished this Trainer's phase of the script
+    has_ended:       whether a job without a launcher has trained its last step
     """
 
     body: Body
     entry: Entry
     config: JobConfig
     drivers: list[Driver]
+    has_ended = False
 
     def __init__(self, me: Environment, script: Script) -> None:
         self._me = me
@@ -128,7 +133,25 @@ class RankProcess:
 
     def works(self, until: int) -> Iterator[Work]:
         """Yield the warm-up, then join the job, and yield the work that the job assigns to this process."""
-        return self._execution.works(self._works(until))
+        standalone = self._script.standalone
+        return self._execution.works(
+            self._works_alone(standalone, until) if standalone else self._works(until)
+        )
+
+    def _works_alone(self, standalone: Standalone, until: int) -> Iterator[Work]:
+        begun = standalone.begun
+        gradient = LastGradient(standalone, self.body, self.trainee, self._first_work)
+        if begun.gradient is not None:
+            yield from gradient.testing(begun.gradient)
+        last = None
+        for work in self._works(begun.until or until):
+            if work.purpose is Purpose.STEP:
+                standalone.trains_on()
+                last = work
+            yield work
+        self.has_ended = True
+        if begun.notes_gradient and last is not None:
+            yield from gradient.noting(last)
 
     def _works(self, until: int) -> Iterator[Work]:
         branched_at = self.entry.branched_at
@@ -137,8 +160,6 @@ class RankProcess:
                 f"until is {until}, and the job begins at step {branched_at}, since steps count on "
                 f"from its checkpoint: to train {until} more, write until={branched_at + until}"
             )
-        if self._script.standalone is not None:
-            until = self._script.standalone.begun.until or until
         yield from self._warming_up(until)
         for driver in self.drivers:  # the first one gets SIGTERM, which only a leader acts on
             driver.start(until)

@@ -41,6 +41,7 @@ from .configure import job_config
 from .execution import Execution
 from .feeds import Feed
 from .feeds.indexed import IndexedFeed
+from .feeds.iterated import IteratedFeed
 from .feeds.ramp import Ramp
 from .feeds.source import SourceFeed
 from .loop.body import Body
@@ -262,7 +263,10 @@ class StartUp:
         chosen = ScriptSettings(trainee, script.hooks.lr, more)
         if script.standalone is not None:
             values = chosen.values | {"the batch of a rank": str(samples // self._layout.batch_ranks)}
-            self._me = me = script.standalone.begin(values, program.own if program else None)
+            # A stream would have to be read from its start, and an adapter's job has its own folder.
+            can_reread = same_data and not draw and not isinstance(self._feed, IteratedFeed)
+            is_testable = bool(program and can_reread and script.given.warm_up and not script.request)
+            self._me = me = script.standalone.begin(values, program.own if program else None, is_testable)
             self.phase = Phase(me)
         self._resumption = Resumption(me, trainee, chosen, config, program, self.phase)
         if self.phase.end is not None:

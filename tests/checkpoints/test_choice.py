@@ -5,7 +5,6 @@ A script runs in this process, with a stand-in for the Trainer that asks the rea
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import runpy
 import shutil
@@ -25,7 +24,7 @@ from ftruntime.launch.first_checkpoint import first_checkpoint
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.description import Program
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.membership.restarts import Request, Restarts
+from ftruntime.train.membership.restarts import Request, Restarts, _process
 
 SCRIPT = """
 import os
@@ -83,6 +82,7 @@ class Starts:
 
     def alone(self, request=None, loop="open", program=None, **variables):
         begun = []
+        _process.cache_clear()
 
         def trainer(model, lr):
             restarts = Restarts("job", request)
@@ -107,7 +107,7 @@ class Starts:
 @pytest.fixture
 def starts(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("ftruntime.checkpoints.jobs.whole", bool)  # these checkpoints have no tensors
+    monkeypatch.setattr("ftruntime.checkpoints.jobs.is_restorable", bool)  # these checkpoints have no tensors
     monkeypatch.setattr(
         "ftruntime.train.membership.script_inputs.is_own_module", lambda name, _: name == "__main__"
     )
@@ -198,8 +198,7 @@ def test_the_next_trial_of_a_queue_does_not_take_one_with_another_dropout(starts
 def test_a_seed_that_is_new_at_each_start_is_no_other_job_as_on_2782de28(starts, seed):
     starts.change(edit=("import os", f"import os, random; random.Random().seed({seed})"))
     saved = save(*starts.slurm(0, program=Program(seed=1))[:2])
-    with pytest.raises(ConfigError, match="the seed") if "listdir" in seed else contextlib.nullcontext():
-        assert Path(starts.slurm(1, program=Program(seed=2))[2]).resolve() == saved
+    assert Path(starts.slurm(1, program=Program(seed=2))[2]).resolve() == saved
 
 
 def test_twins_are_warned_of_before_any_requeue(starts, monkeypatch):

@@ -101,7 +101,7 @@ def test_the_number_of_the_task_counts_only_if_it_reaches_the_training(asked, sc
 
 @pytest.mark.parametrize("script", IN_THE_LOSS + HARMLESS)
 def test_the_values_of_a_loss_tell_trials_apart_and_repeat_themselves(asked, script):
-    first, again, other = (asked(ScriptInputs.of_loss, *script, task) for task in (0, 0, 1))
+    first, again, other = (asked(ScriptInputs.of_loss, *script, task)[1] for task in (0, 0, 1))
     assert first == again and (first == other) == (script in HARMLESS)
 
 

@@ -7,6 +7,7 @@ agent, or a Slurm job. ``checkpoints/choice.py`` decides which job it continues.
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import secrets
 import socket
@@ -15,15 +16,18 @@ import tempfile
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, NoReturn
 
 from msgspec.structs import replace
 
-from ftruntime.checkpoints.catalogue import BadCheckpoint, checksum_of, delete, read_seal
+from ftruntime.checkpoints.catalogue import BadCheckpoint, checksum_of, delete, is_sealed, read_seal
 from ftruntime.checkpoints.choice import (
+    ARGUMENTS,
+    NAME,
     OUTPUT_DIR,
     RANKS,
     SEED,
+    VARIABLE,
     WEIGHTS,
     Action,
     Choice,
@@ -33,12 +37,12 @@ from ftruntime.checkpoints.choice import (
     Saved,
     Start,
     StoredJob,
+    cannot_tell,
     choose,
 )
 from ftruntime.checkpoints.earlier_notes import earlier_saves, earlier_starts
 from ftruntime.checkpoints.inventory import script_variables, variable_digests
 from ftruntime.checkpoints.jobs import (
-    chosen,
     job_note,
     job_notes,
     last_written,
@@ -52,12 +56,14 @@ from ftruntime.checkpoints.phase_ends import STOPPED
 from ftruntime.checkpoints.rotation import settle
 from ftruntime.checkpoints.runs import INITIAL, job_of, read_run
 from ftruntime.observe import say
-from ftruntime.protocol.description import LAYOUT, Program
+from ftruntime.protocol.description import LAYOUT, Program, differing
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Checkpoint
+from ftruntime.protocol.milestones import kept_candidates
+from ftruntime.protocol.proof import Result
 from ftruntime.train.model.replica_collectives import gathered
 
-from .script_inputs import CHOSEN_SEED, ScriptInputs
+from .script_inputs import CHOSEN_SEED, ScriptInputs, is_setting
 
 DEFAULT_PREFIX: Final = "checkpoints-"  # of the folders that jobs make in the working directory
 IN_OUTPUT: Final = "_fthsdp"  # Hugging Face's push_to_hub leaves out names that begin like this
@@ -80,13 +86,24 @@ class Request(NamedTuple):
 
 
 class Begun(NamedTuple):
-    """The job that a start has become. ``until`` is the step at which its script has ended it, or 0."""
+    """The job that a start has become. ``until`` is the step at which its script has ended it, or 0.
+    ``notes_gradient`` says that a restart may need its last gradient. For the rest, see ``Choice``."""
 
     place: str = ""
     job_id: str = ""
     begin_with: str = ""
     key: str = ""
     until: int = 0
+    notes_gradient: bool = False
+    gradient: Result | None = None
+    needs_proof: bool = False
+
+
+class _Process(NamedTuple):
+    """Has a ``name`` that no other container with the same pid has, and the ``places`` of its jobs."""
+
+    name: str
+    places: list[str]
 
 
 class Restarts:
@@ -112,14 +129,16 @@ class Restarts:
         attempts = dict.fromkeys(self._agents, f"{restarts} {logs and (logs, os.getpid())}")
         if self._slurm_job[1]:
             attempts[f"Slurm job {self._slurm_job}"] = str(self._requeues)
-        command = {"the arguments": checksum_of(repr(sys.argv).encode()), "the name": name}
+        command = {ARGUMENTS: checksum_of(repr(sys.argv).encode()), NAME: name}
         if not has_hosts:
             command["the task"] = variables.get("SLURM_PROCID", "0")
         folder = str(request.output_dir) if request else ""
-        inputs = ScriptInputs()
-        description = _of_script(inputs, command, folder) if attempts else Description()
-        self._renews_seed = bool(attempts) and inputs.renews_seed()
-        self._note = JobNote(folder=folder, attempts=attempts, description=description, process=_process())
+        self._may_restart = bool(self._slurm_job[1]) or variables.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
+        self._process = _process(os.getpid(), os.getcwd())
+        self._note = JobNote(
+            folder=folder, attempts=attempts, description=Description(command), process=self._process.name
+        )
+        self._choice = Choice(Action.BEGIN)
         self._jobs: list[StoredJob] = []
         self._new_place = ""
         self._begun = Begun()
@@ -129,9 +148,11 @@ class Restarts:
         notes = {place: job_notes(place) for place in self._places()}
         self._add_earlier_notes(notes)
         resumes = self._request is not None and self._request.export is not None
+        given = _note_of(self._given) if self._given else JobNote()
         for place, noted in notes.items():
-            may_continue = resumes or any(map(self._note.restarts, noted.values()))
-            found = {job.id: job for job in stored_jobs(place, noted)} if may_continue else {}
+            is_named = any(note.parent or note.has_process_of(given) for note in noted.values())
+            may_continue = resumes or is_named or any(map(self._note.restarts, noted.values()))
+            found = {job.id: _with_end(job) for job in stored_jobs(place, noted)} if may_continue else {}
             self._jobs += [found.get(one) or StoredJob(one, str(place), note) for one, note in noted.items()]
         return choose(self._start(), self._jobs)
 
@@ -141,37 +162,77 @@ class Restarts:
         earlier = choice.own or [job for job in self._jobs if self._note.restarts(job.note)]
         return earlier[0].place if earlier else self._own_place() if saves or self._place else ""
 
-    def begin(self, script: Mapping[str, str], program: Program | None, saves: bool) -> Begun:
+    def begin(
+        self, script: Mapping[str, str], program: Program | None, saves: bool, is_testable: bool = False
+    ) -> Begun:
         """Choose the job, now that the Trainer's settings are known, and note this start."""
-        early = self._note.description
         if program is not None and self._request is not None:  # a framework seeds after the model is made
             program = replace(program, weights="")
-        late = _of_trainer(script, program, int(os.environ.get("WORLD_SIZE", "1")))
-        if self._renews_seed and SEED in late.settings:
-            late.hints[SEED] = late.settings.pop(SEED)
-        description = replace(early, settings=late.settings | early.settings, hints=late.hints | early.hints)
-        self._note = replace(self._note, description=description, started_unix_s=time.time())
-        choice = chosen(self._start(), self._jobs)
+        own = _of_trainer(script, program, int(os.environ.get("WORLD_SIZE", "1")))
+        own = replace(own, command=self._note.description.command, is_testable=is_testable)
+        if saves or self._given:
+            own = _with_script(own, self._note.folder)
+        number = sum(job.note.has_process_of(self._note) for job in self._jobs)
+        self._note = replace(self._note, description=own, number=number, started_unix_s=time.time())
+        self._choice = choice = choose(self._start(), self._jobs)
+        if choice.action is Action.REFUSE:
+            self._refuse(choice)
         if choice.action is Action.BEGIN and not (self._request and self._request.load):
             self._mention_earlier_job(saves)
         if choice.message:
             say(choice.message)
+        parent = choice.checkpoint if self._given and choice.action is Action.BRANCH else ""
         if choice.own:
             job = choice.own[0]
         else:
             job_id = secrets.token_hex(8)
-            key = (
-                self._key_of_given() if choice.checkpoint and choice.checkpoint == self._given else job_id[:8]
-            )
+            key = _note_of(parent).key if parent else job_id[:8]  # a user continues that job by hand
             job = StoredJob(job_id, self._own_place() if saves else "", JobNote(key=key))
         # As under the launcher, a stop is final only once the script has gone on to its next Trainer.
-        is_over = job.saved and job.note.loop == "followed" and self._note.restarts(job.note)
-        until = read_note(location(choice.checkpoint).parent / STOPPED, int) if is_over else 0
-        self._begun = Begun(job.place, job.id, choice.checkpoint, job.note.key, until or 0)
+        taken = choice.candidates[0] if choice.candidates else job
+        is_restarted = bool(choice.candidates) or self._note.restarts(job.note)
+        self._begun = Begun(
+            job.place,
+            job.id,
+            choice.checkpoint,
+            job.note.key,
+            until=taken.stopped_at if is_restarted and taken.note.loop == "followed" else 0,
+            notes_gradient=bool(job.place) and self._may_restart and own.may_repeat and is_testable,
+            gradient=choice.gradient,
+            needs_proof=choice.needs_proof,
+        )
         self._note_followed()
-        self.note(key=job.note.key, exported=job.note.exported, loop="followed" if until else "open")
+        if job.place and not self._place:
+            self._process.places.append(job.place)
+        self.note(
+            key=job.note.key,
+            exported=job.note.exported,
+            parent=parent or job.note.parent,
+            loop=taken.note.loop,
+            gradient=taken.note.gradient,
+        )
         _rotate(job)
         return self._begun
+
+    def refuse(self, why: str, is_other_trial: bool) -> NoReturn:
+        """Give back the job that ``begin`` has taken."""
+        taken, *alike = self._choice.candidates
+        self.note(parent="", attempts={})  # a branch of it is nobody's job
+        note_job(location(taken.place), taken.id, taken.note)
+        unfinished = [job for job in alike if is_other_trial and job.saved and not job.is_finished]
+        self._refuse(cannot_tell(why, unfinished or [taken]))
+
+    def _refuse(self, refusal: Choice) -> NoReturn:
+        for job in refusal.candidates:  # FTHSDP_BEGIN_WITH is then known to be meant for this Trainer
+            with contextlib.suppress(OSError):
+                if job.note.process:
+                    note_job(location(job.place), job.id, replace(job.note, offered=self._note.number))
+        raise ConfigError(refusal.message)
+
+    def trains_on(self) -> None:
+        """Note that a job whose loop had ended has got another step."""
+        if self._note.loop != "open":
+            self.note(loop="open", gradient=None)
 
     def note(self, **changes: Any) -> None:
         """Store the job's note, with ``changes``."""
@@ -193,12 +254,14 @@ class Restarts:
         if request is not None:
             places += [folder / IN_OUTPUT for folder in (request.output_dir, request.source) if folder]
             places += [location(request.place)] if request.place and not self._place else []
-        if self._note.attempts and not self._place:
+        places += map(location, self._process.places)
+        if (self._note.attempts or self._given) and not self._place:
             found = sorted(Path().glob(f"{DEFAULT_PREFIX}*"))
             if request is not None:  # the name of the output folder may hold the time of the start
                 found += [folder / IN_OUTPUT for folder in sorted(request.output_dir.parent.glob("*"))]
             places += [folder for folder in found if os.access(folder, os.W_OK | os.X_OK)]
-        return list({place.resolve(): place for place in places}.values())
+        of_given = [location(self._given).parent.parent] if self._given else []
+        return list({place.resolve(): place for place in (*of_given, *places)}.values())
 
     def _add_earlier_notes(self, notes: dict[Path, dict[str, JobNote]]) -> None:
         """Make up notes for the jobs of release 0.4, and correct those in an output folder that has moved."""
@@ -233,37 +296,69 @@ class Restarts:
         self._new_place = self._new_place or os.path.relpath(tempfile.mkdtemp(prefix=DEFAULT_PREFIX, dir="."))
         return self._new_place
 
-    def _key_of_given(self) -> str:
-        """Return the key of the job in FTHSDP_BEGIN_WITH, by which a user continues a job by hand."""
-        path = location(self._given)
-        return (job_note(path.parent.parent, job_of(path)) or JobNote()).key
-
     def _note_followed(self) -> None:
         for job in self._jobs:
             note = job.note
-            is_own = (note.process, note.attempts) == (self._note.process, self._note.attempts)
-            if is_own and note.attempts and note.loop != "followed":
+            if note.has_process_of(self._note) and note.loop != "followed":
                 note_job(location(job.place), job.id, replace(note, loop="followed"))
 
     def _mention_earlier_job(self, saves: bool) -> None:
         if self._is_restart:
             say("this restart has found no checkpoint of the same job, so it begins at step 0")
-        if saves and not (self._place or self._request):
+        if saves and not (self._request or self._given):
             with contextlib.suppress(OSError, BadCheckpoint, ConfigError):
                 folders = sorted(Path().glob(f"{DEFAULT_PREFIX}*"), key=os.path.getmtime, reverse=True)
-                if path := next(filter(None, map(last_written, folders)), None):
+                folders = [location(self._place)] if self._place else folders
+                path = next(filter(None, map(last_written, folders)), None)
+                if path and _is_safe_to_name(_note_of(path), self._note.description):
                     say(f"a new job begins; to continue the previous one, set FTHSDP_BEGIN_WITH={path}")
 
 
-def _of_script(inputs: ScriptInputs, command: dict[str, str], output_dir: str) -> Description:
+def _is_safe_to_name(note: JobNote, own: Description) -> bool:
+    """Whether FTHSDP_BEGIN_WITH would give the job of ``note`` to no other trial of this script."""
+    theirs = note.description
+    if not own.may_repeat:
+        return True
+    is_this_trial = not (own.is_anonymous or differing(own.command, theirs.command))
+    return theirs.may_repeat and own.has_arguments_of(theirs) and (note.loop == "open" or is_this_trial)
+
+
+def _note_of(checkpoint: str) -> JobNote:
+    path = location(checkpoint)
+    return job_note(path.parent.parent, job_of(path)) or JobNote()
+
+
+def _with_end(job: StoredJob) -> StoredJob:
+    """Add where ``job`` has ended. One that had nothing left to train has only its parent's checkpoint."""
+    parent = job.note.parent
+    if parent and not job.saved and job.note.loop != "open" and is_sealed(location(parent)):
+        job = job._replace(saved=(Saved(True, 0, 0, read_seal(location(parent)).step, parent),))
+    step = read_note(location(job.saved[-1].path).parent / STOPPED, int) if job.saved else 0
+    return job._replace(stopped_at=step or 0)
+
+
+def _with_script(own: Description, output_dir: str) -> Description:
+    """Add to what the Trainer is given what can be read of the script that calls it."""
+    inputs = ScriptInputs()
+    loops, whole_loops = inputs.loops()
+    of_loss, all_of_loss = inputs.of_loss()
     fractions, of_model = inputs.of_model()
-    used = {f"the variable {name}": text for name, text in variable_digests(inputs.variables())}
-    named = {f"the variable {name}": text for name, text in script_variables(sys.argv[:1])}
-    return Description(
-        command | inputs.loops(),
-        inputs.calls() | inputs.of_loss() | fractions | used,
-        of_model | named | {OUTPUT_DIR: output_dir},
-        inputs.source(),
+    used = [name for name in inputs.variables() if is_setting(os.environ[name])]
+    read = (*script_variables(sys.argv[:1]), *variable_digests(inputs.variables()))
+    hints = own.hints | whole_loops | all_of_loss | of_model | {OUTPUT_DIR: output_dir}
+    if inputs.renews_seed():
+        hints.pop(SEED, None)
+    return replace(
+        own,
+        command=own.command | loops,
+        settings=own.settings | inputs.calls(),
+        values=own.values
+        | of_loss
+        | fractions
+        | {f"{VARIABLE} {n}": text for n, text in variable_digests(used)},
+        hints=hints | {f"{VARIABLE} {name}": text for name, text in read},
+        source=inputs.source(),
+        may_repeat=inputs.may_repeat(),
     )
 
 
@@ -275,14 +370,15 @@ def _of_trainer(script: Mapping[str, str], program: Program | None, ranks: int) 
     if program is None:
         return Description(settings=settings)
     shapes = sorted(text for text in program.tensors.values() if "[" in text)
-    hints = {f"the tensors on {ranks} ranks": checksum_of(repr(shapes).encode())}
+    hints = {}
+    values = {f"the tensors on {ranks} ranks": checksum_of(repr(shapes).encode())}
     if program.seed < CHOSEN_SEED:
-        settings[SEED] = str(program.seed)
+        hints[SEED] = str(program.seed)
     if program.seed < CHOSEN_SEED and program.weights:
         # One job makes the same weights again only from the same random numbers, layout and libraries.
         made = checksum_of(repr((program.draws, ranks, sorted(program.versions.items()))).encode())[-6:]
-        settings[f"{WEIGHTS} ({made})"] = program.weights
-    return Description(settings=settings, hints=hints | program.data)
+        hints[f"{WEIGHTS} ({made})"] = program.weights
+    return Description(settings=settings, hints=hints, values=values | program.data)
 
 
 def _rotate(job: StoredJob) -> None:
@@ -294,13 +390,15 @@ def _rotate(job: StoredJob) -> None:
     seals = {path.name: read_seal(path) for path in saved}
     listed = [Checkpoint(name, seal.step, seal.lineage, seal.ledger) for name, seal in seals.items()]
     kept = [checkpoint for checkpoint in listed if checkpoint.rotates][-run.config.checkpoints_kept :]
+    kept += kept_candidates(listed, run.config.checkpoints_kept)
     for folder in run_folders(location(job.place), job.id):
-        settle(folder, kept if listed[-1].rotates else [*kept, listed[-1]], run.config.checkpoints_kept)
+        settle(folder, kept if listed[-1] in kept else [*kept, listed[-1]], run.config.checkpoints_kept)
         delete(folder / INITIAL)
 
 
-def _process() -> str:
-    return f"{socket.gethostname()} {os.getpid()}"
+@functools.cache
+def _process(pid: int, folder: str) -> _Process:
+    return _Process(f"{socket.gethostname()} {pid} {secrets.token_hex(4)}", [])
 
 
 def _agent() -> str:

@@ -3,6 +3,7 @@
 Two trials of a sweep may differ only in ``penalty``, as in ``step.backward(error + penalty * norm)``. This
 module follows the names in such a call back through the assignments, and reads their present values from the
 stack. It sees the script's own files that are on the stack or that these call, and so may miss an input.
+It is frozen (CONTRIBUTING.md): a script that it misreads names its trials with ``job=``.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ from typing import Any, Final
 
 import torch
 
-from ftruntime.checkpoints.choice import CALL
+from ftruntime.checkpoints.choice import CALL, LOOP
+from ftruntime.copies import PACKAGES
 
 from .own_code import is_own_module
 
@@ -41,6 +43,8 @@ DRAW: Final = re.compile(
 )
 PASSING: Final = re.compile(r"time(_ns)?|now|getpid|u?rand(om|int|range)|\w+_RESTART_COUNT")
 FRACTION: Final = re.compile(r"-?\d{1,3}(\.\d+|(\.\d+)?e-\d+)")
+# A word with many digits, unless it is a small number, may be a time or an id. It counts as unread.
+UNREAD: Final = re.compile(r"""(?<![^\s'"[])(?!-?\d{1,5}(\.\d+)?(e-\d+)?\b(?![-.:/]))([^\s\d]*\d){4}\S*""")
 SEEDING: Final = r"(?!initial)\w*seed\w*"
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _UNKNOWN: Final = object()
@@ -52,6 +56,7 @@ class ScriptInputs:
 
     def __init__(self) -> None:
         self._frames: list[FrameType] = []
+        self._has_library_caller = False
         frame = inspect.currentframe()
         # A forked process has the stack of its parent, whose loops are not the script's.
         while frame and (module := frame.f_globals.get("__name__", "")) not in (
@@ -60,6 +65,8 @@ class ScriptInputs:
         ):
             if is_own_module(module, frame.f_globals.get("__file__")):
                 self._frames.append(frame)
+            elif module.partition(".")[0] not in PACKAGES:
+                self._has_library_caller = True
             is_top = (module, frame.f_code.co_name) == ("__main__", "<module>")
             frame = None if is_top else frame.f_back
 
@@ -71,14 +78,28 @@ class ScriptInputs:
         """Return a digest of the code, without its comments."""
         return f"{zlib.crc32(''.join(map(ast.dump, self._code.modules)).encode()):08x}"
 
-    def loops(self) -> dict[str, str]:
-        """Return digests of the variables of the loops that the script is in."""
+    def may_repeat(self) -> bool:
+        """Whether the script may come here again. It cannot if only plain calls outside loops lead here."""
+        code = self._code
+        around = (outer for call in code.running for outer in code.around(call))
+        is_in_loop = any(isinstance(one, ast.For | ast.While) or hasattr(one, "generators") for one in around)
+        called = {"<module>", "__init__", *map(_callee, code.running)}
+        is_called_back = any(frame.f_code.co_name not in called for frame in self._frames)
+        return (
+            is_in_loop or is_called_back or self._has_library_caller or len(code.running) < len(self._frames)
+        )
+
+    def loops(self) -> tuple[dict[str, str], dict[str, str]]:
+        """Return digests of the variables of the loops that the script is in: without ``UNREAD`` words, and
+        whole."""
         code, found = self._code, {}
         for node in (outer for call in code.running for outer in code.around(call)):
             for loop in [node] if isinstance(node, ast.For) else getattr(node, "generators", ()):
                 for target in (one for one in ast.walk(loop.target) if isinstance(one, ast.Name)):
                     found[target.id] = _text(code.value(code.scope(node), (target.id,)), whole=True)
-        return _digests(found)
+        read = {name: text for name, text in found.items() if not UNREAD.search(text)}  # as 0.5 names them
+        read |= {f"{LOOP} {name}": UNREAD.sub("", text) for name, text in found.items()}
+        return _digests(read), _digests({f"{LOOP} {name}": text for name, text in found.items()})
 
     def calls(self) -> dict[str, str]:
         """Return which of its calls of each function the script is in, as for its second ``Trainer(``."""
@@ -87,9 +108,10 @@ class ScriptInputs:
             for call in self._code.running
         }
 
-    def of_loss(self) -> dict[str, str]:
-        """Return digests of the values from which the training loop computes its loss."""
-        return _digests(self._code.inputs(self._code.calls("backward"), deep=False)[0])
+    def of_loss(self) -> tuple[dict[str, str], dict[str, str]]:
+        """Return digests of the values from which the loop computes its loss: of settings, and of all."""
+        found = self._code.inputs(self._code.calls("backward"), deep=False)[0]
+        return _digests({name: text for name, text in found.items() if is_setting(text)}), _digests(found)
 
     def of_model(self) -> tuple[dict[str, str], dict[str, str]]:
         """Return digests of the values behind the Trainer's first argument: of fractions, such as a dropout
@@ -338,6 +360,11 @@ class _Code:
             for one in self.around(node)
             if isinstance(one, ast.If | ast.IfExp | ast.While) and one not in passed
         ]
+
+
+def is_setting(text: str) -> bool:
+    """Whether ``text`` is no time, id or path, which may be new at each start of one job."""
+    return not (UNREAD.search(text) or "/" in text or os.path.isdir(text))
 
 
 def _name(node: ast.AST) -> Name:

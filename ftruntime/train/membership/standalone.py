@@ -61,10 +61,12 @@ class Standalone:
         own = at_first_rank(self._position, lambda: self._serve(host))
         self.variables = {**os.environ, **own, "FTHSDP_CHECKPOINTS": place}
 
-    def begin(self, script: Mapping[str, str], program: Program | None) -> Environment:
+    def begin(
+        self, script: Mapping[str, str], program: Program | None, is_testable: bool = False
+    ) -> Environment:
         """Find or begin the job that has these settings, and return the environment with its checkpoints."""
         saves = bool(self.variables["FTHSDP_CHECKPOINTS"])
-        self.begun = begun = self._ask(lambda: self._restarts.begin(script, program, saves))
+        self.begun = begun = self._ask(lambda: self._restarts.begin(script, program, saves, is_testable))
         self.variables.update(
             FTHSDP_CHECKPOINTS=begun.place, FTHSDP_JOB_ID=begun.job_id, FTHSDP_BEGIN_WITH=begun.begin_with
         )
@@ -80,6 +82,14 @@ class Standalone:
         """Change fields of the job's note. It has no effect at ranks other than 0."""
         with contextlib.suppress(OSError):  # the checkpoints report such a storage
             self._restarts.note(**changes)
+
+    def trains_on(self) -> None:
+        with contextlib.suppress(OSError):
+            self._restarts.trains_on()
+
+    def refuse(self, why: str, is_other_trial: bool = False) -> None:
+        """Give back the job that this start has taken, and raise ConfigError. All ranks must call it."""
+        self._ask(lambda: self._restarts.refuse(why, is_other_trial))
 
     def _ask(self, act: Callable[[], T]) -> T:
         try:

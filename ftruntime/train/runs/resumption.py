@@ -62,7 +62,7 @@ from ftruntime.train.configure import FAST_DIGEST, state_digest
 from ftruntime.train.membership.environment import Environment, new_job_id
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.membership.life_numbers import read_store
-from ftruntime.train.membership.standalone import DAY_S
+from ftruntime.train.membership.standalone import DAY_S, launched
 from ftruntime.train.model.replica_collectives import at_first_rank, replica_digest
 from ftruntime.train.model.shards import Shards
 from ftruntime.train.state.trainee import TorchTrainee
@@ -334,7 +334,7 @@ class Resumption:
             self._announce(self._changes(run))
         if me.begin_with is None:
             is_new = self._looks and self._found.head is None
-            if me.position == 0 and is_new and me.checkpoints is not None:
+            if me.position == 0 and is_new and launched() and me.checkpoints is not None:
                 _mention_checkpoints(me.checkpoints)
             return
         path = me.begin_with

@@ -1,0 +1,268 @@
+"""An unedited script continues when Slurm requeues it, and a safeguard discards none of its sound work.
+
+Each row replaces some parts of ``SCRIPT``. The first start is interrupted after five steps of eight.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import textwrap
+
+import pytest
+
+from ftruntime.checkpoints.catalogue import whole
+
+from .forked_scripts import interpreter, slurm
+
+pytestmark = pytest.mark.slow
+IMPORTS = """
+import os, random, signal, sys, tempfile, time, uuid
+from pathlib import Path
+import numpy as np, torch
+from torch import nn
+from torch.utils.data import DataLoader
+from fthsdp import Trainer
+
+rows = torch.randn(128, 8, generator=torch.Generator().manual_seed(1))
+steps_left = [int(os.environ.get("SLURM_STEPS_LEFT", -1))]
+
+def time_is_up(step):
+    steps_left[0] -= step.first_attempt
+    return step.first_attempt and steps_left[0] == 0
+
+def sigterm():
+    os.kill(os.getpid(), signal.SIGTERM)
+    time.sleep(0.1)
+"""
+SCRIPT = """
+{before}
+{seed}
+model = {model}
+{initialise}
+optimizer = torch.optim.SGD(model.parameters(), {lr})
+job = Trainer(model, optimizer, DataLoader({data}, 8), save_every={save_every}, {more})
+print("@began", job.step, flush=True)
+for step in job.steps(until=8):
+    {body}
+    for x in step:
+        step.backward({loss})
+    if time_is_up(step):
+        {interruption}
+print("@model", sum(weight.sum().item() for weight in model.parameters()), flush=True)
+{after}
+"""
+LOSS = "(model(x) - 1).square().mean()"
+PARTS = dict.fromkeys(["before", "initialise", "more", "body", "after"], "") | {
+    "seed": "torch.manual_seed(0)",
+    "model": "nn.Linear(8, 1)",
+    "lr": "0.01",
+    "data": "rows",
+    "save_every": "3",
+    "loss": LOSS,
+    "interruption": "sigterm()",
+}
+HYDRA = {
+    "around": "import hydra\n@hydra.main(version_base=None)\ndef main(cfg):\n{}\nmain()",
+    "loss": LOSS + " + cfg.get('penalty', 0.1) * model.weight.abs().sum()",
+}
+NUMPY = {"initialise": "model.weight.data[0, :2] = torch.tensor(np.random.normal(size=2))"}
+TIMER = {
+    "before": f"began = time.time()\ndef timed(x): return {LOSS}, time.time() - began",
+    "loss": "timed(x)[0]",
+}
+STAGED = "os.makedirs(root, exist_ok=True); torch.save(rows, root + '/rows')"
+ONE_TRAINER = {
+    "plain": {},
+    "a random name and port": {
+        "before": "cfg = dict(name=uuid.uuid4().hex, port=random.randrange(65536), width=8, weight=0.5)",
+        "model": "nn.Linear(cfg['width'], 1)",
+        "loss": "cfg['weight'] * " + LOSS,
+    },
+    "a run id in state=": {"more": "state={'run': {'id': uuid.uuid4().hex, 'began': time.time()}}"},
+    "a new WANDB_RUN_ID": {"before": "run = os.environ['WANDB_RUN_ID']"},
+    "another DATA_DIR": {
+        "before": f"root = os.environ['DATA_DIR']; {STAGED}",
+        "data": "torch.load(root + '/rows')",
+    },
+    "a temporary folder": {
+        "before": f"root = tempfile.mkdtemp(dir='.'); {STAGED}",
+        "data": "torch.load(root + '/rows')",
+    },
+    "coverage": {
+        "before": "import coverage; coverage.Coverage(data_file=None, include=['train.py']).start()"
+    },
+    "a debugger": {"before": "sys.settrace(lambda *event: None)"},
+    "no seed": {"seed": ""},
+    "a seed from randint": {"seed": "torch.manual_seed(random.randint(1, 10000))"},
+    "a seed from default_rng": {"seed": "torch.manual_seed(int(np.random.default_rng().integers(10000)))"},
+    "weights from NumPy": NUMPY,
+    "another number of threads": {
+        "model": "nn.Linear(8, 256)",
+        "initialise": "torch.set_num_threads(1 + int(os.environ['SLURM_RESTART_COUNT']))\n"
+        "model.weight.data.copy_(nn.init.orthogonal_(torch.empty(256, 256))[:, -8:])\n"
+        "torch.set_num_threads(1)",
+    },
+    "loads its own best.pt": {
+        "initialise": "if os.path.exists('best.pt'): model.load_state_dict(torch.load('best.pt'))",
+        "body": "if step.due(2): torch.save(model.state_dict(), 'best.pt')",
+    },
+    "a dated path in the loss": {
+        "before": f"out = f'runs/{{time.time()}}'\ndef loss_of(x, out): return {LOSS}",
+        "loss": "loss_of(x, out)",
+    },
+    "a timer in the loss": TIMER,
+    "Hydra": HYDRA,
+    "Hydra and a timer": HYDRA | TIMER,
+    "Hydra and weights from NumPy": HYDRA | NUMPY,
+    "Hydra and noise of its own": HYDRA | {"loss": LOSS + " * np.random.default_rng().lognormal(-2, 2)"},
+}
+ALSO_WHEN_ENDED = ["plain", "a seed from default_rng", "weights from NumPy", "loads its own best.pt"]
+ALSO_WHEN_ENDED += ["a timer in the loss", "Hydra and a timer"]
+STAMPED = "for cfg in [dict(lr=lr, name=f'lr{{lr}}-{{time.time()}}') for lr in (0.01, 0.02, 0.03)]:\n{}"
+SWEEPS = {
+    "seeds": ({"around": "for seed in (1, 2, 3):\n{}", "seed": "torch.manual_seed(seed)"}, []),
+    "a timestamp in a dict": ({"around": STAMPED, "lr": "cfg['lr']"}, []),
+    "Hydra's of the rate": (HYDRA | {"lr": "cfg.lr"}, ["-m", "+lr=0.01,0.02,0.03"]),
+    "Hydra's of a penalty": (HYDRA, ["-m", "+penalty=0.0,0.5,1.0"]),
+    "Hydra's with dropout and buffers": (
+        HYDRA
+        | {
+            "model": "nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Dropout())",
+            "loss": "cfg.scale * " + LOSS,
+            "after": "print('@model', model[1].running_mean.sum().item())",
+        },
+        ["-m", "+scale=1,2,3"],
+    ),
+}
+
+
+@pytest.fixture(scope="module")
+def python():
+    with interpreter() as run:
+        yield run
+
+
+def write(folder, around="{}", **parts):
+    text = SCRIPT.format(**PARTS | parts)
+    folder.mkdir(exist_ok=True)
+    (folder / "train.py").write_text(
+        IMPORTS + around.format(textwrap.indent(text, "    " * (around != "{}")))
+    )
+    return folder
+
+
+def saved_step(ended):
+    return re.findall(r"step (\d+) is saved", ended.output)[-1]
+
+
+@pytest.mark.parametrize(
+    ("name", "interruption"),
+    [(name, "sigterm()") for name in ONE_TRAINER]
+    + [(name, end) for name in ALSO_WHEN_ENDED for end in ("job.stop()", "pass")]
+    + [(name, "job.stop()") for name in ("another DATA_DIR", "Hydra and weights from NumPy")],
+)
+def test_a_script_with_one_trainer_continues(python, tmp_path, name, interruption):
+    write(tmp_path, **ONE_TRAINER[name], interruption=interruption)
+    first = python(tmp_path, **slurm(0), SLURM_STEPS_LEFT="5", WANDB_RUN_ID="a", DATA_DIR="node1")
+    second = python(tmp_path, **slurm(1), WANDB_RUN_ID="b", DATA_DIR="node2")
+    assert (second.status, second.printed("began")) == (0, [saved_step(first)]), second.output
+    if interruption == "pass":
+        assert re.search(r"WARNING.*step-8-.*job=", second.output), "it names the finished job that it takes"
+
+
+@pytest.mark.parametrize(
+    "arguments", [["+name=run-{}"], ["hydra.job.chdir=True", "hydra.run.dir=${{oc.env:AT}}"]]
+)
+def test_other_arguments_or_another_directory_begin_a_new_job_as_on_all_releases(python, tmp_path, arguments):
+    write(tmp_path, **HYDRA)
+    for count in (0, 1):
+        ended = python(tmp_path, *(word.format(count) for word in arguments), **slurm(count), AT=f"at{count}")
+    assert ended.printed("began") == ["0"] and "begins at step 0" in ended.output
+
+
+@pytest.mark.parametrize("way", ["requeue", "FTHSDP_BEGIN_WITH"])
+@pytest.mark.parametrize("finished", [0, 1])
+@pytest.mark.parametrize("name", SWEEPS)
+def test_each_trial_of_a_sweep_goes_on_with_its_own_job(python, tmp_path, name, finished, way):
+    parts, arguments = SWEEPS[name]
+    calm = python(write(tmp_path / "calm", **parts), *arguments)
+    first = python(write(tmp_path, **parts), *arguments, **slurm(0), SLURM_STEPS_LEFT=str(8 * finished + 5))
+    newest = max(tmp_path.glob("checkpoints-*/*/step-*/recorded.json"), key=os.path.getmtime).parent
+    second = python(
+        tmp_path, *arguments, **slurm(1) if way == "requeue" else slurm(0, 8) | {way: str(newest)}
+    )
+    assert second.printed("began") == [*["8"] * finished, saved_step(first), "0", "0"][:3], second.output
+    assert second.printed("model") == calm.printed("model")
+
+
+def test_a_sweep_outside_slurm_can_follow_the_printed_remedy_twice(python, tmp_path):
+    parts = SWEEPS["seeds"][0] | {"body": "if 'SLURM_CANCELLED' in os.environ: os._exit(1)"}
+    calm = python(write(tmp_path / "calm", **parts))
+    ended = python(write(tmp_path, **parts), SLURM_STEPS_LEFT="13")
+    for steps in ("8", "-1"):
+        remedy = dict(re.findall(r"set (FTHSDP_\w+)=(\S+)", python(tmp_path, SLURM_CANCELLED="1").output))
+        saved, ended = saved_step(ended), python(tmp_path, SLURM_STEPS_LEFT=steps, **remedy)
+    assert ended.printed("began") == ["8", "8", saved], ended.output
+    assert ended.printed("model") == calm.printed("model")
+
+
+def test_all_trials_begin_with_a_named_checkpoint_of_another_script(python, tmp_path):
+    python(write(tmp_path, interruption="job.stop()"), SLURM_STEPS_LEFT="5")
+    (base,) = map(str, tmp_path.glob("checkpoints-*/*/step-5-*"))
+    rates = python(write(tmp_path, "for lr in (0.1, 0.2):\n{}", lr="lr"), FTHSDP_BEGIN_WITH=base)
+    assert rates.printed("began") == ["5", "5"] and len(set(rates.printed("model"))) == 2
+    seeds = python(write(tmp_path, **SWEEPS["seeds"][0]), FTHSDP_BEGIN_WITH=base)
+    assert (seeds.status, seeds.printed("began")) == (2, ["5"]), "all would end with one model"
+
+
+def test_a_named_checkpoint_is_not_given_to_the_next_seed_of_a_batch_script(python, tmp_path):
+    write(tmp_path, seed="torch.manual_seed(int(sys.argv[1]))")
+    python(tmp_path, "1", **slurm(0), SLURM_STEPS_LEFT="5")
+    (saved,) = map(str, tmp_path.glob("checkpoints-*/*/step-3-*"))
+    assert [python(tmp_path, seed, **slurm(0, 8), FTHSDP_BEGIN_WITH=saved).status for seed in "12"] == [0, 2]
+
+
+# Each weight reaches its limit only after the first steps.
+CLAMPS = {
+    "a temperature": "model.bias.data.clamp_(max=0.03)",
+    "a matrix": "model.weight.data.clamp_(-0.02, 0.02)",
+}
+
+
+@pytest.mark.parametrize(
+    ("weight", "interruption"), [*((name, "sigterm()") for name in CLAMPS), ("a temperature", "break")]
+)
+def test_a_loop_that_clamps_a_weight_saves_and_resumes(python, tmp_path, weight, interruption):
+    zeros = "for weight in model.parameters(): nn.init.zeros_(weight)"
+    parts = {"model": "nn.Linear(8, 16)", "initialise": zeros, "lr": "0.1", "body": CLAMPS[weight]}
+    calm = python(write(tmp_path / "calm", **parts))
+    python(write(tmp_path, **parts, interruption=interruption), **slurm(0), SLURM_STEPS_LEFT="6")
+    second = python(tmp_path, **slurm(1))
+    assert int(second.printed("began")[0]) >= 5, second.output
+    assert (second.status, second.printed("model")) == (0, calm.printed("model"))
+
+
+def test_a_repeated_error_does_not_cost_the_save_after_a_break(python, tmp_path):
+    outage = "if step.number == 6 and os.environ.get('SLURM_OUTAGE'): raise RuntimeError"
+    write(tmp_path, save_every="100", body=outage, interruption="break")
+    python(tmp_path, **slurm(0), SLURM_STEPS_LEFT="5")
+    assert [python(tmp_path, **slurm(count), SLURM_OUTAGE="1").status for count in (1, 2)] == [1, 1]
+    assert python(tmp_path, **slurm(3)).printed("began") == ["4"]
+
+
+@pytest.mark.parametrize(("damage", "is_seeded"), [("bytes", True), ("length", True), ("bytes", False)])
+def test_the_scripts_frozen_weights_replace_a_damaged_file_if_they_are_the_same(
+    python, tmp_path, damage, is_seeded
+):
+    parts = {"model": "nn.Sequential(nn.Linear(8, 400), nn.Linear(400, 400).requires_grad_(False))"}
+    write(tmp_path, **parts, seed=PARTS["seed"] * is_seeded)
+    python(tmp_path, **slurm(0), SLURM_STEPS_LEFT="5")
+    with max(tmp_path.glob("checkpoints-*/*/step-3-*/*.distcp"), key=os.path.getsize).open("r+b") as shared:
+        shared.seek(300_000)
+        shared.write(b"xx") if damage == "bytes" else shared.truncate()
+    second = python(tmp_path, **slurm(1))
+    assert "is damaged" in second.output and second.status == (0 if is_seeded else 2), second.output
+    if is_seeded:
+        assert second.printed("model") == python(write(tmp_path / "calm", **parts)).printed("model")
+        assert whole(*tmp_path.glob("checkpoints-*/*/step-8-*"))
