@@ -251,6 +251,7 @@ class Job:
             accumulation = ramp.most
             self._feed.set_ramp(ramp)
         self._feed.takes_fillers = form is not SubmittedForm and layout.stages == 1
+        self._feed.part = layout.batch_index
         return Script(
             given=given,
             model=model,

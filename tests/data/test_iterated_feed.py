@@ -70,8 +70,8 @@ def test_samples_are_read_once_and_a_restart_begins_at_a_bookmark(tmp_path):
     reads.clear()
     job.restart(0)
     assert job.run(1).values() == list(range(408)) and reads == [0, 1, 0, 1, *range(396, 408)]
-    next(tmp_path.rglob("201.bookmark")).write_bytes(formats.header(3))
-    with pytest.raises(ConfigError, match="format 3 is newer"):
+    next(tmp_path.rglob("201.bookmark")).write_bytes(formats.header(4))
+    with pytest.raises(ConfigError, match="format 4 is newer"):
         job.restart(0)
         job.step()
 
@@ -160,7 +160,7 @@ def test_shards_that_begin_again_alone_are_announced_once_for_each_length(wait, 
     job = FedJob(unequal((8, 6, 6), wait=wait), 3, folder=tmp_path, **stored if wait is None else {}).run(3)
     said = re.findall(r"shard (\d) of 3 ends after (\d) batches and begins again", capfd.readouterr().err)
     assert sorted(said) == [("0", "4"), ("1", "3")] and len(job.values()) == 36
-    assert list(tmp_path.rglob("1-of-3/3.bookmark"))
+    assert list(tmp_path.rglob("1-of-3*/3.bookmark"))
 
 
 @pytest.mark.parametrize(("wait", "times"), [(None, 1), (True, 0), (False, 0)])

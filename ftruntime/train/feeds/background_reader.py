@@ -137,7 +137,7 @@ def _serve(
             _unshare(file)
         tie(0)
         reader = make()
-        reader.pins_memory = False  # nor does CUDA
+        reader.stop_pinning()  # nor does CUDA
         while True:
             pipe.send_bytes(pickle.dumps(reader.get(pipe.recv())))
     except Exception as error:

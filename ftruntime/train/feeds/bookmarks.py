@@ -9,7 +9,7 @@ from __future__ import annotations
 import uuid
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 import xxhash
@@ -20,9 +20,24 @@ from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stalled_disk import DiskCalls
 
-FORMAT = 2  # 1 has no checksum at its end
+FORMAT = 3  # 1 has no checksum at its end, and 2 no ``past``
 _SUM_BYTES = 8
 _KEPT_PER_LEVEL = 2
+
+
+class Past(NamedTuple):
+    """The ``passes`` that a loader had made before an epoch, if they have changed it.
+
+    firsts:  one hash of the first batches of those passes; empty if they are unknown
+    first:   the hash of the first batch of the epoch itself
+    """
+
+    passes: int = 0
+    firsts: str = ""
+    first: str = ""
+
+
+NO_PAST: Final = Past()
 
 
 class Bookmark(NamedTuple):
@@ -37,6 +52,7 @@ class Bookmark(NamedTuple):
     offset: int
     state: bytes
     fingerprint: str
+    past: Past = NO_PAST
 
 
 class Bookmarks:

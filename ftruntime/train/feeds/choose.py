@@ -11,15 +11,14 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from ftruntime.protocol.errors import ConfigError
 
+from ._rank_split import declared_parts, split_otherwise
 from .feed import Feed
 from .indexed import IndexedFeed
 from .iterated import IteratedFeed
 from .repeated import Repeated
-from .shards import Sharded, is_hugging_face, shard_of
+from .shards import SHARDED, Sharded, is_hugging_face, shard_of
 from .source import SourceFeed
 from .workers import inner_loader
-
-_SHARDED = "Sharded(lambda shard, shards: <the loader of that shard>, batch_size)"
 
 
 def feed_of(data: Any, epochs: int | None = None, max_damaged: int = 0) -> Feed:
@@ -70,7 +69,7 @@ def _choose(data: Any, epochs: int | None, max_damaged: int) -> Feed:
         return _iterated(data, batch)
     if not type(data).__iter__.__module__.startswith(("torch.", "torchdata.")):
         raise ConfigError(
-            f"{type(data).__name__} has its own __iter__: give a plain DataLoader, or {_SHARDED}"
+            f"{type(data).__name__} has its own __iter__: give a plain DataLoader, or {SHARDED}"
         )
     return IndexedFeed(data, batch, epochs, max_damaged)
 
@@ -81,13 +80,10 @@ def _iterated(loader: DataLoader[Any], batch: int) -> Feed:
         raise ConfigError(
             "in_order is False, so the batches cannot be read again after a failure: set it to True"
         )
-    split = getattr(dataset, "_distributed", None)  # Hugging Face's mark; dp_world_size is torchtitan's
-    parts = getattr(split, "world_size", getattr(loader, "dp_world_size", 1))
-    if parts > 1:
-        raise ConfigError(f"the loader is already split over {parts} data-parallel ranks: give {_SHARDED}")
-    return IteratedFeed(
-        Sharded(partial(shard_of, loader), batch), True, f"the stream {type(dataset).__name__}"
-    )
+    if int(os.environ.get("WORLD_SIZE", "1")) % (parts := declared_parts(loader)):
+        raise split_otherwise(parts)
+    name = f"the stream {type(dataset).__name__}"
+    return IteratedFeed(Sharded(partial(shard_of, loader), batch), True, name, loader)
 
 
 def _web_loader(data: Any, inner: DataLoader[Any]) -> Feed:
@@ -121,5 +117,5 @@ def _remedy(data: Any) -> str:
     if hasattr(data, "__getitem__") and hasattr(data, "__len__"):
         return ""
     if callable(data):
-        return f"RandomBatches(function, batch_size) or {_SHARDED}"
-    return _SHARDED if hasattr(data, "__iter__") else "a DataLoader, a Dataset or a list of samples"
+        return f"RandomBatches(function, batch_size) or {SHARDED}"
+    return SHARDED if hasattr(data, "__iter__") else "a DataLoader, a Dataset or a list of samples"

@@ -82,6 +82,7 @@ class Feed(ABC):
     state:  the feed's constants, which are saved with the job's state and loaded before ``configure``
     until:  nothing is prefetched for this step or later ones; 0 means no limit
     maker:  the script's dataset, source or function that produces the samples
+    part:   this rank's data-parallel index, which is set before ``configure``
 
     ``takes_fillers`` says whether the loop can be given filler batches (``Batch``). It is false if the loop
     usually reports one loss for several microbatches, from which it could not exclude a filler.
@@ -92,6 +93,7 @@ class Feed(ABC):
     until = 0
     maker: object = None
     takes_fillers = True
+    part = 0
 
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:
         """Return ``config`` with the settings that follow from the data, such as the microbatch size.

@@ -3,7 +3,7 @@ how many of their batches are trained.
 
 With ``Sharded`` data, shard s of n yields the batches of ``make(s, n)``, and then dummy batches until the
 longest shard has ended. With one loader over all data, it yields that loader's batches s, s + n, s + 2n and
-so on, counted across epochs.
+so on, counted across epochs. If that loader splits itself by rank, only the streams take turns in this way.
 
 Both train each row once per epoch. Only the second keeps every step full, because a shard cannot know in time
 that another has ended unless it reads the same data. There, one reader passes the batches of all streams, so
@@ -13,28 +13,34 @@ a replica takes over another's stream without a seek.
 from __future__ import annotations
 
 import copy
+import dataclasses
 import math
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch.distributed as dist
 from msgspec.structs import replace
+from torch.utils.data import DataLoader
 
-from ftruntime.observe import say
+from ftruntime.observe import inform, say
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import Ledger, SampleRange
 from ftruntime.protocol.plan import Plan
+from ftruntime.train.model.replica_collectives import replica_digest
 
+from ._rank_split import declared_parts, for_rank, is_split, reads_first_share, split_otherwise
 from .background_reader import BackgroundReader
 from .bookmarks import Bookmarks
-from .content import fingerprint, rows
+from .content import fingerprint, rows, seeded
 from .feed import Batch, Feed, FeedState, Share, with_identity
 from .shard_lengths import ShardLengths
 from .shard_reader import IDLE, ShardReader
-from .shards import Sharded
+from .shards import Sharded, shard_of
 
 _AUDITED_SHARDS = 16
 _MAX_FOREIGN_READERS = 8  # for streams of absent replicas; each may have worker processes
@@ -43,17 +49,26 @@ _NEAR_STEPS = 3  # reading past the samples of so many steps does not count as a
 
 
 class IteratedFeed(Feed):
-    """Reads the shards of iterable data. ``is_whole`` says that the script gave one loader over all data, and
-    ``name`` is for messages."""
+    """Reads the shards of iterable data. ``is_whole`` says that the script gave one ``loader`` over all data,
+    and ``name`` is for messages."""
 
     state: FeedState
 
-    def __init__(self, data: Sharded, is_whole: bool = False, name: str = "the Sharded data") -> None:
+    def __init__(
+        self,
+        data: Sharded,
+        is_whole: bool = False,
+        name: str = "the Sharded data",
+        loader: DataLoader[Any] | None = None,
+    ) -> None:
+        self._loader = loader
+        self._shares = 1  # into how many the loader splits itself: 1, or one for each data-parallel rank
         self._name = name
         self._data = data
         self.batch = data.batch_size
         self._is_whole = is_whole
         self._announces = False  # whether shards may be unequal, and this process has not said so yet
+        self._share_has_ended = False
         self._folder: Path | None = None
         self._reread: set[int] = set()  # the streams that were opened for a proof
         self.state = FeedState("shards", "batch")
@@ -75,7 +90,8 @@ class IteratedFeed(Feed):
             )
         earlier = saved if config.origin.ledger else self.state.earlier
         shape |= self._order(earlier)
-        saved.update(shape)
+        self._carries = earlier is None or "carry" in earlier  # a stored job keeps the order of its rows
+        saved.update(shape | {"carry": 1} if self._carries else shape)
         self._stride = shape.get("stride", 1)
         self._waits = "wait" in shape
         self._announces = self._stride < self._shards
@@ -83,12 +99,34 @@ class IteratedFeed(Feed):
         self._config = config
         self._is_new = earlier is None
         self.has_one_reader = self._stride == self._shards and config.max_stream_lag <= _MAX_CACHED_LAG
-        self._first, _ = self._open_shard(0, Bookmarks(None, 1)).get(0)
-        self._identity = fingerprint(self._first)
+        self._read_first(ranks)
         if earlier is None:  # or a replica would train on data that only the owner of a shard refuses
             for shard in [0, 1] if self._stride < self._shards else [0]:
                 self._check_repeats(shard)
         return with_identity(config, f"first batch {self._identity}")
+
+    def _read_first(self, ranks: int) -> None:
+        """Read the first batch, and find out whether the loader splits itself among the ``ranks``."""
+        loader = self._loader
+        if (
+            loader is not None
+            and self._carries
+            and self._config.ranks_per_replica > 1
+            and dist.is_initialized()
+        ):
+            loader, is_known = for_rank(loader, self.part, ranks)
+            self._data = dataclasses.replace(self._data, make=partial(shard_of, loader))
+            reader = ShardReader(self._name, partial(shard_of, loader, 0, 1), Bookmarks(None, 1), kept=1)
+            self._first, _ = reader.get(0)
+            if is_split(lambda number: reader.get(number)[0], self.batch, self.part, is_known):
+                self._shares = ranks
+        elif loader is not None and (parts := declared_parts(loader)) > 1:
+            raise split_otherwise(parts)
+        else:
+            self._first, _ = self._open_shard(0, Bookmarks(None, 1)).get(0)
+        self._identity = fingerprint(self._first)
+        if self._shares > 1:
+            self._identity = replica_digest(self._identity.encode())
 
     def _order(self, earlier: dict[str, int] | None) -> dict[str, int]:
         """Choose how batches are divided among the data shards, and return that choice as the key of a dict.
@@ -129,6 +167,8 @@ class IteratedFeed(Feed):
         self._reread.clear()
         if self._announces:
             self._announce_end(batches)
+        if self._shares > 1 and not self._share_has_ended:
+            self._announce_unequal_shares()
         return batches
 
     def reread(self, ranges: Sequence[SampleRange]) -> list[Batch]:
@@ -225,7 +265,7 @@ class IteratedFeed(Feed):
     def probe(self) -> dict[str, str]:
         """Return a hash of each data shard's first batch, for at most ``_AUDITED_SHARDS`` shards."""
         found = {}
-        for shard in range(min(self._shards, _AUDITED_SHARDS)):
+        for shard in range(self.part % self._shares, min(self._shards, _AUDITED_SHARDS), self._shares):
             with suppress(Exception):
                 first, _ = self._open_shard(shard, Bookmarks(None, 1)).get(0)
                 found[f"the first batch of shard {shard} of {self._shards}"] = fingerprint(first)
@@ -249,10 +289,11 @@ class IteratedFeed(Feed):
         """Return the folder for the saved loader positions of data shard ``part``, or for the shards' lengths
         if ``part`` is "lengths". Each way of dividing batches among shards has its own folder."""
         order = "-strided" if self._stride > 1 else "-waiting" if self._waits else ""
+        order += "-carried" if self._carries else ""
         return self._folder / f"{part}-of-{self._shards}{order}" if self._folder else None
 
     def _bookmarks(self, shard: int) -> Bookmarks:
-        return Bookmarks(self._folder_of(shard), self._data.bookmark_every * self._stride)
+        return Bookmarks(self._folder_of(shard), self._data.bookmark_every * self._stride // self._shares)
 
     def _reader(self, stream: int) -> ShardReader:
         if self.has_one_reader:
@@ -269,17 +310,19 @@ class IteratedFeed(Feed):
         config = self._config
         kept = self._number(0, config.max_stream_lag + _NEAR_STEPS * config.samples_per_step)
         name = self._name if self._is_whole else "shard 0 of 1"
-        return ShardReader(name, partial(self._data.make, 0, 1), self._bookmarks(part), kept, part, ranks)
+        make, turn = partial(self._data.make, 0, 1), (part // self._shares, ranks // self._shares)
+        return ShardReader(name, make, self._bookmarks(part), kept, *turn, carries=self._carries)
 
     def _open_shard(self, shard: int, bookmarks: Bookmarks) -> ShardReader:
         make = partial(self._data.make, shard // self._stride, self._shards // self._stride)
         name = f"shard {shard} of {self._shards}"
         lengths = ShardLengths(self._folder_of("lengths"), self._shards, self._count)
         others = partial(lengths.of_others, shard) if self._waits else None
-        return ShardReader(name, make, bookmarks, self._kept, shard % self._stride, self._stride, others)
+        turn = shard % self._stride // self._shares, self._stride // self._shares
+        return ShardReader(name, make, bookmarks, self._kept, *turn, others, self._carries)
 
-    def _count(self, shard: int, epoch: int, begins: int) -> Iterator[int]:
-        return self._open_shard(shard, self._bookmarks(shard)).count(epoch, begins)
+    def _count(self, shard: int, epoch: int, begins: int, passes: int) -> Iterator[int]:
+        return self._open_shard(shard, self._bookmarks(shard)).count(epoch, begins, passes)
 
     def _check_repeats(self, shard: int) -> None:
         first = self._open_shard(shard, Bookmarks(None, 1)).get(0)[0] if shard else self._first
@@ -288,6 +331,14 @@ class IteratedFeed(Feed):
                 "the loader begins with another batch each time it is built: give it a fixed seed"
             )
         self._check_first(shard, first)
+        if shard and "litdata" in sys.modules:
+            with seeded():
+                loader = self._data.make(shard, self._shards)
+            if reads_first_share(loader):
+                raise ConfigError(
+                    f"litdata splits shard {shard} again by WORLD_SIZE, so rows would be left out: give the "
+                    "Trainer litdata's loader over all the data, without Sharded"
+                )
 
     def _check_first(self, shard: int, content: Any) -> None:
         if shard >= self._stride and fingerprint(content) == self._identity:
@@ -315,8 +366,32 @@ class IteratedFeed(Feed):
                     "all the data"
                 )
 
+    def _announce_unequal_shares(self) -> None:
+        """Warn if this rank's share has ended, and another rank's has ended earlier."""
+        length = max(reader.length for reader in self._readers.values())
+        self._share_has_ended = length > 0
+        if not (length and self._folder and _is_first(self._folder / f"ended-after-{length}")):
+            return
+        with suppress(OSError):
+            lengths = sorted(int(file.name.rpartition("-")[2]) for file in self._folder.glob("ended-after-*"))
+            if len(lengths) > 1:
+                say(
+                    f"the ranks' shares of {self._name} have {lengths[0]} to {lengths[-1]} batches, so a "
+                    "short one is trained more often: make them equal, or turn the split by rank off"
+                )
+
     def _warn(self, config: JobConfig) -> None:
-        if self._stride > 1:
+        if not self._carries and reads_first_share(self._loader):
+            say(
+                f"litdata gives this job only the first rank's share of {self._name}, and the job keeps the "
+                "order with which it began: to train all rows, export the model and begin a new job with it"
+            )
+        if self._shares > 1:
+            inform(
+                f"{self._name} splits itself among the {self._shares} ranks of a replica. As under torchrun, "
+                "a share that ends begins again alone"
+            )
+        elif self._stride > 1:
             say(
                 f"each of {self._shards} shards reads all the iterable data and keeps its part; to "
                 "read it once, give Sharded(lambda shard, shards: <the loader of that shard>, batch_size)"

@@ -20,7 +20,7 @@ from .shards import is_from, with_dataset
 _SNAPSHOT_EVERY: Final = 50  # batches; workers send their states to the rank, and these may be large
 _OPTIONS: Final = (
     *("batch_size", "num_workers", "collate_fn", "pin_memory", "drop_last", "timeout", "worker_init_fn"),
-    *("multiprocessing_context", "generator", "prefetch_factor"),
+    *("multiprocessing_context", "generator", "prefetch_factor", "persistent_workers"),
 )
 
 
@@ -35,7 +35,7 @@ def resumable(loader: Any) -> Any:
     if hasattr(loader, "state_dict") or type(loader).__iter__ is not DataLoader.__iter__:
         return loader
     if is_from(loader.dataset, "litdata", "streaming") or not loader.num_workers:
-        return _DatasetState(loader)
+        return DatasetState(loader)
     if not (state_of(loader.dataset) and find_spec("torchdata")):
         return loader
     from torchdata.stateful_dataloader import StatefulDataLoader
@@ -66,39 +66,41 @@ def _only_counts(state: Any) -> bool:
     return False
 
 
-class _DatasetState:
+class DatasetState:
     """A DataLoader whose state is that of its dataset. The datasets of litdata and mosaicml-streaming compute
     their state from the number of samples that were read, so that works with workers too."""
 
     def __init__(self, loader: DataLoader[Any]) -> None:
-        self._loader = loader
-        self._dataset: Any = loader.dataset
-        self._batches = self._skipped = 0
+        self.loader = loader
+        self.dataset: Any = loader.dataset
+        self._batches = 0
+        self._start = 0, 0  # of the next pass: the batches before it, and those that it must skip
 
     def __iter__(self) -> Iterator[Any]:
-        return map(self._counted, islice(self._loader, self._skipped, None))
+        (self._batches, skipped), self._start = self._start, (0, 0)
+        return map(self._counted, islice(self.loader, skipped, None))
 
     def _counted(self, batch: Any) -> Any:
         self._batches += 1
         return batch
 
     def state_dict(self) -> tuple[Any, int, int]:
-        size, workers = self._loader.batch_size or 1, self._loader.num_workers or 1
+        size, workers = self.loader.batch_size or 1, self.loader.num_workers or 1
         skipped = self._batches % workers  # a new iterator begins with the first worker
         samples = (self._batches - skipped) * size
         arguments: tuple[int, ...] = ()
-        if is_from(self._dataset, "litdata"):
-            arguments = samples, workers, self._dataset.batch_size
-        elif is_from(self._dataset, "streaming"):
-            arguments = samples, True
-        return self._dataset.state_dict(*arguments), self._batches, skipped
+        if is_from(self.dataset, "litdata"):
+            arguments = samples, workers, self.dataset.batch_size
+        elif is_from(self.dataset, "streaming"):
+            arguments = samples * self.dataset._parallel_rank_world.num_ranks, True
+        return self.dataset.state_dict(*arguments), self._batches, skipped
 
     def load_state_dict(self, state: tuple[Any, int, int]) -> None:
-        of_dataset, self._batches, self._skipped = state
-        if not is_from(self._dataset, "datasets", "streaming"):  # the script may use it again in each epoch
-            self._dataset = copy.deepcopy(self._dataset)
-            self._loader = with_dataset(self._loader, self._dataset)
-        self._dataset.load_state_dict(of_dataset)
+        of_dataset, self._start = state[0], state[1:]
+        if not is_from(self.dataset, "datasets", "streaming"):  # the script may use it again in each epoch
+            self.dataset = copy.deepcopy(self.dataset)
+            self.loader = with_dataset(self.loader, self.dataset)
+        self.dataset.load_state_dict(of_dataset)
 
 
 def _save_generators(worker_init_fn: Callable[[int], None], worker: int) -> None:

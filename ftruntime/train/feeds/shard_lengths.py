@@ -24,18 +24,17 @@ _FIRST_LOOK_SECONDS = 0.01
 class ShardLengths:
     """Finds the lengths of ``shards`` shards, from the files in ``folder`` or else by reading the shards.
 
-    ``count(shard, epoch, begins)`` must read a shard to the end of an epoch, whose first batch has the number
-    ``begins``, and yield the running count of its batches.
+    ``count(shard, epoch, begins, passes)`` must do for a shard what ``ShardReader.count`` does.
     """
 
     def __init__(
-        self, folder: Path | None, shards: int, count: Callable[[int, int, int], Iterator[int]]
+        self, folder: Path | None, shards: int, count: Callable[[int, int, int, int], Iterator[int]]
     ) -> None:
         self._folder = folder
         self._shards = shards
         self._count = count
 
-    def of_others(self, shard: int, epoch: int, begins: int, length: int) -> Iterator[int]:
+    def of_others(self, shard: int, epoch: int, begins: int, length: int, passes: int) -> Iterator[int]:
         """Record that ``shard`` has ended after ``length`` batches, and yield lower bounds for the lengths of
         the other shards. The largest bound is the length of the longest. Raises ConfigError."""
         self._note(shard, epoch, length)
@@ -43,11 +42,11 @@ class ShardLengths:
         for distance in range(1, self._shards):  # so that waiting ranks read different shards
             other = (shard + distance) % self._shards
             if other not in known:
-                yield from self._read_along(other, epoch, begins)
+                yield from self._read_along(other, epoch, begins, passes)
                 known = self._noted(epoch)
             yield known.get(other, 0)
 
-    def _read_along(self, shard: int, epoch: int, begins: int) -> Iterator[int]:
+    def _read_along(self, shard: int, epoch: int, begins: int, passes: int) -> Iterator[int]:
         """Read ``shard`` to learn its length, and yield the running count of its batches. Stop early if
         another rank records that length in a file, and yield the recorded length last.
 
@@ -57,7 +56,7 @@ class ShardLengths:
         began_s = time.monotonic()
         wait_s = _FIRST_LOOK_SECONDS
         passed = 0
-        for passed in self._count(shard, epoch, begins):
+        for passed in self._count(shard, epoch, begins, passes):
             yield passed
             if (elapsed_s := time.monotonic() - began_s) > wait_s:
                 wait_s = 2 * elapsed_s

@@ -4,30 +4,27 @@ from __future__ import annotations
 
 import copy
 import math
-import pickle
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Final
 
 from ftruntime.observe import inform, say
 from ftruntime.protocol.errors import ConfigError
 
-from .bookmarks import Bookmark, Bookmarks
-from .content import fingerprint, seeded
+from ._passes import END, Passes
+from .bookmarks import NO_PAST, Bookmark, Bookmarks, Past
+from .content import fingerprint
 from .damage import STORAGE_PAUSES_S, SampleError, is_storage_error
-from .loader_state import resumable, state_of
-from .shards import set_epoch
-from .workers import tie_workers
 
 _PROGRESS_SECONDS = 10.0
-_END = object()
 IDLE: Final = ...  # in place of a batch, while a shard waits for longer ones; copying it keeps it the same
 
 
 class ShardReader:
     """Reads the batches of one shard, and seeks when they are requested out of order. ``make()`` builds a new
-    loader for each epoch. The last ``kept`` batches are cached for retries.
+    loader. The last ``kept`` batches are cached for retries.
 
     Seeds do not depend on the shard: a loader that shuffles and then splits needs one order in all shards.
 
@@ -35,11 +32,11 @@ class ShardReader:
                     epochs. Bookmarks and private methods use the loader's batch numbers, not the shard's
     others:         ``ShardLengths.of_others``, if this shard must wait at its end for longer ones. Meanwhile
                     its batches are ``IDLE``, so that all shards begin the next epoch at the same number
+    carries:        whether a loader keeps its state from one epoch to the next (``Passes``)
     length:         the number of batches in the first epoch that this reader has seen end, or 0 until then
     """
 
     length = 0
-    pins_memory = True
     _is_exact = True  # until a state has failed to restore the loader
 
     def __init__(
@@ -50,8 +47,10 @@ class ShardReader:
         kept: int,
         first: int = 0,
         stride: int = 1,
-        others: Callable[[int, int, int], Iterator[int]] | None = None,
+        others: Callable[[int, int, int, int], Iterator[int]] | None = None,
+        carries: bool = True,
     ) -> None:
+        self._carries = carries
         self._others = others
         self._longer: Iterator[int] | None = None  # what ``others`` yields, once the loader has ended
         self._longest = 0  # the last of these
@@ -63,8 +62,16 @@ class ShardReader:
         self._kept = kept
         self._recent: dict[int, tuple[Any, int]] = {}
         self._number = self._epoch = self._offset = 0  # the position of the next batch
-        self._loader: Any = None
-        self._iterator: Iterator[Any] | None = None
+        self._passes = Passes(name, make, carries, NO_PAST)
+
+    @property
+    def past(self) -> Past:
+        return self._passes.past
+
+    def stop_pinning(self) -> None:
+        """Build loaders without ``pin_memory`` from now on, and go back to the start."""
+        self._make = partial(_unpinned, self._make)
+        self._rewind()
 
     def get(self, number: int, since: float = math.inf) -> tuple[Any, int]:
         """Return the content and the epoch of batch ``number``, after a ``seek`` if it needs one.
@@ -79,7 +86,8 @@ class ShardReader:
                 if not _may_pass(error):
                     raise
             time.sleep(pause_s)
-            self._rewind(self._number - self._offset, self._epoch)  # an iterator ends with its error
+            # An iterator ends with its error.
+            self._rewind(self._number - self._offset, self._epoch, past=self.past)
         return self._get(number, since)
 
     def _get(self, number: int, since: float) -> tuple[Any, int]:
@@ -90,20 +98,21 @@ class ShardReader:
             self._next()
         return copy.deepcopy(self._recent[number])
 
-    def count(self, epoch: int, begins: int) -> Iterator[int]:
+    def count(self, epoch: int, begins: int, passes: int = 0) -> Iterator[int]:
         """Read to the end of ``epoch``, whose first batch has the number ``begins``, and yield the running
-        count of its batches. The reader cannot be used for anything else afterwards."""
-        self._rewind(begins, epoch)
+        count of its batches. It depends on so many earlier ``passes``. This uses the reader up."""
+        self._rewind(begins, epoch, past=Past(passes))
         mark = self._bookmarks.newest(math.inf)
         while mark is not None and mark.epoch > epoch:
             mark = self._bookmarks.newest(mark.number - mark.offset - 1)
         if mark is not None and mark.epoch == epoch:
             yield mark.offset + 1
             if not self._restore(mark):
-                self._rewind(begins, epoch)
-        if self._iterator is None:
+                self._rewind(begins, epoch, past=mark.past)
+        if not self._passes.is_open:
+            yield from (0 for _ in self._recall())
             self._start()
-        while self._read() is not _END:
+        while self._read() is not END:
             self._advance(IDLE)
             yield self._offset
 
@@ -115,11 +124,11 @@ class ShardReader:
         """Try whether the loader's state restores it after its first batch. This uses the reader up.
         Without ``loads`` a state only has to exist, since the next loader may get the same dataset."""
         self._next()
-        state = state_of(self._loader)
+        state = self._passes.state()
         if not loads:
             return bool(state)
         with suppress(SampleError):  # the step that trains the batch reports it
-            if (content := self._read()) is not _END:
+            if (content := self._read()) is not END:
                 return self._restore(Bookmark(1, 0, 1, state, fingerprint(content)))
         return True
 
@@ -133,16 +142,28 @@ class ShardReader:
         if number < self._number:
             self._rewind()
         mark = self._bookmarks.newest(since) if since - self._number >= self._bookmarks.every else None
+        if mark is not None and mark.past.passes and not mark.offset:  # it has no state
+            mark = self._bookmarks.newest(mark.number - 1) or mark
         if mark is not None and mark.number >= self._number and not self._jump(mark):
-            if self._epoch < mark.epoch:
-                self._rewind(mark.number - mark.offset, mark.epoch)
-            yield from self._skip_to(mark.number, save=False)
-            if fingerprint(self._next(save=False)) != mark.fingerprint:
-                raise ConfigError(
-                    f"batch {mark.number} of {self._name} differs from the one that was trained: seed the "
-                    f"loader, or delete {self._bookmarks.folder} if the data was changed on purpose"
-                )
+            yield from self._read_up_to(mark)
         yield from self._skip_to(number, save=True)
+
+    def _read_up_to(self, mark: Bookmark) -> Iterator[None]:
+        """Go to ``mark`` without its state, and verify its batch. Raises ConfigError."""
+        begins = mark.number - mark.offset
+        is_on_the_way = self.past.passes and self._epoch + 1 == mark.epoch
+        if self._epoch < mark.epoch and not is_on_the_way:
+            self._rewind(begins, mark.epoch, past=mark.past)
+        yield from self._skip_to(mark.number, save=False)
+        if fingerprint(self._next(save=False)) == mark.fingerprint:
+            return
+        if not mark.past.firsts:
+            raise ConfigError(
+                f"batch {mark.number} of {self._name} differs from the one that was trained: seed the "
+                f"loader, or delete {self._bookmarks.folder} if the data was changed on purpose"
+            )
+        self._rewind()  # brief passes may have seemed to be enough
+        yield from self._read_up_to(mark._replace(past=Past(mark.past.passes)))
 
     def _jump(self, mark: Bookmark) -> bool:
         """Go to ``mark`` by its state, if that works. A failure costs the reader its position, so no later
@@ -160,11 +181,11 @@ class ShardReader:
         bookmark recorded. The batch may differ, because a ``state_dict`` often leaves out shuffle buffers."""
         if not mark.state:
             return False
-        self._rewind(mark.number, mark.epoch, mark.offset)
+        self._rewind(mark.number, mark.epoch, mark.offset, mark.past)
         try:
             self._start(mark.state)
             content = self._read()  # an end that comes too early must not count as the shard's
-            if content is not _END and fingerprint(content) == mark.fingerprint:
+            if content is not END and fingerprint(content) == mark.fingerprint:
                 self._advance(content)
                 return True
         except Exception as error:  # one that is not the state's comes again without it
@@ -172,14 +193,16 @@ class ShardReader:
                 raise
         return False
 
-    def _rewind(self, number: int = 0, epoch: int = 0, offset: int = 0) -> None:
+    def _rewind(self, number: int = 0, epoch: int = 0, offset: int = 0, past: Past = NO_PAST) -> None:
         self._number = number
         self._epoch = epoch
         self._offset = offset
-        self._loader = self._iterator = self._longer = None
+        self._passes = Passes(self._name, self._make, self._carries, past)
+        self._longer = None
         self._recent.clear()
 
     def _skip_to(self, number: int, save: bool) -> Iterator[None]:
+        yield from self._recall()
         reported = time.monotonic()
         while self._number < number:
             self._next(save)
@@ -188,36 +211,31 @@ class ShardReader:
                 reported = time.monotonic()
                 inform(f"seeking in {self._name}: batch {self._number} of {number}")
 
+    def _recall(self) -> Iterator[None]:
+        with self._as_sample_errors():
+            yield from self._passes.recall(self._epoch)
+
     def _start(self, state: bytes = b"") -> None:
-        with seeded():
-            self._loader = self._make()
-        tie_workers(self._loader)
-        if not self.pins_memory and hasattr(self._loader, "pin_memory"):
-            self._loader.pin_memory = False
-        with seeded(self._epoch):
-            set_epoch(self._loader, self._epoch)
-            self._loader = resumable(self._loader)
-            if state:
-                self._loader.load_state_dict(pickle.loads(state))
-            self._iterator = iter(self._loader)
+        self._passes.begin(self._epoch, state)
 
     def _next(self, save: bool = True) -> Any:
-        if self._iterator is None:
+        if not self._passes.is_open:
             self._start()
         has_ended = self._longer is not None
         due = save and not has_ended and self._bookmarks.due(self._number - self._first)
-        state = state_of(self._loader) if due and self._offset else b""
-        content = _END if has_ended else self._read()
-        if content is _END and self._waits():
+        state = self._passes.state() if due and self._offset else b""
+        content = END if has_ended else self._read()
+        if content is END and self._waits():
             content = IDLE
-        elif content is _END:
+        elif content is END:
             self._epoch += 1
             self._offset = 0
-            self._iterator = self._longer = None
+            self._passes.end()
+            self._longer = None
             return self._next(save)
         elif due:
             self._bookmarks.save(
-                Bookmark(self._number, self._epoch, self._offset, state, fingerprint(content))
+                Bookmark(self._number, self._epoch, self._offset, state, fingerprint(content), self.past)
             )
         self._advance(content)
         return content
@@ -239,23 +257,34 @@ class ShardReader:
         if self._longer is None:
             self.length = self.length or self._offset
             begins = self._number - self._offset
-            self._longer = self._others(self._epoch, begins, self._offset) if self._others else iter(())
+            ended = self._epoch, begins, self._offset, self.past.passes
+            self._longer = self._others(*ended) if self._others else iter(())
             self._longest = 0
         if self._longest <= self._offset:
             self._longest = next((length for length in self._longer if length > self._offset), 0)
         return self._longest > self._offset
 
     def _read(self) -> Any:
-        assert self._iterator is not None
+        with self._as_sample_errors():
+            return self._passes.read(self._offset)
+
+    @contextmanager
+    def _as_sample_errors(self) -> Iterator[None]:
         try:
-            with seeded(self._epoch, self._offset):
-                return next(self._iterator, _END)
+            yield
         except Exception as error:
             cause = str(error).strip().rpartition("\n")[2]
             raise SampleError(
                 f"batch {self._number} of {self._name} cannot be read ({type(error).__name__}: {cause}): "
                 "repair the data, or skip the sample inside the dataset"
             ) from error
+
+
+def _unpinned(make: Callable[[], Any]) -> Any:
+    loader = make()
+    if hasattr(loader, "pin_memory"):
+        loader.pin_memory = False
+    return loader
 
 
 def _may_pass(error: Exception) -> bool:

@@ -15,6 +15,8 @@ from ftruntime.protocol.errors import ConfigError
 
 from .workers import tie_workers
 
+SHARDED = "Sharded(lambda shard, shards: <the loader of that shard>, batch_size)"
+
 
 @dataclass(frozen=True)
 class Sharded:
@@ -69,13 +71,7 @@ def shard_of(loader: DataLoader[Any], shard: int, shards: int) -> Iterable[Any]:
         from datasets.distributed import split_dataset_by_node
 
         return with_dataset(loader, split_dataset_by_node(loader.dataset, shard, shards))
-    try:
-        whole = with_dataset(loader, copy.deepcopy(loader.dataset))
-    except TypeError as error:
-        raise ConfigError(
-            f"{type(loader.dataset).__name__} cannot be copied ({error}): give "
-            "Sharded(lambda shard, shards: <the loader of that shard>, batch_size)"
-        ) from None
+    whole = copy_of(loader, {})
     tie_workers(whole.dataset)  # it may be a WebLoader
     if shards > 1:
         tie_workers(whole)
@@ -83,6 +79,16 @@ def shard_of(loader: DataLoader[Any], shard: int, shards: int) -> Iterable[Any]:
     if is_from(whole.dataset, "streaming") and hasattr(whole.dataset, "next_epoch"):
         vars(whole)["set_epoch"] = partial(_set_mosaic_epoch, whole.dataset)
     return whole
+
+
+def copy_of(loader: DataLoader[Any], copied: dict[int, Any]) -> DataLoader[Any]:
+    """Return ``loader`` with a deep copy of its dataset, all of whose new objects are put into ``copied``."""
+    try:
+        return with_dataset(loader, copy.deepcopy(loader.dataset, copied))
+    except TypeError as error:
+        raise ConfigError(
+            f"{type(loader.dataset).__name__} cannot be copied ({error}): give {SHARDED}"
+        ) from None
 
 
 def _set_mosaic_epoch(dataset: Any, epoch: int) -> None:
