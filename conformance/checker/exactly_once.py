@@ -44,6 +44,7 @@ class ExactlyOnce(Invariant):
         self._pinned: dict[str, list[int]] = {world.config.lineage_root: self._root}
         self.overlap = Overlap()
         self.samples = self.fed_samples = 0
+        self.is_stream = False
         self._read: dict[str, int] = {}
         self._probed: dict[
             str, tuple[str, str]
@@ -185,7 +186,8 @@ class ExactlyOnce(Invariant):
         for member, fed in book.fed.items():
             self.checked += len(fed)
             is_complete = len(fed) == self.world.config.ranks_per_replica
-            if is_complete and not any(each.is_stream for each in fed.values()):
+            self.is_stream |= any(each.is_stream for each in fed.values())
+            if is_complete and not self.is_stream:
                 self.fed_samples += book.shares()[member]
             if wrong := mismatch(fed, book.ranges[book.index[member]], is_complete):
                 message = f"in round {book.round} at {member[0]}.{member[1]}, {wrong}"

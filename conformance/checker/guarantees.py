@@ -29,6 +29,7 @@ class Evidence:
     unreturned:       the replicas that had dropped out and not done so when the log ended
     model_positions:  the positions whose digests are known to be those of the script's model
     fed_samples:      committed samples for which all ranks of the replica logged what they were fed
+    is_stream:        whether the data is iterable, so that the log has positions in place of rows
     """
 
     ranks: int = 0
@@ -41,6 +42,7 @@ class Evidence:
     model_positions: int = 0
     samples: int = 0
     fed_samples: int = 0
+    is_stream: bool = False
 
 
 def guarantees(counts: Counts, seen: Evidence, is_whole: bool = True) -> dict[str, Guarantee]:
@@ -89,6 +91,8 @@ def _recoveries(counts: Counts, seen: Evidence) -> str:
 
 
 def _samples(seen: Evidence) -> str:
+    if seen.is_stream:
+        return f"{seen.samples:,} positions in a stream; not which rows of the dataset the loader put there"
     if seen.fed_samples == seen.samples:
         return f"{seen.samples:,} samples, as each rank was fed them"
     if seen.fed_samples:

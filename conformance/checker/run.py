@@ -251,6 +251,7 @@ class Checker:
             model_positions=world.audit.model_positions,
             samples=exactly_once.samples,
             fed_samples=exactly_once.fed_samples,
+            is_stream=exactly_once.is_stream,
         )
 
     def expected(self) -> frozenset[str]:

@@ -58,7 +58,7 @@ class StreamCheck:
             self._varies = self._read(shard, number) != expected
             if not self._varies:
                 self._found(f"it was fed other samples than batch {number} of shard {shard} of the stream")
-        return asked if self._varies else Fed(asked.part, runs)
+        return asked if self._varies else asked._replace(runs=runs)
 
     def _read(self, shard: int, number: int) -> str:
         reader = self._readers.pop(shard, None) or self._feed._open_shard(shard, Bookmarks(None, 1))

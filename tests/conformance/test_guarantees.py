@@ -54,6 +54,7 @@ def test_exactly_once_is_judged_on_the_fed_samples_also_of_reused_gradients():
     assert repeated.guarantees()["exactly-once data"]["verdict"] == "VIOLATED"
     streamed = check(with_fed(lambda position, ranges: [] if position else ranges, is_stream=True))
     assert streamed.ok and streamed.evidence.fed_samples == 0
+    assert "positions in a stream; not which rows" in streamed.guarantees()["exactly-once data"]["checked_on"]
     assert check(good_log()).evidence.fed_samples == 0
 
 

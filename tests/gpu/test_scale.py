@@ -132,8 +132,8 @@ def test_a_stream_is_checked_by_the_content_of_its_batches():
     found = []
     check = StreamCheck(feed, 1, found.append)
     asked = Fed(0, [(1, 4, 1), (1, 5, 1)], is_stream=True)
-    assert check(asked, [Batch([9], 1), Batch([11], 1)]) == Fed(0, asked.runs) and not found
-    assert check(asked, [Batch([9], 1), Batch([9], 1)]) == Fed(0, asked.runs[:1])
+    assert check(asked, [Batch([9], 1), Batch([11], 1)]) == asked and not found
+    assert check(asked, [Batch([9], 1), Batch([9], 1)]) == Fed(0, asked.runs[:1], is_stream=True)
     assert "batch 5 of shard 1" in found[0]
 
 
@@ -225,7 +225,7 @@ def test_large_tensors_are_fetched_and_restored_or_named_as_unexamined(words, ve
     summary = max(dry_run._folder.glob("*/job/rehearsal.json"), key=lambda file: file.stat().st_mtime)
     later = CliRunner().invoke(check_run, ["--json", str(summary.parent)])
     assert json.loads(later.stdout)["guarantees"] == check["guarantees"]
-    assert check["guarantees"]["exactly-once data"]["checked_on"].endswith("as each rank was fed them")
+    assert "positions in a stream" in check["guarantees"]["exactly-once data"]["checked_on"]
 
 
 @pytest.mark.slow
