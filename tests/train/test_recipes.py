@@ -1,7 +1,8 @@
-"""The manual's recipes for Accelerate and Fabric train what the plain loop of each library trains."""
+"""The manual's recipes train what the plain loops of Accelerate and Fabric train, and size a schedule."""
 
 from __future__ import annotations
 
+import math
 import re
 
 import pytest
@@ -9,6 +10,8 @@ import torch
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState
 from lightning_fabric import Fabric
+
+from fthsdp import Trainer, job_size
 
 from .running import ROOT
 from .scripts import loader, network
@@ -57,3 +60,16 @@ def test_a_recipe_equals_the_plain_loop_of_its_library(library, prepare):
     script = new_script() | {"loader": loader(), "max_iters": STEPS, "loss_function": torch.nn.MSELoss()}
     exec(recipe, script)
     torch.testing.assert_close(script["model"].state_dict(), plain["model"].state_dict(), rtol=0, atol=1e-6)
+
+
+def test_the_recipe_for_a_schedule_has_the_steps_of_a_job_whose_epochs_end_within_steps():
+    (recipe,) = re.findall("```python\n(size = job_size.*?)```", (ROOT / "docs/train.md").read_text(), re.S)
+    model, data = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(torch.ones(10, 1), 1)
+    script = {**vars(torch.optim), **vars(torch.optim.lr_scheduler), "math": math, "job_size": job_size}
+    script |= {"model": model, "loader": data, "epochs": 3}
+    exec(recipe, script)
+    job = Trainer(model, script["optimizer"], data, scheduler=script["scheduler"], accumulation=4, epochs=3)
+    for step in job.steps():
+        for x in step:
+            step.backward(model(x).mean())
+    assert job.step == script["scheduler"].T_max == 8
