@@ -281,6 +281,8 @@ def mark(head: Head) -> str:
     defaults = list(Head.__struct_defaults__)
     while len(fields) > RELEASED_FIELDS and fields[-1] == defaults.pop():
         fields.pop()
+    if head.plan.main is None:
+        fields[Head.__struct_fields__.index("plan")] = msgspec.structs.astuple(head.plan)[:-1]
     return hashlib.blake2b(msgspec.msgpack.encode(fields), digest_size=8).hexdigest()
 
 

@@ -74,6 +74,7 @@ class Plan(msgspec.Struct, frozen=True, array_like=True):
     restore:        "", or the name of the recorded checkpoint that catchers load or pass on, or "initial"
     lineage_after:  lineage of the state if the round commits; "" for a plan of kind CATCH_UP
     reason:         one line for people
+    main:           the member whose script evaluates and exports ``base``; None means the first contributor
     """
 
     round: Round
@@ -88,6 +89,10 @@ class Plan(msgspec.Struct, frozen=True, array_like=True):
     restore: str = ""
     lineage_after: Lineage = ""
     reason: str = ""
+    main: MemberId | None = None
+
+    def main_member(self) -> MemberId | None:
+        return self.main or next(iter(self.contributors), None)
 
     def ring(self) -> tuple[MemberId, ...]:
         """Return the ring's members in order: contributors first, so that no catcher sits between them."""

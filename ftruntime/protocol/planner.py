@@ -208,7 +208,22 @@ def make_plan(
         durations=_retry_durations(config, head, members, longer),
         lineage_after=after,
         reason=_reason(config, head, contributors, catchers),
+        main=_main(config, head, base, contributors, members),
     )
+
+
+def _main(
+    config: JobConfig, head: Head, base: Base, contributors: tuple[MemberId, ...], members: Members
+) -> MemberId | None:
+    """Choose ``Plan.main``. It stays the same in all attempts at a step while it lives: an evaluation pauses
+    it and so causes a new attempt, in which a replica that has just joined would evaluate again."""
+    if config.revision < 5:
+        return None
+    first = next(iter(contributors), None)
+    main = head.plan.main_member() if head.plan.base.lineage == base.lineage else None
+    if main is None or not members.live(head, main):
+        main = next((m for m in head.end.contributors if m in contributors), first)  # a joiner may be late
+    return None if main == first else main
 
 
 def _arranged(
@@ -363,6 +378,7 @@ def _catch_up_plan(
         durations=durations(config, 0),
         restore=restore,
         reason=f"step {base.step} {why}; held by {names}",
+        main=_main(config, head, base, (), members),
     )
 
 

@@ -18,6 +18,7 @@ from ftruntime.protocol.record import Stance
 from .builders import (
     base,
     catch_up_plan,
+    chain,
     everyone,
     head_at,
     head_of,
@@ -463,3 +464,19 @@ def test_a_lagging_stream_goes_only_to_a_replica_whose_reader_is_there(readers, 
 def test_the_job_waits_for_an_awaited_seek_unless_the_replica_is_only_starting(ready, kind):
     plan = planned([0, 1], [behind(2, STEP, paused=True, awaited=True, ready=ready)])
     assert plan.kind is kind and ("replica 2 seeks" in plan.reason) == ready
+
+
+def test_the_main_replica_of_a_step_stays_while_it_pauses_and_others_join():
+    evaluating = behind(1, STEP, paused=True)
+    plan = train_plan(CONFIG, STEP, lives(1))
+    for holders in ([1], [0, 1], [0, 1, 2]):
+        joined = [behind(replica, STEP) for replica in holders if replica != 1]
+        plan = planned(holders, [evaluating, *joined], head=head_of(CONFIG, plan))
+        assert plan.main_member() == life(1) and len(plan.contributors) == len(joined)
+    assert planned([0, 2], joined, head=head_of(CONFIG, plan)).main_member() == life(0), "it has died"
+
+
+def test_a_replica_that_joins_at_a_step_is_not_its_main_replica():
+    head = head_of(CONFIG, train_plan(CONFIG, STEP - 1, lives(1)), chain=chain(CONFIG, STEP, lives(1)))
+    plan = planned([0, 1], [behind(0, STEP)], head=head)
+    assert (plan.contributors, plan.main_member()) == (lives(0, 1), life(1))

@@ -77,7 +77,8 @@ class Body:
             step.before_batches = self._feed.refresh
         if work.plan is not None and not attempt.warm_up:
             step.first_attempt = work.step != self._attempted
-            step.main_replica = work.plan.contributors[0].replica == self._trainee.address[0]
+            main = work.plan.main_member()
+            step.main_replica = main is not None and main.replica == self._trainee.address[0]
             self._attempted = work.step
         return step
 
