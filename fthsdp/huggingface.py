@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import time
 from functools import partial
 from typing import Any, ClassVar, TypeVar, cast
@@ -26,9 +27,11 @@ from unittest.mock import patch
 import torch
 from torch.utils.data import DataLoader
 
-from ftruntime.train import ConfigError, Step, Update, final_refusals
+from ftruntime.train import ConfigError, Job, Step, Update, final_refusals
+from ftruntime.train.model.replica_collectives import at_first_rank
 
-from .adapters.evaluations import folder_of, read_evaluations, write_evaluation
+from .adapters._huggingface_logs import Logs
+from .adapters.evaluations import folder_of, has_evaluated, read_evaluations, write_evaluation
 from .adapters.huggingface_checks import (
     AFTER_BEST,
     check_class,
@@ -60,7 +63,8 @@ def fault_tolerant(trainer_class: type[T], **options: Any) -> type[T]:
     ``options`` are more arguments of fthsdp's ``Trainer``, such as ``config``. It becomes ``trainer.job``.
     """
     check_class(trainer_class, transformers.Trainer)
-    return cast(type[T], type(trainer_class.__name__, (_Replica, trainer_class), {"job_options": options}))
+    replica = _Replica if Job.execution.scratch is None else _DryReplica
+    return cast(type[T], type(trainer_class.__name__, (replica, trainer_class), {"job_options": options}))
 
 
 class _Replica(transformers.Trainer):  # type: ignore[misc]
@@ -95,6 +99,8 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
             with final_refusals():
                 self._epochs = Epochs(loader, self.args, self._resume.stored_values)
             self._losses = Losses(self, self._announce)
+            self._logs = Logs(self)
+            self._updated = 0  # the last step whose update has run the callbacks in this process
             self._starting = True
             return super()._inner_training_loop(*args, **kwargs | {"resume_from_checkpoint": None})
 
@@ -128,6 +134,7 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         self.control.should_evaluate = self.args.eval_on_start
         for step in self.job.steps(until=self.state.max_steps):
             self._at_step(step.number)
+            self._logs.is_recording = not step.warm_up
             if step.first_attempt:
                 self._begin_step(step)
             self._losses.examine(step)
@@ -156,6 +163,7 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         options = with_options(own, self.job_options)
         self.job = ResumedTrainer(self._resume.request, self.model_wrapped, self.optimizer, **options)
         self._resume.joined()
+        self._logs.joined(self._resume.log_history)
         self._announce("; ".join([ALWAYS, *self._epochs.differences]))
 
     def _announce(self, difference: str) -> None:
@@ -193,6 +201,10 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
             self._announce(f"the job has saved no state of its own, and begins before {self._resumed}")
         self._resumed = ""
         self._set_writes(step.main_replica)
+        if step.main_replica and step.number != self._updated:
+            on_start = self.control.should_evaluate and not self._updated and self.job.is_alone
+            evaluates, saves = at_first_rank(self.job.me.position, partial(self._still_due, step.number))
+            self.control.should_evaluate, self.control.should_save = evaluates or on_start, saves
         if step.main_replica and (self.control.should_evaluate or self.control.should_save):
             with self.job.pause():
                 self._evaluate_and_save()
@@ -201,9 +213,24 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
             self.job.stop()
         self._event("on_step_begin")
 
+    def _still_due(self, number: int) -> tuple[bool, bool]:
+        """Return whether to evaluate and to save a state that has come from a peer or a checkpoint, so that
+        no callback of this process has seen its update."""
+        flow, control = transformers.DefaultFlowCallback(), transformers.TrainerControl()
+        if not number or has_evaluated(self, number) or self._resume.has_exported(number):
+            return False, False
+        flow.on_step_end(self.args, self.state, control)
+        if int(self.state.epoch) > int(self._epochs.epoch_at(number - 1)):
+            flow.on_epoch_end(self.args, self.state, control)
+        return control.should_evaluate, control.should_save
+
     def _before_update(self, update: Update) -> None:
         self._at_step(update.step - 1)
         self.state.is_world_process_zero = self.state.is_local_process_zero = update.is_main
+        self._updated = update.step
+        self._logs.is_recording = True
+        if update.is_main:
+            self._logs.take_turn(update.step)
         self.control._new_step()  # a replica that catches up has had no on_step_begin
         self._event("on_pre_optimizer_step")
 
@@ -239,7 +266,14 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         if due or (update.step == 1 and self.args.logging_first_step):
             loss.update(logged=loss["total"], logged_step=update.step)
 
+    def log(self, *args: Any, **kwargs: Any) -> None:
+        known = len(self.state.log_history)
+        super().log(*args, **kwargs)
+        if hasattr(self, "_logs"):
+            self._logs.record(self.state.log_history[known:])
+
     def _evaluate_and_save(self) -> None:
+        self._logs.merge(self.state.global_step)
         folder_of(self).mkdir(parents=True, exist_ok=True)  # it shows whose the checkpoints beside it are
         earlier = read_evaluations(self)
         evaluates = self.control.should_evaluate
@@ -251,6 +285,8 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         if hasattr(self, "job"):
             self.state.stateful_callbacks[WRITER] = self.job.as_writer()
+            if self._logs.is_recording:  # another replica may have ended an earlier evaluation meanwhile
+                self._logs.merge(self.state.global_step)
         super()._save_checkpoint(*args, **kwargs)
         if hasattr(self, "job"):
             self.job.note_export(self.state.global_step)
@@ -260,6 +296,8 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
         ``load_best_model_at_end``, every replica loads the best model."""
         self._at_step(self.job.step)
         self._set_writes(self.job.in_main_replica)
+        self._logs.is_recording = True
+        self._logs.merge(self.job.step)
         if self.args.load_best_model_at_end:
             self.job.refuse_next_phase(AFTER_BEST)
         if self._writes:
@@ -271,6 +309,7 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
             read_evaluations(self)
             if self._determine_best_metric(self._evaluate(None, self._ignore_keys), None):
                 self.state.best_model_checkpoint = None  # the model in memory is the best
+        self._logs.is_recording = False  # a job that is continued has no summary in its middle
         self._tr_loss = torch.tensor(self._loss["total"])
         limit = self.args.save_total_limit if self._writes else None  # or every replica would delete
         with patch.object(self.args, "save_total_limit", limit):
@@ -287,6 +326,8 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
     def _set_writes(self, writes: bool) -> None:
         self._writes = writes
         self.state.is_world_process_zero = self.state.is_local_process_zero = self.is_world_process_zero()
+        if self.state.is_world_process_zero:
+            self._logs.take_turn(self.state.global_step)
 
     def _event(self, name: str) -> None:
         self.control: Any = getattr(self.callback_handler, name)(self.args, self.state, self.control)
@@ -299,3 +340,25 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         if self._writes:
             super().save_model(*args, **kwargs)
+
+
+class _DryReplica(_Replica):
+    """A replica in a dry run. Its weights are placeholders, so it neither writes nor uploads them, and its
+    ``output_dir`` is in the dry run's folder. A save still gathers the model, which takes GPU memory."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.args.output_dir = str(Job.execution.scratch)
+        os.makedirs(self.args.output_dir, exist_ok=True)
+
+    def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+        return super().train(None, *args, **kwargs)
+
+    def _save(self, output_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
+        os.makedirs(output_dir or self.args.output_dir, exist_ok=True)  # the script may add its own files
+
+    def _do_nothing(self, *args: Any, **kwargs: Any) -> None:
+        """Stand in for a method that stores weights or loads stored ones."""
+
+    _save_optimizer_and_scheduler = _load_best_model = _do_nothing
+    init_hf_repo = push_to_hub = _push_from_checkpoint = _do_nothing

@@ -168,6 +168,7 @@ def _adapt_trainer(machine: Machine) -> None:
 
     RehearsedExecution.rehearsal = _settings()
     RehearsedExecution.machine = machine
+    RehearsedExecution.scratch = RehearsedExecution.rehearsal.folder.absolute() / "adapter-output"
     Job.execution = RehearsedExecution
     if RehearsedExecution.rehearsal.replicas:  # here, so that the ranks of a warm process share it
         with contextlib.suppress(ImportError):  # they then use another all-reduce

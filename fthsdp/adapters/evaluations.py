@@ -62,6 +62,10 @@ def read_evaluations(trainer: Any) -> int:
     return len(steps)
 
 
+def has_evaluated(trainer: Any, step: int) -> bool:
+    return (folder_of(trainer) / f"{step}.json").exists()
+
+
 def forget_later_evaluations(trainer: Any, step: int) -> None:
     """Delete the evaluations after ``step``, to which the job has gone back. It may not repeat them all."""
     for file in folder_of(trainer).glob("*.json"):

@@ -41,7 +41,7 @@ class ResumedTrainer(Trainer):
         head, batch = self._process.head, self.config.replicas * self.config.samples_per_step
         skips = head and (head.steering.skips or sum(head.plan.base.ledger) != head.plan.base.step * batch)
         place = str(self.me.checkpoints.resolve()) if self.is_alone and self.me.checkpoints else ""
-        return {"format": 1, "job": self.me.job_id, "place": place, "irregular": bool(skips)}
+        return {"format": 1, "job": self.me.job_id, "key": self.key, "place": place, "irregular": bool(skips)}
 
     def note_export(self, step: int) -> None:
         if self._mode.standalone is not None:
@@ -78,6 +78,18 @@ class Resume:
 
     def stored_values(self, name: str) -> list[dict[str, str]]:
         return values_for(self.request, name, self._trainer.job_options.get("job", "job"))
+
+    @property
+    def log_history(self) -> list[dict[str, Any]]:
+        """The entries of the checkpoint that was given, unless the job has begun before it."""
+        is_past = self._state.get("global_step", 0) <= self._trainer.job.step
+        return list(self._state.get("log_history", [])) if is_past else []
+
+    def has_exported(self, step: int) -> bool:
+        """Return whether the job has resumed from the ``checkpoint-N`` of ``step``, or written all of it."""
+        state = _state_in(Path(self._trainer.args.output_dir, f"checkpoint-{step}"))
+        key = (state.get("stateful_callbacks") or {}).get(WRITER, {}).get("key")
+        return bool(step == self._state.get("global_step") or key == self._trainer.job.key)
 
     def joined(self) -> None:
         """Give the job the evaluations of its past."""

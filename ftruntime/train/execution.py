@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.protocol.config import JobConfig
@@ -21,6 +22,7 @@ class Execution:
     audit:         whether to record data for ``fthsdp check`` even if the script does not ask for it
     resumes:       whether the job may continue with other settings (``resumption.py``)
     has_phases:    whether another Trainer may follow this one in the script
+    scratch:       in a dry run, the folder for an adapter's output, so that the user's files stay as they are
     state_digest:  the hash of a mock state that a subclass gives the driver instead of the trainee's, or "".
                    If it is set, the trainee's own state is neither hashed nor saved
     """
@@ -28,6 +30,7 @@ class Execution:
     audit = False
     resumes = True
     has_phases = True
+    scratch: Path | None = None
     state_digest = ""
 
     def __init__(self, me: Environment, trainee: TorchTrainee, config: JobConfig) -> None:

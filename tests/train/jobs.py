@@ -123,6 +123,39 @@ def huggingface(folder):
     train(transformers.Trainer, 2)
 
 
+def huggingface_logs(folder):
+    """The rank that logs dies just before it logs step 2. Evaluations then move the logging to and fro."""
+    import torch.utils.tensorboard  # noqa: F401
+
+    from .test_huggingface import TolerantTrainer, trainer_of, transformers
+
+    class Faults(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **more):
+            if state.global_step == 2 and state.is_world_process_zero:
+                os.kill(os.getpid(), signal.SIGKILL)
+
+        def on_train_begin(self, *given, **more):
+            if os.environ["FTHSDP_LIFE"] != "0":
+                Path("restarted").touch()
+
+        def on_evaluate(self, args, state, control, **more):
+            with open("evaluated", "a") as file:
+                print(state.global_step, file=file)
+            wait_for("restarted")
+            time.sleep(1)  # so that the other replica joins at a step that is being evaluated
+
+    def script():
+        settings = {"eval_strategy": "steps", "eval_steps": 3, "save_steps": 3, "max_steps": 18}
+        settings |= {"logging_steps": 1, "report_to": "tensorboard"}
+        trainer = trainer_of(TolerantTrainer, "out", callbacks=[Faults], **settings)
+        trainer.train()
+        trainer.save_state()
+        trainer.create_model_card()
+
+    gc.freeze()
+    launch(script, folder)
+
+
 def diloco(folder):
     """The example with a kill. Each life notes the batches of its outer steps."""
 
@@ -289,6 +322,7 @@ JOBS = {
     "grpo": partial(example, "grpo.py"),
     "lora": lora,
     "huggingface": huggingface,
+    "huggingface_logs": huggingface_logs,
 }
 
 if __name__ == "__main__":

@@ -420,3 +420,42 @@ def test_a_second_experiment_in_one_output_dir_has_its_own_best_metric():
 def test_without_a_launcher_a_job_resumes_with_another_batch():
     steps_of(max_steps=2)
     assert steps_of(True, max_steps=4, gradient_accumulation_steps=5)[0] == [3, 4]
+
+
+def logged_steps(checkpoint):
+    history = transformers.TrainerState.load_from_json(f"{checkpoint}/trainer_state.json").log_history
+    return [(entry["step"], "eval_loss" in entry) for entry in history]
+
+
+class InterruptsEvaluation(transformers.TrainerCallback):
+    def on_prediction_step(self, args, state, control, **more):
+        if state.global_step == 4:
+            raise KeyboardInterrupt
+
+
+def test_a_resumed_job_and_a_branch_have_the_history_and_the_checkpoints_of_a_stock_run():
+    given = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "logging_steps": 1, "max_steps": 6}
+    trainer_of(transformers.Trainer, "stock", **given).train()
+    with pytest.raises(KeyboardInterrupt):
+        trainer_of(TolerantTrainer, "out", callbacks=[InterruptsEvaluation], **given).train()
+    await_storage()
+    assert steps_of(True, **given)[0] == [5, 6]
+    steps_of("stock/checkpoint-2", folder="branch", **given)
+    for name in ("checkpoint-4", "checkpoint-6"):
+        assert logged_steps(f"out/{name}") == logged_steps(f"branch/{name}") == logged_steps(f"stock/{name}")
+
+
+def test_a_dry_run_stores_no_weights_and_leaves_output_dir_alone(tmp_path, monkeypatch):
+    monkeypatch.setattr(Job.execution, "scratch", tmp_path / "dry")
+    trained = tmp_path / "out/checkpoint-5000/model.safetensors"
+    trained.parent.mkdir(parents=True)
+    trained.write_text("trained")
+    given = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True}
+    trainer = trainer_of(
+        fault_tolerant(transformers.Trainer), "out", max_steps=2, save_total_limit=1, **given
+    )
+    trainer.train(resume_from_checkpoint=True)
+    trainer.save_model(trained.parent)
+    trainer.save_state()
+    assert sorted(tmp_path.glob("out/**/*")) == [trained.parent, trained] and trained.read_text() == "trained"
+    assert not [path for path in tmp_path.glob("dry/**/*") if path.suffix in (".safetensors", ".pt")]

@@ -173,6 +173,25 @@ def test_lora_and_the_trainer_of_transformers_end_as_if_undisturbed(tmp_path):
         assert_close(torch.load(folder / f"end-{replica}.pt"), (best, loss), rtol=0, atol=2e-5)
 
 
+@pytest.mark.slow
+def test_replicas_of_transformers_have_one_history_and_evaluate_each_step_once_through_a_kill(tmp_path):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    run(tmp_path, "huggingface_logs")
+    folder = tmp_path / "huggingface_logs"
+    output(folder, starts=(2, 1))
+    logged, evaluated = list(range(1, 19)), list(range(3, 19, 3))
+    assert sorted(map(int, (folder / "evaluated").read_text().split())) == evaluated
+    assert {path.name for path in folder.glob("out/checkpoint-*")} == {f"checkpoint-{n}" for n in evaluated}
+    history = json.loads((folder / "out/trainer_state.json").read_text())["log_history"]
+    (board,) = (EventAccumulator(str(path)).Reload() for path in folder.glob("out/runs/*"))
+    for name, tag, steps in ("loss", "train/loss", logged), ("eval_loss", "eval/loss", evaluated):
+        assert [entry["step"] for entry in history if name in entry] == steps
+        assert [point.step for point in board.Scalars(tag)] == steps
+    table = [line for line in (folder / "out/README.md").read_text().splitlines() if line.startswith("| ")]
+    assert [int(line.split("|")[3]) for line in table[1:]] == evaluated
+
+
 @pytest.mark.parametrize("name", ["gpt", "fsdp2"])
 def test_an_example_differs_from_its_plain_version_by_at_most_twelve_lines(name):
     plain, tolerant = ((ROOT / f"examples/{name}{end}.py").read_text().splitlines() for end in ("", "_ft"))

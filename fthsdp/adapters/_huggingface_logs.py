@@ -1,0 +1,73 @@
+"""Passes the logging of a transformers Trainer from one replica to the next without a gap."""
+
+from __future__ import annotations
+
+import copy
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from ._log_history import Entry, LogHistory
+
+
+class Logs:
+    """Gives ``trainer`` the job's history and TensorBoard run. Construct it before ``on_train_begin``.
+
+    is_recording:  false outside the job's steps, where a process logs only for itself
+    """
+
+    is_recording = False
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._runs = _tensorboard_runs(trainer.callback_handler.callbacks)
+        self._turn_step: int | None = None  # the last step at which this rank was the one that logs
+
+    def joined(self, inherited: list[Entry]) -> None:
+        trainer = self._trainer
+        self._before_job = list(trainer.state.log_history)
+        self._history = LogHistory(Path(trainer.args.output_dir, "_logs", trainer.job.key))
+        if trainer.job.me.position == 0:
+            self._history.inherit(inherited)
+            self.merge(trainer.job.step)
+
+    def record(self, entries: list[Entry]) -> None:
+        trainer = self._trainer
+        for entry in entries if self.is_recording else ():
+            if trainer.state.is_world_process_zero:
+                self._history.add(entry)
+            elif trainer.job.me.position == 0 and trainer.job.trainee.updating:
+                self._history.hold(entry)
+
+    def take_turn(self, step: int) -> None:
+        """Make this rank the one that logs ``step``, and report what a rank that has died has left out."""
+        last, self._turn_step = self._turn_step, step
+        if last is not None and step - last in (0, 1) and not self._history.holds_entries:
+            return
+        trainer = self._trainer
+        for run in self._runs:
+            run.begin_turn(Path(trainer.args.output_dir, "runs", f"job-{trainer.job.key}"))
+        for entry in self._history.add_missed():
+            values = {name: value for name, value in entry.items() if name != "step"}
+            with patch.object(trainer.state, "global_step", entry["step"]):
+                trainer.callback_handler.on_log(
+                    trainer.args, trainer.state, copy.copy(trainer.control), values
+                )
+
+    def merge(self, step: int) -> None:
+        """Give the trainer what all replicas have logged up to ``step``."""
+        self._history.add_missed()
+        entries = self._history.until(step)
+        self._trainer.state.log_history[:] = [e for e in self._before_job if e not in entries] + entries
+
+
+def _tensorboard_runs(callbacks: list[Any]) -> list[Any]:
+    """Take over the TensorBoard callbacks, except those with a writer of the script's or a remote folder."""
+    found = [one for one in callbacks if hasattr(one, "_SummaryWriter")]
+    found = [one for one in found if "://" not in str(getattr(one, "logging_dir", ""))]
+    if not (found and find_spec("tensorboard")):
+        return []
+    from ._tensorboard_run import Run
+
+    return [Run(one) for one in found if one.tb_writer is None]

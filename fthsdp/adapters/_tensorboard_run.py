@@ -1,0 +1,72 @@
+"""Lets the replicas of a job write one TensorBoard run in turns.
+
+TensorBoard reads a run's files in the order of their names, and drops points when the step goes back. So each
+turn gets a new file, whose name comes after all others, whatever the clock of its host says.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from pathlib import Path
+from typing import Any, Final
+
+from tensorboard.compat.proto.event_pb2 import Event
+from tensorboard.summary.writer.record_writer import RecordWriter
+from torch.utils.tensorboard import FileWriter, SummaryWriter
+
+_PREFIX: Final = "events.out.tfevents."
+
+
+class Run:
+    """Takes over the files of transformers' TensorBoard ``callback``. Events wait for the first turn."""
+
+    def __init__(self, callback: Any) -> None:
+        self._callback = callback
+        self._has_own_folder = getattr(callback, "logging_dir", None) is not None
+        self._events: list[bytes] = []
+        self._file: Path | None = None
+        callback._SummaryWriter = lambda log_dir: _Summaries(self)
+
+    def begin_turn(self, default_folder: Path) -> None:
+        if not self._has_own_folder:
+            self._callback.logging_dir = str(default_folder)
+        folder = Path(self.get_logdir())
+        folder.mkdir(parents=True, exist_ok=True)
+        stamps = (file.name.split(".")[3] for file in folder.glob(f"{_PREFIX}*"))
+        stamp = max([int(time.time()), *(int(stamp) + 1 for stamp in stamps if stamp.isdecimal())])
+        self._file = folder / f"{_PREFIX}{stamp:010d}.{secrets.token_hex(4)}"
+        self._events.insert(0, Event(wall_time=time.time(), file_version="brain.Event:2").SerializeToString())
+        self.flush()
+
+    def get_logdir(self) -> str:
+        return str(self._callback.logging_dir)
+
+    def add_event(self, event: Any) -> None:
+        self._events.append(event.SerializeToString())
+
+    def flush(self) -> None:
+        if self._file is not None and self._events:
+            with self._file.open("ab") as file:
+                for event in self._events:
+                    RecordWriter(file).write(event)
+            self._events.clear()
+
+    close = flush
+
+
+class _Events(FileWriter):
+    def __init__(self, run: Run) -> None:
+        self.event_writer = run
+
+
+class _Summaries(SummaryWriter):
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        super().__init__(run.get_logdir())
+
+    def _get_file_writer(self) -> Any:
+        if self.all_writers is None:
+            writer = _Events(self._run)
+            vars(self).update(file_writer=writer, all_writers={self.log_dir: writer})
+        return self.file_writer
