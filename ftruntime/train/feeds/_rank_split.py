@@ -7,7 +7,8 @@ rank's share, and must not be split among the ranks again. ``for_rank`` mends wh
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Mapping
+from itertools import chain, islice
 from typing import Any, Final
 
 from torch.utils.data import DataLoader
@@ -20,8 +21,9 @@ from .content import fingerprint
 from .shards import SHARDED, copy_of, is_from, is_hugging_face
 
 _COMPARED_BATCHES: Final = 4  # different shares may begin alike, as with a file's header
-_SAMPLED_BATCHES: Final = 32
-_MAX_COMMON: Final = 0.1  # of the sampled rows; real data has some duplicates
+_SAMPLED_BATCHES: Final = 128
+_SAMPLED_ROWS: Final = 2048
+_MAX_COMMON: Final = 0.05  # of the sampled rows; real data has some duplicates
 
 
 def declared_parts(loader: DataLoader[Any]) -> int:
@@ -92,26 +94,26 @@ def _detach_mosaic(dataset: Any) -> None:
     del dataset._shared_barrier.lock  # it cannot be copied, and the library makes it again
 
 
-def is_split(read: Callable[[int], Any], batch: int, part: int, is_known: bool) -> bool:
-    """Return whether the ranks' loaders give different shares. ``read(n)`` returns batch n of this rank's.
+def is_split(epoch: Iterator[Any], batch: int, part: int, is_known: bool, is_new: bool) -> bool:
+    """Return whether the ranks' loaders give different shares. ``epoch`` has this rank's first epoch.
 
     All ranks of the replica call it together. Raises ConfigError if the loaders differ, but have rows in
-    common, as when each rank shuffles all of the data with its own seed.
+    common, as when each rank shuffles all of the data with its own seed. Only a new job samples the rows.
     """
-    batches = [read(number) for number in range(_COMPARED_BATCHES)]
+    batches = list(islice(epoch, _COMPARED_BATCHES))
     start = fingerprint(batches)
-    first_part, first_start = of_first_rank((part, start))
+    first_part, first_start, is_new = of_first_rank((part, start, is_new))
     if not (is_known or largest(start != first_start)):
-        if not part and len(set(map(fingerprint, batches))) == 1:
+        if not part and len(set(map(fingerprint, batches))) == 1 < len(batches):
             say(
                 "the stream's first batches cannot be told apart, so it counts as not split by rank: if it "
                 "is, turn that off, or rows will be left out"
             )
         return False
     overlaps = start == first_start
-    if not is_known:
-        batches += map(read, range(_COMPARED_BATCHES, _SAMPLED_BATCHES))
-        rows = {fingerprint(_row(content, index, batch)) for content in batches for index in range(batch)}
+    if is_new and not is_known:
+        sample = chain(batches, islice(epoch, min(_SAMPLED_BATCHES, _SAMPLED_ROWS // batch)))
+        rows = {fingerprint(_row(content, index, batch)) for content in sample for index in range(batch)}
         overlaps = len(rows & of_first_rank(rows)) > _MAX_COMMON * len(rows)
     wrong = ""
     if part == first_part and start != first_start:

@@ -19,6 +19,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import count, takewhile
 from pathlib import Path
 from typing import Any
 
@@ -118,7 +119,8 @@ class IteratedFeed(Feed):
             self._data = dataclasses.replace(self._data, make=partial(shard_of, loader))
             reader = ShardReader(self._name, partial(shard_of, loader, 0, 1), Bookmarks(None, 1), kept=1)
             self._first, _ = reader.get(0)
-            if is_split(lambda number: reader.get(number)[0], self.batch, self.part, is_known):
+            epoch = takewhile(lambda read: read[1] == 0, map(reader.get, count()))
+            if is_split((content for content, _ in epoch), self.batch, self.part, is_known, self._is_new):
                 self._shares = ranks
         elif loader is not None and (parts := declared_parts(loader)) > 1:
             raise split_otherwise(parts)
@@ -388,8 +390,8 @@ class IteratedFeed(Feed):
             )
         if self._shares > 1:
             inform(
-                f"{self._name} splits itself among the {self._shares} ranks of a replica. As under torchrun, "
-                "a share that ends begins again alone"
+                f"{self._name} begins with other rows at each of {self._shares} ranks, so it is not split "
+                "among them again: as under torchrun, each trains all that its loader gives"
             )
         elif self._stride > 1:
             say(
