@@ -29,6 +29,7 @@ class Run:
         callback._SummaryWriter = lambda log_dir: _Summaries(self)
 
     def begin_turn(self, default_folder: Path) -> None:
+        """Write to a new file from now on, in ``default_folder`` unless the script has chosen one."""
         if not self._has_own_folder:
             self._callback.logging_dir = str(default_folder)
         folder = Path(self.get_logdir())

@@ -64,9 +64,10 @@ class PassState:
         return any(epoch != self._epoch.value for epoch in self._unchanged_in)
 
 
-def _watch(worker_init_fn: Callable[[int], None], epoch: Any, unchanged_in: Any, worker: int) -> None:
+def _watch(worker_init_fn: Callable[[int], None] | None, epoch: Any, unchanged_in: Any, worker: int) -> None:
     """Run in a persistent worker, where only the dataset's ``__iter__`` learns that an epoch begins."""
-    worker_init_fn(worker)
+    if worker_init_fn is not None:
+        worker_init_fn(worker)
     info: Any = get_worker_info()
     kind = type(info.dataset)
     unused = _digest(info.dataset)

@@ -146,7 +146,7 @@ class Passes:
     def _position(self, content: Any) -> set[str | bytes]:
         has_workers = getattr(self._loader, "num_workers", 0)
         state = b"" if has_workers else state_of(getattr(self._loader, "dataset", self._loader))
-        return {fingerprint(content), state} - {b""}
+        return {fingerprint(content), state} if state else {fingerprint(content)}
 
     def _has_begun_again(self, first: Any) -> bool:
         """Return whether a used loader has begun a whole pass with the batch ``first``, or else drop it.
