@@ -100,7 +100,7 @@ def model_chunk(args, config, index):
         grad_reduce_in_fp32=True,
         use_distributed_optimizer=not args.whole_optimizer,
         overlap_grad_reduce=args.overlap,
-        overlap_param_gather=args.overlap,
+        overlap_param_gather=args.overlap and not args.whole_optimizer,
     )
     return DistributedDataParallel(config, buffers, Float16Module(config, model) if config.bf16 else model)
 

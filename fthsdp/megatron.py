@@ -26,6 +26,7 @@ from .adapters.versions import needs
 with needs("megatron-core"):
     from megatron.core import parallel_state
 
+    from .adapters._megatron_overlap import EarlyShards
     from .adapters.megatron_schedule import Schedule, update_expert_bias
 
 __all__ = ["MegatronJob"]
@@ -63,6 +64,7 @@ class MegatronJob(Job):
             for part, one in enumerate(self._parts)
             for index, shard in enumerate(one.get_parameters())
         }
+        self._early = EarlyShards(self._chunks, self._parts, self._shards)
         stage = parallel_state.get_pipeline_model_parallel_rank()
         chunks = nn.ModuleDict({f"stage{stage}_{index}": chunk for index, chunk in enumerate(self._chunks)})
         for module in chunks.modules():  # a router would change the type of its bias in the first step
@@ -87,6 +89,10 @@ class MegatronJob(Job):
             self._shards, [one.optimizer for one in self._parts], data, **with_options(own, options)
         )
 
+    def _inspect(self, given: Any) -> Any:
+        given.model.ready_order = self._early.order
+        return super()._inspect(given)
+
     def _duplicates(self) -> list[str]:
         """Return the names of this rank's shards that must not count in the gradient norm. These are the
         shards that Megatron leaves out of its own norm, and those that another data-parallel rank counts."""
@@ -110,12 +116,16 @@ class MegatronJob(Job):
         """
         self._optimizer.zero_grad()
         schedule = Schedule(self._chunks, forward_step_func, self.batch_size)
-        results = schedule.run(step, options)
+        samples = len(step) * self.batch_size * parallel_state.get_data_parallel_world_size()
+        with self._early.submitting(self._body.gradients, samples) as submitted:
+            results = schedule.run(step, options)
         step.record(schedule.loss_sum, weight=schedule.weight)
         weight = schedule.weight.clone()
         dist.all_reduce(weight)  # Megatron has divided the gradients by this
         self._optimizer.prepare_grads()
-        step.submit({name: shard.grad for name, shard in self._shards.items()}, scale=weight)
+        rest = {name: shard.grad for name, shard in self._shards.items() if name not in submitted}
+        step.submit(rest, scale=weight)
+        self._early.note_memory()
         return results
 
     def after_loop(self) -> None:

@@ -54,7 +54,7 @@ def train_plainly(args: Namespace, chunks: list[Any], optimizer: Any, scheduler:
         )
         norms.append(float(optimizer.step()[1]))
         scheduler.step(increment=args.microbatches * ranks * example.MICRO_BATCH)
-    for chunk in chunks if args.overlap else ():
+    for chunk in chunks if args.overlap and not args.whole_optimizer else ():
         chunk.start_param_sync(force_sync=True)
     return norms
 

@@ -44,3 +44,13 @@ def test_a_setting_that_cannot_work_is_refused_by_name(setting):
     vars(config).update(setting)
     with pytest.raises(ConfigError, match=f"^{next(iter(setting))} "):
         check_setup([chunk], optimizer)
+
+
+@pytest.mark.slow
+def test_buckets_leave_during_backward_and_one_that_is_finalized_later_is_withdrawn():
+    layouts = ["--experts 4 --ep 2", "--float32 --per-token", "--tp 2 --whole-optimizer"]
+    layouts += ["--pp 2 --chunks 2 --float32", "--pp 2 --float32 --too-early"]
+    command = [sys.executable, "-m", "fthsdp", "run", "--mock-gpu=h100:2", "--eager", "--order-seed=1", "--"]
+    command += ["-m", "tests.gpu.megatron_overlap_program", *layouts]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=900, cwd=ROOT)
+    assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-3000:]

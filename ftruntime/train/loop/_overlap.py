@@ -88,7 +88,6 @@ class OverlappedGradients(Gradients):
         self._overlaps = self._allows_overlap(work)
         self._passes = 0
         self._early: set[int] = set()  # the buckets that were taken in a pass
-        self.is_stale = False
         self._checksums: dict[Tensor, Tensor | None] = {}
         self._writes: list[Tensor] = []  # whether any checksum had changed, for each comparison
 

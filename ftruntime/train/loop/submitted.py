@@ -59,6 +59,7 @@ class SubmittedGradients:
     def begin(self, work: Work) -> None:
         """Drop all earlier gradients, and collect the next ones for ``work``."""
         self._work = work
+        self.is_stale = False
         self._sent = set()
         self._checks = []
         self._missing = set(self._places)
@@ -88,6 +89,23 @@ class SubmittedGradients:
             by_bucket.setdefault(bucket, []).append((piece, None if gradient is None else gradient.detach()))
         for bucket, given in by_bucket.items():
             self._hand_in(work, bucket, given, scale)
+
+    def allocate(self, names: Iterable[str]) -> None:
+        """Allocate the buckets of these shards now, so that their memory is that of the current stream."""
+        assert self._work is not None
+        for bucket in sorted({self._places[name][0] for name in names}):
+            self._floats(self._work, bucket)
+
+    @property
+    def can_withdraw(self) -> bool:
+        return self._work is not None and self._work.withdraw is not None
+
+    def withdraw(self) -> None:
+        """Take back the gradients that were submitted in this step. All must then be submitted again."""
+        assert self._work is not None and self._work.withdraw is not None
+        self._work.withdraw()
+        self.begin(self._work)
+        self.is_stale = True
 
     def _hand_in(
         self, work: Work, bucket: int, gradients: Iterable[tuple[Piece, Tensor | None]], scale: Number

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor, nn
@@ -24,8 +24,11 @@ from .replica_collectives import gathered
 class Shards(nn.Module):
     """Holds the ``trained`` tensors, and the buffers and frozen parameters of ``model``. Raises ConfigError.
 
-    ``duplicates`` names the trained tensors that another rank counts in the norm of the gradient.
+    ``duplicates`` names the trained tensors that another rank counts in the norm of the gradient. An adapter
+    may set ``ready_order`` to their names, in the order in which it submits their gradients.
     """
+
+    ready_order: Sequence[str] = ()
 
     def __init__(
         self, trained: Mapping[str, Tensor], duplicates: Collection[str], model: nn.Module | None
@@ -44,7 +47,19 @@ class Shards(nn.Module):
                 self._modules[name] = _with_buffers_of(module)
 
     def groups(self) -> list[Group]:
-        return plain_groups(list(self.trained.values()))
+        if not self.ready_order:
+            return plain_groups(list(self.trained.values()))
+        first, *rest = plain_groups([self.trained[name] for name in reversed(self.ready_order)])
+        # Replicas compare the buckets' sizes. The padding keeps one without this order from joining (!).
+        return [first._replace(elements=first.elements + 1), *rest]
+
+
+def stored_groups(model: nn.Module, groups: list[Group]) -> list[Group]:
+    """Return the buckets by which the state is ordered and the layout is named: ``groups``, but without any
+    ``ready_order``, so that checkpoints do not depend on it. All ranks of the replica must call it."""
+    if isinstance(model, Shards) and model.ready_order:
+        return plain_groups(list(model.trained.values()))
+    return groups
 
 
 class ShardLayout(ReplicaLayout):

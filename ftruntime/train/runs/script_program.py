@@ -241,7 +241,7 @@ def layout_of(trainee: TorchTrainee, layout: ReplicaLayout) -> str:
     parameter shards and gradient buckets. All ranks of the replica must call it."""
     names = trainee.content.param_names
     shards = [(name, _place_of(param)) for param, name in names.items()]
-    buckets = [[names.get(piece.param) for piece in group.pieces] for group in trainee.groups]
+    buckets = [[names.get(piece.param) for piece in group.pieces] for group in trainee.stored_groups]
     digest = replica_digest(repr((shards, buckets, layout.batch_index)).encode())
     mesh = " x ".join(f"{dim.name}={len(dim.ranks)}" for dim in layout.dims)
     if isinstance(layout, ShardLayout):

@@ -19,6 +19,7 @@ from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.accelerator import as_tensor, place_of
 from ftruntime.train.model.bucket_groups import Group, device_of, groups_of, local
 from ftruntime.train.model.copy_lanes import copy_queue_of
+from ftruntime.train.model.shards import stored_groups
 from ftruntime.train.model.unused import UnusedParameters
 from ftruntime.train.update import Update, UpdateHooks, loaded_update, stored_update
 
@@ -53,7 +54,7 @@ class TorchTrainee:
     It is independent of the loop that computes the gradients. Raises ConfigError for what cannot be trained.
 
     totals:           packs loss, metrics and buffer changes into buckets; if None, buffers are not tracked
-    params:           the trained parameters, in the order of the buckets
+    params:           the trained parameters, in the order of ``stored_groups``
     in_place:         whether the sums are this rank's own gradients, which the update may overwrite
     scale:            the factor that such sums still lack; it may differ between pipeline stages
     address:          replica and position of this rank
@@ -95,7 +96,8 @@ class TorchTrainee:
         self.device = device_of(model)
         self.place = place_of(self.device)
         self._buckets = [[piece.param for piece in group.pieces] for group in self.groups]
-        self.params = [param for bucket in self._buckets for param in bucket]
+        self.stored_groups = stored_groups(model, self.groups)
+        self.params = [piece.param for group in self.stored_groups for piece in group.pieces]
         self.losses = NamedLosses(losses, self.groups) if losses else None
         self._unused = UnusedParameters(self.groups, self.device)
         self._ahead: tuple[weakref.ref[Tensor], Tensor | None, Tensor] | None = None
