@@ -304,6 +304,24 @@ def _communicator(me: MemberId, options: AllReduceOptions) -> AllReduce:
     )
 
 
+def nccl_overlaps(ranks_per_replica: int) -> bool:
+    """Return whether NCCL sums buckets during the backward pass.
+
+    By NCCL's user guide (2.30), all GPUs must launch the work of several communicators in one order. torch's
+    HSDP does so from the backward pass. That is not safe with aborts:
+
+    - Only a nonblocking communicator can be aborted, and its calls may return before a thread of NCCL has
+      launched their kernels (``groupLaunchNonBlocking`` in src/group.cc). The backward pass would have to
+      wait inside NCCL for each launch, and so for a peer that is connecting or dead. But no thread may be
+      inside NCCL during the abort.
+    - A retry sends the buckets of a pass that still runs. Each rank learns of it at another point of that
+      pass, so their orders would differ.
+
+    A replica of one rank has no second communicator.
+    """
+    return ranks_per_replica == 1 or os.environ.get(OVERLAP_VARIABLE) == "1"
+
+
 def _collective(me: MemberId, options: AllReduceOptions, through_host: bool = False) -> AllReduce:
     """Create an all-reduce on NCCL, or on gloo if the gradients are on a CPU or go ``through_host``."""
     from .library.collective import Collective, Gloo, Nccl
@@ -311,16 +329,13 @@ def _collective(me: MemberId, options: AllReduceOptions, through_host: bool = Fa
     on_gloo = through_host or options.device == "cpu"
     library = Gloo() if on_gloo else Nccl()
     timeouts = options.config.timeouts
-    alone_on_gpu = (
-        options.config.ranks_per_replica == 1
-    )  # a replica of one rank has no collectives of its own
     return Collective(
         me,
         library,
         options.dtype,
         host=options.host,
         patience=timeouts.chunk,
-        overlaps=on_gloo or alone_on_gpu or os.environ.get(OVERLAP_VARIABLE) == "1",
+        overlaps=on_gloo or nccl_overlaps(options.config.ranks_per_replica),
         step_s=timeouts.close,
     )
 
