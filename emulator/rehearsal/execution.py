@@ -20,6 +20,7 @@ from faultinject.live.effects import FLIPPED_BIT, NETWORK_KINDS, bytes_to_spoil,
 from faultinject.live.network import Network
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.compute_memory import OnHost
+from ftruntime.driver.worker import Purpose
 from ftruntime.ftar import backends
 from ftruntime.ftar.waiting import Pace
 from ftruntime.protocol.config import CatchUp, Ftar, JobConfig, Timeouts
@@ -38,6 +39,7 @@ from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.state.trainee import TorchTrainee
 
 from ..gpu.machine import Machine
+from ._timed_all_reduce import TimedAllReduce
 from .fed_samples import StreamCheck, data_ranks
 from .light_ranks import Pass
 from .progress import busy_file
@@ -71,11 +73,13 @@ class RehearsedExecution(Execution):
     # ``adapt`` finds these, before there is an instance.
     _state: ClassVar[WitnessedState]
     _full_size: ClassVar[Ftar | None]  # the script's buckets and slots, if witnesses stand for its gradients
+    _asked: ClassVar[JobConfig]
     has_phases = False
 
     @classmethod
     def adapt(cls, trainee: TorchTrainee, config: JobConfig) -> JobConfig:
         """Adapt the job's configuration to mock GPUs, and stretch its timeouts."""
+        cls._asked = config
         sums = cls._rehearsed_sums(config.ftar.sums)
         cls._state = WitnessedState(cls.machine, trainee)
         is_small = all(gathered(sum(config.ftar.buckets) <= cls.machine.compute_bytes))
@@ -252,6 +256,8 @@ class RehearsedExecution(Execution):
             if self.rehearsal.on_cpu:
                 self._injector.fail_device()
             given = self._witnessed.for_script(work)
+            if work.purpose is Purpose.STEP and self.config.replicas > 1 and not self.trainee.place.on_cpu:
+                given._report = TimedAllReduce(self.machine, self._asked, self.me.position, given._report)
             self._mark_busy(True)
             yield given
             self._mark_busy(False)

@@ -11,7 +11,7 @@ from .capacity import gpu_memory, network
 from .emulated import away_seconds, hang_share, mtbf_seconds
 from .job import PlannedJob, changed
 from .record import duration_text
-from .sizes import ftar_seconds
+from .sizes import BACKWARD, ftar_seconds
 
 SPLITS: Final = range(2, 9)  # further replicas gain little, and each GPU holds more of the model
 PAYS: Final = 0.01  # of the time; a smaller gain is not worth the memory and the second network
@@ -34,9 +34,11 @@ def more_replicas(job: PlannedJob) -> str:
     best = min(fitting, key=lambda one: _failures_cost(one) + _all_reduce_cost(one))
     saved = _failures_cost(job) - _failures_cost(best)
     gain = saved - _all_reduce_cost(best)
+    unhidden = saved - ftar_seconds(best) / best.model.step_seconds
     found = (
         f"{best.layout.replicas} replicas of {best.ranks_per_replica:,} GPUs would change the training time "
-        f"by about {100 * gain:+.2f} points"
+        f"by about {100 * gain:+.2f} points, net of {100 * _all_reduce_cost(best):.2f} for the all-reduce "
+        f"({100 * unhidden:+.2f} without overlap, as with the nccl back end)"
     )
     if gain >= PAYS:
         return f"they pay: {found}; judge them with --set layout.replicas={best.layout.replicas}"
@@ -56,5 +58,8 @@ def _failures_cost(job: PlannedJob) -> float:
 
 
 def _all_reduce_cost(job: PlannedJob) -> float:
-    """Return the share of a step for the all-reduce of the last bucket, which no backward pass hides."""
-    return ftar_seconds(job) / job.model.buckets / job.model.step_seconds
+    """Return the share of a step that waits for the all-reduce. Only the last microbatch's backward pass
+    hides any of it, from the first bucket on, and never the last bucket's."""
+    whole = ftar_seconds(job) / job.model.step_seconds
+    hidden = min(whole, BACKWARD / job.runtime.microbatches) * (1 - 1 / job.model.buckets)
+    return whole - hidden

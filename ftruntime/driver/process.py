@@ -252,6 +252,8 @@ class Driver:
         )
         self.chunks = Chunks(parts)
         self.rounds = Rounds(parts, self.chunks, self.sums)
+        if self._observer is not None:
+            self.rounds.on_all_reduce_wait = self._observer.all_reduce_waits_s.append
         self.states = StateTransfers(parts, self.checkpoint_writer, self.sums, self._hand_over)
         self.store = StoreRequests(
             parts,

@@ -165,6 +165,8 @@ class Work:
     before_ready:  a hook of the training loop that reads each finished bucket and returns the event to await
     withdraw:      if not None, the training loop may call it before it reports the last bucket, to take back
                    all that it has reported. It then fills and reports every bucket again, for a retry
+    note_wait:     the training loop calls it whenever the work that it has queued begins or ceases to wait
+                   for an all-reduce. The last wait lasts until the round has its reduced gradients
     began_s:       when the training thread started the pass, on the monotonic clock
     waited_s:      returns how long the finished pass waited for other ranks of the replica
     """
@@ -200,6 +202,7 @@ class Work:
         self.attests_state = False
         self.before_ready: Callable[[int, Any], Any] | None = None
         self.withdraw: Callable[[], object] | None = None
+        self.note_wait: Callable[[], object] = lambda: None
         self._report = ready
 
     @property

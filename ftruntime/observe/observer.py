@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
+from statistics import median
 from typing import Any, Final
 
 from ftruntime.protocol import effects as f
@@ -25,7 +26,7 @@ from .absences import Absences
 from .messages import inform, say
 from .observed_event import ObservedEvent, Sink
 from .report import FAILURES, HUNG, LEFT, Report, ReportedFailure, host_name, restart_text, short
-from .stalls import StallClock
+from .stalls import REMEMBERED, StallClock
 from .start_phases import StartPhases, describe_return
 
 # Effects that imply a phase. The other phases arrive as Notes.
@@ -81,6 +82,7 @@ class Observer:
         self._replica, self._position, self._me, self._ranges = replica, position, me, ranges
         self._sinks, self._now, self._wall = tuple(sinks), now, wall
         self.stalls = StallClock()
+        self.all_reduce_waits_s: deque[float] = deque(maxlen=REMEMBERED)  # of the latest steps
         self._absences = Absences(now())
         self._start = StartPhases(failed_at, wall)
         self.phase = "starting"
@@ -156,6 +158,7 @@ class Observer:
             waiting=self._waiting,
             hosts=(host_name(),),
             host_count=1,
+            all_reduce_s=median(self.all_reduce_waits_s) if self.all_reduce_waits_s else None,
             saved=self._recorded_at,
             start=dict(self._start.seconds),
             update=None if update is None else (update.step, float(update.loss), float(update.grad_norm)),

@@ -62,6 +62,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     start:    the seconds that each finished phase of the leader's start-up took (``start_phases.py``)
     age_s:    how long the store has held the report, if known. Unlike ``time``, it needs no common clock
     useful_s: the seconds spent on the steps that the job's state contains; only from the source ``JOB``
+    all_reduce_s:  how long a typical step waits for its reduced gradients after the backward pass
     """
 
     source: str
@@ -86,6 +87,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     start: dict[str, float] = {}
     age_s: float | None = None
     useful_s: float = 0.0
+    all_reduce_s: float | None = None
 
     @property
     def key(self) -> tuple[str, Replica]:

@@ -36,6 +36,7 @@ def status(view: View, reports: Iterable[Report]) -> dict[str, Any]:
     spares = found.get(("spares", -1))
     common: dict[str, Any] = {
         "step_seconds": 0.0 if newest is None else newest.step_seconds,
+        "all_reduce_share": _all_reduce_share([one for one in leaders if _current(view, one)] or leaders),
         "lost_seconds": dict.fromkeys(PHASES, 0.0) if newest is None else newest.lost,
         "failures": failures[:SHOWN],
         "waits": [_wait(report) for report in found.values() if report.waiting and _current(view, report)],
@@ -169,6 +170,14 @@ def _placement(launcher: Report | None, leader: Report | None) -> dict[str, Any]
         "host_count": 0 if source is None else source.host_count,
         "given_up": launcher is not None and launcher.phase == "away",
     }
+
+
+def _all_reduce_share(leaders: list[Report]) -> float | None:
+    """Return the share of a step that waits for the all-reduce at the slowest replica. The others also wait
+    for that replica."""
+    timed = (one for one in leaders if one.step_seconds)
+    shares = [min(1.0, one.all_reduce_s / one.step_seconds) for one in timed if one.all_reduce_s is not None]
+    return min(shares, default=None)
 
 
 def _current(view: View, report: Report) -> bool:

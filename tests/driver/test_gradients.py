@@ -8,7 +8,7 @@ from ftruntime.driver.worker import Worker
 from ftruntime.protocol.task import Part, Task
 
 
-def test_a_bucket_reaches_the_all_reduce_only_after_the_journal_has_seen_it():
+def launched(callbacks):
     loop = SimpleNamespace(call=lambda action: action())
     state = SimpleNamespace(
         memory=OnHost(),
@@ -19,10 +19,34 @@ def test_a_bucket_reaches_the_all_reduce_only_after_the_journal_has_seen_it():
         worker=Worker(),
     )
     gradients = Gradients(loop, state, None, (4, 4), check_finite=False, scaled=False, audit=True)
-    listed = []
-    callbacks = GradientCallbacks(lambda work, buckets: listed.append(len(work.events)))
     gradients.launch(SimpleNamespace(round=1), Task(Part.CONTRIBUTE, 1), False, 0, callbacks)
-    work = state.worker.next()
+    return gradients, state.worker.next()
+
+
+def test_the_all_reduce_of_withdrawn_buckets_gets_no_further_one():
+    heard = []
+    callbacks = GradientCallbacks(lambda work, buckets: heard.extend(buckets), withdrawn=heard.append)
+    gradients, work = launched(callbacks)
+    running = work.events
+    work.ready(0)
+    work.withdraw()
+    work.ready(0)
+    work.ready(1)
+    assert heard == [0, work, 0, 1] and len(running) == 1 and gradients.computed
+
+
+def test_the_waits_for_an_all_reduce_are_added_up(monkeypatch):
+    gradients, work = launched(GradientCallbacks(print))
+    clock = SimpleNamespace(monotonic=iter([10, 12, 20, 23, 30]).__next__)
+    monkeypatch.setattr("ftruntime.driver.device.gradients.time", clock)
+    for _ in range(3):
+        work.note_wait()
+    assert [gradients.end_wait(), gradients.end_wait()] == [5, None]
+
+
+def test_a_bucket_reaches_the_all_reduce_only_after_the_journal_has_seen_it():
+    listed = []
+    _, work = launched(GradientCallbacks(lambda work, buckets: listed.append(len(work.events))))
     work.ready(1)
     work.ready(0)
     assert listed == [0] and len(work.events) == 2

@@ -222,6 +222,18 @@ def test_status_merges_the_reports_of_several_replicas():
     assert status(s.View(None, (), ()), [])["status"] == "empty"
 
 
+def test_the_status_has_the_all_reduce_wait_of_the_replica_that_waits_for_no_other():
+    seen = Watched()
+    for step, waited_s in enumerate([0.5, 9.0, 0.25], 1):
+        seen.time = 2.0 * step
+        seen.observer.all_reduce_waits_s.append(waited_s)
+        seen.head(step)
+    slowest = seen.observer.report()
+    view = s.View(head_at(CONFIG, 3), (), tuple(everyone(CONFIG)))
+    assert status(view, [slowest, replace(slowest, replica=1, all_reduce_s=1.0)])["all_reduce_share"] == 0.25
+    assert status(view, [replace(slowest, all_reduce_s=None)])["all_reduce_share"] is None
+
+
 @pytest.mark.parametrize(
     ("variables", "word"),
     [

@@ -64,3 +64,29 @@ def test_a_replica_of_gpus_overlaps_unless_its_backward_pass_has_collectives(tmp
 def test_replicas_of_one_gpu_withdraw_buckets_from_ftar(tmp_path):
     name = "branches+weights+chunks+late_reentry+late_pass"
     assert counts_of(tmp_path, *MOCK, "--replicas=2", "--ranks=1", "--", SCRIPT, name)[name]["withdrawals"]
+
+
+WIDE_MODEL = """
+import torch
+from fthsdp import Trainer, replica_mesh
+
+replica_mesh()
+torch.manual_seed(0)
+model = torch.nn.Sequential(*(torch.nn.Linear(4096, 4096, bias=False, device="cuda") for _ in range(6)))
+job = Trainer(model, torch.optim.SGD(model.parameters()), torch.utils.data.DataLoader(range(99)))
+for step in job.steps(4):
+    for _ in step:
+        step.backward(model(torch.ones(1 << 15, 4096, device="cuda")).mean())
+"""
+
+
+def test_a_dry_run_counts_the_all_reduce_that_the_backward_pass_does_not_hide(tmp_path):
+    (tmp_path / "train.py").write_text(WIDE_MODEL)
+    options = ["--mock-gpu=h100:2", "--replicas=2", "--network-gbps=20", "--json=found.json"]
+    whole_s = 6 * 4096**2 * 32 / (0.85 * 20e9)
+    for sums, least, most in [("ftar", 1 / 6, 0.5), ("nccl", 1, 1.1)]:
+        with Processes(tmp_path, FTHSDP_SUMS=sums) as job:
+            job.fthsdp("run", *options, "--", "train.py")
+            assert job.statuses() == [0], job.diagnosis()
+        step = json.loads((tmp_path / "found.json").read_text())["step"]
+        assert least <= step["seconds"] * step["exposed_communication"] / whole_s <= most, step

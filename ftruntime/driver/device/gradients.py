@@ -84,6 +84,7 @@ class Gradients:
         self.news = threading.Event()  # see ``Summing.news``
         self._accumulation: Accumulation | None = None
         self._events: dict[int, Any] = {}  # the device's event for each bucket that is ready
+        self._wait_times_s: list[float] = []  # when each wait of ``work`` began and ended
         state.before_each_change(self._forget_work)
 
     def launch(self, plan: Plan, task: Task, reuse: bool, kept: int, callbacks: GradientCallbacks) -> bool:
@@ -130,6 +131,9 @@ class Gradients:
             self.work.withdraw = partial(
                 self._withdraw, weakref.ref(self.work), self._accumulation, buckets, callbacks.withdrawn
             )
+        self._wait_times_s = []
+        if self._memory.on_cpu or callbacks.timed is not None:
+            self.work.note_wait = partial(self._note_time, self._wait_times_s)
         if task.attest is not Attest.NOTHING:
             self.work.attest = partial(self._attest, callbacks.attest)
             self.work.attests_early = task.attest is Attest.MICROBATCH
@@ -138,6 +142,24 @@ class Gradients:
         self.reported = 0
         self._state.worker.put(self.work)
         return False
+
+    def _note_time(self, times_s: list[float]) -> None:
+        """Append the time at which the device has done what the training thread has queued."""
+        event = self._memory.mark()
+
+        def note() -> None:
+            _wait_for(event)
+            times_s.append(time.monotonic())
+
+        if event is None:
+            note()
+        else:
+            self._threads.gradient_check(note)
+
+    def end_wait(self) -> float | None:
+        """Return the seconds for which the present work has waited for its all-reduce, if they are known."""
+        times_s, self._wait_times_s = [*self._wait_times_s, time.monotonic()], []
+        return None if len(times_s) % 2 else sum(times_s[1::2]) - sum(times_s[::2])
 
     def _withdraw(
         self,
@@ -277,6 +299,7 @@ class Gradients:
         return as_lists([self._memory.fetch(block) for block in blocks], self._state.trainee.dtype)
 
     def _forget_work(self) -> None:
+        self._wait_times_s = []
         self.work = None
         self.blocks = None
         self.earlier_parts = []

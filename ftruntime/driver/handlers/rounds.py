@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from functools import partial
 
 from ftruntime.driver.device.gradients import GradientCallbacks
@@ -34,6 +35,7 @@ class Rounds:
 
     def __init__(self, parts: DriverParts, chunks: Chunks, external: ExternalSums | None) -> None:
         self._parts = parts
+        self.on_all_reduce_wait: Callable[[float], object] = lambda seconds: None
         self._chunks = chunks
         self._external = external
         self._state = parts.device.state
@@ -137,6 +139,9 @@ class Rounds:
         round = effect.round
         handle = self._parts.handle
         self._step_s = max(self._step_s, self._parts.loop.now() - self._launched_s)  # with the all-reduce
+        waited_s = self._gradients.end_wait()
+        if waited_s is not None and _has_all_reduce(self._parts.settings.config):
+            self.on_all_reduce_wait(waited_s)
         self._sums.measure(round, lambda *found: handle(e.Measured(round, *found)))
 
     def checksum(self, effect: f.Checksum) -> None:

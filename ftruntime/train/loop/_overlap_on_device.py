@@ -93,7 +93,10 @@ class OverlappedOnDevice(OverlappedGradients):
                 self._reclaim(param)
             raise
         if takes:
+            assert self._work is not None
+            self._work.note_wait()
             self._current.wait_stream(self._side)
+            self._work.note_wait()
             self._to_final_unit([param for param in self._plain if param not in self._rescaled])
             self._unit = self._final_unit
             self._rescaled = set()

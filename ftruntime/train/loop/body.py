@@ -157,6 +157,7 @@ class Body:
         self._form.check(step)
         if self._waits is not None:
             self._waits.end()
+        work.note_wait()
         self.gradients.complete(work)
         totals = range(self.gradients.buckets, len(work.grads))
         shared = self.shared.for_attempt(work, self._config)

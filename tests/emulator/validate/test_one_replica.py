@@ -54,3 +54,9 @@ def test_a_limit_that_is_typed_still_applies(setting, check):
 )
 def test_more_replicas_pay_with_size_or_failures_if_they_fit(settings, begins):
     assert more_replicas(job(*settings)).startswith(begins) and not more_replicas(PAPER)
+
+
+def test_only_the_last_microbatch_hides_the_all_reduce():
+    slow = ("failures.mtbf=4h", "cluster.nic_gbps=3")  # two replicas exchange 1 GB a GPU, in 2.7 s of 10
+    assert more_replicas(job(*slow, "runtime.microbatches=1")).startswith("they pay")
+    assert more_replicas(job(*slow, "runtime.microbatches=8")).startswith("they hardly pay")
