@@ -7,7 +7,9 @@ partial sum. That is safe because the next rank has consumed the partial sum, an
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from itertools import zip_longest
 from typing import Any, Final
 
@@ -22,6 +24,8 @@ from ftruntime.protocol.layout import Spot, layout
 Add = Callable[[Bytes, Bytes, Bytes], None]  # (received, own, where to): in the type of the gradients
 NORM_ELEMENTS: Final = 1 << 20  # summed at once; replicas of all releases must round alike
 ITEM: Final = {"float32": 4, "float64": 8, "bfloat16": 2, "float16": 2}
+_Squares = dict[tuple[int, int], list[float]]  # the addends of a block's norm, by its address and size
+_known_squares = ContextVar[_Squares | None]("known_squares", default=None)
 
 
 def adder(dtype: str) -> Add:
@@ -84,6 +88,21 @@ class RingBytes:
         self._table = layout(geometry, index)
         self.grads = [_zeros(pool, size, item) for size in geometry.buckets] if grads is None else list(grads)
         self.sums = self.grads if geometry.members == 1 else blocks(pool, geometry)
+        self._squares: _Squares = {}
+
+    def measure_ahead(self, buckets: int, dtype: str) -> None:
+        """Compute what the norm needs of the first ``buckets``, whose sums must be complete."""
+        for block in self.sums[len(self._squares) : buckets]:
+            self._squares[_span_of(block)] = list(_squares_of(block, dtype))
+
+    @contextmanager
+    def measuring(self) -> Iterator[None]:
+        """Let ``square_norm`` use those results, whichever of the sums a trainee passes to it."""
+        before = _known_squares.set(self._squares)
+        try:
+            yield
+        finally:
+            _known_squares.reset(before)
 
     def produce(self, number: int) -> Bytes:
         """Return the local gradient bytes of outgoing chunk ``number``, for which this member is the first
@@ -168,14 +187,24 @@ def square_norm(sums: Sequence[Bytes], dtype: str) -> float:
     """Return the squared norm of all buckets, summed in float64 and in a fixed order, so that equal bytes
     give equal bits."""
     total = 0.0
-    squares = np.empty(NORM_ELEMENTS, np.float64)
+    known = _known_squares.get() or {}
     for block in sums:
-        values = as_floats(block, dtype)
-        for start in range(0, len(values), NORM_ELEMENTS):
-            part = squares[: len(values) - start]
-            part[:] = values[start : start + NORM_ELEMENTS]
-            total += float(np.add.reduce(np.square(part, out=part)))
+        for square in (known and known.get(_span_of(block))) or _squares_of(block, dtype):
+            total += square
     return total
+
+
+def _squares_of(block: Bytes, dtype: str) -> Iterator[float]:
+    values = as_floats(block, dtype)
+    squares = np.empty(min(len(values), NORM_ELEMENTS), np.float64)
+    for start in range(0, len(values), NORM_ELEMENTS):
+        part = squares[: len(values) - start]
+        part[:] = values[start : start + NORM_ELEMENTS]
+        yield float(np.add.reduce(np.square(part, out=part)))
+
+
+def _span_of(block: Bytes) -> tuple[int, int]:
+    return block.ctypes.data, block.nbytes
 
 
 def as_floats(block: Bytes, dtype: str) -> npt.NDArray[Any]:

@@ -25,6 +25,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 from fthsdp import Trainer, job_size, replica_mesh
+from ftruntime.driver.device import round_sums
 from ftruntime.train.loop._overlap import OverlappedGradients
 from ftruntime.train.model import bucket_groups
 
@@ -113,22 +114,32 @@ def optimizer_of(model):
     return torch.optim.SGD(model.parameters(), 0.1, momentum=0.5, weight_decay=0.05)
 
 
-def plain_loop(habits, batch):
+def plain_loop(habits, batch, norms):
     model = Model(habits, is_plain=True)
     optimizer = optimizer_of(model)
     for number in range(STEPS):
         losses = [loss for at in range(batch) for loss in model.losses(number, number * batch + at)]
         for loss, weight, _ in losses:
             (loss * weight / sum(weight for _, weight, _ in losses)).backward()
+        norm = float(nn.utils.clip_grad_norm_(model.parameters(), torch.inf))
+        assert abs(norms.get(number + 1, norm) / norm - 1) < 1e-5, habits  # a restart misses some updates
         optimizer.step()
         optimizer.zero_grad()
     return list(model.parameters())
 
 
-def train(habits, loader, accumulation, name):
+def train(habits, loader, accumulation, name, norms):
     device = replica_mesh().device_type
     model, counts = Model(habits, is_plain=False).to(device), Counter()
-    job = Trainer(model, optimizer_of(model), loader, accumulation=accumulation, batch="constant", job=name)
+    job = Trainer(
+        model,
+        optimizer_of(model),
+        loader,
+        accumulation=accumulation,
+        batch="constant",
+        job=name,
+        after_update=lambda update: norms.update({update.step: update.grad_norm}),
+    )
     gradients = job._body.gradients
 
     def near_the_end_of_backward(grad):
@@ -160,19 +171,20 @@ def main(name):
     accumulation = draw.randint(1, 3)
     bucket_groups.PLAIN_BYTES = draw.choice([4, 160, 180])
     loader = DataLoader(range(1000))
-    size = job_size(loader, accumulation)
-    weights, counts = train(habits, loader, accumulation, "job" if size.replicas > 1 else f"a{name}")
-    expected = plain_loop(habits, size.global_batch)
+    size, norms = job_size(loader, accumulation), {}
+    weights, counts = train(habits, loader, accumulation, "job" if size.replicas > 1 else f"a{name}", norms)
+    expected = plain_loop(habits, size.global_batch, norms)
     torch.testing.assert_close(weights, expected, rtol=1e-5, atol=1e-6, msg=lambda text: f"{habits}: {text}")
     if "--twice" in sys.argv:
         with patch.object(OverlappedGradients, "suits", return_value=False):
-            without_overlap, _ = train(habits, loader, accumulation, f"b{name}")
+            without_overlap, _ = train(habits, loader, accumulation, f"b{name}", {})
         assert all(map(torch.equal, weights, without_overlap)), habits
     with open("counts.jsonl", "a") as file:
         print(json.dumps({"name": name, **counts}), file=file)
 
 
 if __name__ == "__main__":
+    round_sums.AHEAD_BYTES = round_sums.SMALL_BYTES = 0  # as for large buckets
     gc.freeze()  # each Trainer searches the heap
     for word in sys.argv[1:]:
         if not word.startswith("--"):

@@ -7,6 +7,7 @@ import math
 import mmap
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from contextlib import nullcontext
 from typing import Any, Final
 
 from ftruntime.driver.ring_bytes import ITEM, HeldBytes, RingBytes, adder
@@ -25,6 +26,7 @@ from .rank_state import RankState
 from .threads import DeviceThreads
 
 SMALL_BYTES: Final = 64 << 10  # the norm of such sums takes less time than handing them to another thread
+AHEAD_BYTES: Final = 4 << 20
 TRIM_EVERY_STEPS: Final = 32
 
 
@@ -132,6 +134,12 @@ class RoundSums:
         own gradients are freed as usual."""
         self.kept[round] = [self._chunk(round, index) for index in range(chunks)]
 
+    def measure_ahead(self, round: Round, buckets: int) -> None:
+        """Begin the norm with the ring's first ``buckets``, which are summed, during the backward pass."""
+        opened = self.rounds.get(round)
+        if isinstance(opened, RingBytes) and sum(map(len, opened.sums[:buckets])) > AHEAD_BYTES:
+            self._threads.norm(lambda: opened.measure_ahead(buckets, self._state.trainee.dtype))
+
     def measure(self, round: Round, done: Callable[[tuple[float, ...], bool], object]) -> None:
         """Compute the squared norm of the round's all-reduced gradients. ``done`` gets the norm, and whether
         this rank's own gradient contains an infinity or a NaN."""
@@ -139,7 +147,8 @@ class RoundSums:
         dtype = self._state.trainee.dtype
 
         def measured() -> Callable[[], object]:
-            norm = self._norm(opened.sums)
+            with opened.measuring() if isinstance(opened, RingBytes) else nullcontext():
+                norm = self._norm(opened.sums)
             own = [] if isinstance(opened, HeldBytes) else opened.grads
             at_fault = not (math.isfinite(norm) or all(self._memory.finite(grad, dtype) for grad in own))
             return lambda: done((norm,), at_fault)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from bisect import bisect_right
 from collections.abc import Callable
 from functools import partial
 
@@ -90,6 +91,10 @@ class Rounds:
             self._bulk_pause.computed()
             self._step_s = time.monotonic() - work.began_s if work.began_s else 0.0
         self._tell_ready(work.round, buckets)
+        share = self._parts.rank.member.shares.get(work.round)
+        if share is not None and (ring := share.ring) is not None:
+            summed = bisect_right(ring.geometry.finished_end, ring.finished_count)
+            self._sums.measure_ahead(work.round, summed)
 
     def _tell_ready(self, round: Round, buckets: range) -> None:
         """Queue a ``BucketReady`` event for each of ``buckets``. Queueing keeps the buckets in order (!).
