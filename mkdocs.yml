@@ -88,6 +88,7 @@ nav:
           - benchmarks/comparison/real_sizes.md
           - benchmarks/comparison/real_bytes.md
           - benchmarks/comparison/time_to_return.md
+          - benchmarks/comparison/step_time.md
           - benchmarks/comparison/vs_torchft.md
           - benchmarks/crashtest/README.md
           - benchmarks/crashtest/mutants.md
