@@ -65,6 +65,7 @@ class MegatronJob(Job):
             for index, shard in enumerate(one.get_parameters())
         }
         self._early = EarlyShards(self._chunks, self._parts, self._shards)
+        self.submit_order = self._early.order
         stage = parallel_state.get_pipeline_model_parallel_rank()
         chunks = nn.ModuleDict({f"stage{stage}_{index}": chunk for index, chunk in enumerate(self._chunks)})
         for module in chunks.modules():  # a router would change the type of its bias in the first step
@@ -88,10 +89,6 @@ class MegatronJob(Job):
         super().__init__(
             self._shards, [one.optimizer for one in self._parts], data, **with_options(own, options)
         )
-
-    def _inspect(self, given: Any) -> Any:
-        given.model.ready_order = self._early.order
-        return super()._inspect(given)
 
     def _duplicates(self) -> list[str]:
         """Return the names of this rank's shards that must not count in the gradient norm. These are the
@@ -117,7 +114,7 @@ class MegatronJob(Job):
         self._optimizer.zero_grad()
         schedule = Schedule(self._chunks, forward_step_func, self.batch_size)
         samples = len(step) * self.batch_size * parallel_state.get_data_parallel_world_size()
-        with self._early.submitting(self._body.gradients, samples) as submitted:
+        with self._early.submitting(step, samples) as submitted:
             results = schedule.run(step, options)
         step.record(schedule.loss_sum, weight=schedule.weight)
         weight = schedule.weight.clone()

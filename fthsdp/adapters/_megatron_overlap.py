@@ -17,7 +17,7 @@ import torch
 from megatron.core.distributed.finalize_model_grads import finalize_model_grads
 from torch import Tensor
 
-from ftruntime.train import job_size
+from ftruntime.train import Step, job_size
 
 FINALIZED: Final = (
     "sequence_parallel",
@@ -58,16 +58,15 @@ class EarlyShards:
         self._side = torch.Stream("cuda")
 
     @contextmanager
-    def submitting(self, gradients: Any, samples: int) -> Iterator[set[str]]:
-        """Wrap a schedule over the replica's ``samples``, and yield the set of the shards that it submits to
-        the job's collector ``gradients``."""
+    def submitting(self, step: Step, samples: int) -> Iterator[set[str]]:
+        """Wrap a schedule over the replica's ``samples``, and yield the set of the shards that it submits."""
         config = self._chunks[0].config
         self._submitted: set[str] = set()
         is_stock = config.finalize_model_grads_func in (None, finalize_model_grads)
-        if not (self._groups and is_stock and gradients.can_withdraw):
+        if not (self._groups and is_stock and step.can_withdraw):
             yield self._submitted
             return
-        self._gradients = gradients
+        self._step = step
         self._scale = 1.0 if config.calculate_per_token_loss else float(samples)
         self._waiting = deque[Any]()
         self._norms: list[tuple[Any, Tensor]] = []
@@ -82,10 +81,11 @@ class EarlyShards:
             for owner, name, hook in hooks:
                 stack.enter_context(patch.object(owner, name, partial(hook, owner, getattr(owner, name))))
             yield self._submitted
+        del self._step  # it holds the microbatches
         self._compare_norms()
         is_changed = bool(self._changes and torch.cat(self._changes).any())
         if is_changed or self._is_scaled != config.calculate_per_token_loss:
-            gradients.withdraw()
+            step.withdraw()
             self._submitted.clear()
         if is_changed:
             self._groups = {}
@@ -120,12 +120,11 @@ class EarlyShards:
 
     def _submit(self, group: Any) -> None:
         views = self._groups[group]
-        self._gradients.allocate(views)
         self._side.wait_stream(torch.accelerator.current_stream())
         with self._side:  # so that the backward pass does not wait for the reduction
             if group.grad_reduce_handle is not None:
                 group.grad_reduce_handle.wait()
-            self._gradients.submit(views, self._scale)
+            self._step.submit(views, self._scale)
             self._norms.append((group, self._norms_of(group)))
         self._submitted.update(views)
 

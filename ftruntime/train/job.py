@@ -108,6 +108,7 @@ class Job:
     """
 
     execution: ClassVar[type[Execution]] = Execution
+    submit_order: Sequence[str] = ()  # all shards' names, if a subclass does not submit the last ones first
     _work: Work | None = None  # while the body runs
     _guards: StateGuards | None = None  # once the loop has begun
     _steps: weakref.ref[Steps] | None = None
@@ -147,7 +148,7 @@ class Job:
         with final_refusals():
             if optimizer is None:
                 optimizer = NoOptimizer(apply, lr, batch, config or {})
-            model = Shards(shards, duplicates, model)
+            model = Shards(shards, duplicates, model, self.submit_order)
         self._data_rank = data_rank
         self._make_trainee = partial(ShardTrainee, apply, refresh)
         given = Arguments(

@@ -116,6 +116,15 @@ class Step:
         """
         raise needs_data("step.submit()")
 
+    @property
+    def can_withdraw(self) -> bool:
+        """Whether ``withdraw`` is possible. It is not in a warm-up, or in some retries."""
+        return False
+
+    def withdraw(self) -> None:
+        """Take back all submitted gradients, to submit them again. The replicas repeat their all-reduce."""
+        raise ConfigError("this step cannot withdraw gradients: ask step.can_withdraw before submitting")
+
     def log(self, weight: Tensor | float | None = None, **values: Tensor | float) -> None:
         """Report metrics that are means over ``weight`` items, or by default over the microbatch's samples.
 
@@ -319,6 +328,15 @@ class WeightedStep(Step):
     def submit(self, gradients: Mapping[str, Tensor | None], scale: Tensor | float = 1.0) -> None:
         """Copy the shards' ``gradients``, times ``scale``, into the buckets. See ``Step.submit``."""
         self._gradients.submit(gradients, scale)
+
+    @property
+    def can_withdraw(self) -> bool:
+        return self._gradients.can_withdraw
+
+    def withdraw(self) -> None:
+        if not self.can_withdraw:
+            super().withdraw()
+        self._gradients.withdraw()
 
     def _pending(self) -> list[int]:
         """Return the number of samples in each microbatch that was taken and has no loss yet."""

@@ -60,6 +60,8 @@ class SubmittedGradients:
         """Drop all earlier gradients, and collect the next ones for ``work``."""
         self._work = work
         self.is_stale = False
+        has_streams = self._places and not self._place.on_cpu
+        self._loop_stream = torch.accelerator.current_stream(self._place.device) if has_streams else None
         self._sent = set()
         self._checks = []
         self._missing = set(self._places)
@@ -87,18 +89,22 @@ class SubmittedGradients:
                 )
             self._missing.remove(name)
             by_bucket.setdefault(bucket, []).append((piece, None if gradient is None else gradient.detach()))
+        self._allocate(work, by_bucket)
         for bucket, given in by_bucket.items():
             self._hand_in(work, bucket, given, scale)
 
-    def allocate(self, names: Iterable[str]) -> None:
-        """Allocate the buckets of these shards now, so that their memory is that of the current stream."""
-        assert self._work is not None
-        for bucket in sorted({self._places[name][0] for name in names}):
-            self._floats(self._work, bucket)
+    def _allocate(self, work: Work, buckets: Iterable[int]) -> None:
+        """Allocate ``buckets`` on the loop's stream. A side stream cannot reuse the activations' memory."""
+        own = self._loop_stream
+        if own is not None and (current := torch.accelerator.current_stream(own.device)) != own:
+            with own:
+                for bucket in buckets:
+                    self._floats(work, bucket)
+            current.wait_stream(own)
 
     @property
     def can_withdraw(self) -> bool:
-        return self._work is not None and self._work.withdraw is not None
+        return bool(self._places) and self._work is not None and self._work.withdraw is not None
 
     def withdraw(self) -> None:
         """Take back the gradients that were submitted in this step. All must then be submitted again."""

@@ -24,17 +24,22 @@ from .replica_collectives import gathered
 class Shards(nn.Module):
     """Holds the ``trained`` tensors, and the buffers and frozen parameters of ``model``. Raises ConfigError.
 
-    ``duplicates`` names the trained tensors that another rank counts in the norm of the gradient. An adapter
-    may set ``ready_order`` to their names, in the order in which it submits their gradients.
+    ``duplicates`` names the trained tensors that another rank counts in the norm of the gradient.
+    ``submit_order`` has their names in the order of the buckets, which by default begin with the last.
     """
 
-    ready_order: Sequence[str] = ()
-
     def __init__(
-        self, trained: Mapping[str, Tensor], duplicates: Collection[str], model: nn.Module | None
+        self,
+        trained: Mapping[str, Tensor],
+        duplicates: Collection[str],
+        model: nn.Module | None,
+        submit_order: Sequence[str] = (),
     ) -> None:
         super().__init__()
         _check(trained, duplicates)
+        if submit_order and sorted(submit_order) != sorted(trained):
+            raise ConfigError(f"submit_order must name each of the {len(trained)} shards once")
+        self.submit_order = submit_order
         self.trained: dict[str, Any] = dict(trained)
         self.duplicates = {trained[name] for name in duplicates}
         model = model or nn.Module()
@@ -47,17 +52,17 @@ class Shards(nn.Module):
                 self._modules[name] = _with_buffers_of(module)
 
     def groups(self) -> list[Group]:
-        if not self.ready_order:
+        if not self.submit_order:
             return plain_groups(list(self.trained.values()))
-        first, *rest = plain_groups([self.trained[name] for name in reversed(self.ready_order)])
+        first, *rest = plain_groups([self.trained[name] for name in reversed(self.submit_order)])
         # Replicas compare the buckets' sizes. The padding keeps one without this order from joining (!).
         return [first._replace(elements=first.elements + 1), *rest]
 
 
 def stored_groups(model: nn.Module, groups: list[Group]) -> list[Group]:
     """Return the buckets by which the state is ordered and the layout is named: ``groups``, but without any
-    ``ready_order``, so that checkpoints do not depend on it. All ranks of the replica must call it."""
-    if isinstance(model, Shards) and model.ready_order:
+    ``submit_order``, so that checkpoints do not depend on it. All ranks of the replica must call it."""
+    if isinstance(model, Shards) and model.submit_order:
         return plain_groups(list(model.trained.values()))
     return groups
 
