@@ -151,7 +151,7 @@ def _is_early(param: Tensor) -> bool:
 
 def _views(optimizer: Any) -> Iterator[tuple[Any, Tensor, Tensor]]:
     """Yield each of the model's parameters, this rank's shard of it, and that shard's gradient."""
-    param_of = {}
+    param_of: dict[Tensor, Any] = {}
     for of_model, masters in MASTERS.items():
         for params, shards in zip(
             getattr(optimizer, of_model, ()), getattr(optimizer, masters, ()), strict=False

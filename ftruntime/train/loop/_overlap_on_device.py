@@ -219,6 +219,6 @@ def _count_collectives() -> int | None:
     """Return how many collectives this process has begun, or None if a back end does not count them."""
     groups: Any = dist.distributed_c10d._world.pg_map
     try:
-        return sum(group._get_sequence_number_for_group() for group in groups)
+        return sum(int(group._get_sequence_number_for_group()) for group in groups)
     except RuntimeError:
         return None

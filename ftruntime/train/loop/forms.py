@@ -142,7 +142,7 @@ class DataForm:
 class SubmittedForm(DataForm):
     """Supports the training loop of a ``Job``, which calls ``step.record`` and ``step.submit``."""
 
-    collector = SubmittedGradients
+    collector: Callable[..., SubmittedGradients] = SubmittedGradients
 
 
 class SourceForm:
