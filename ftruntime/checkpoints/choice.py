@@ -57,9 +57,9 @@ class Description(msgspec.Struct, frozen=True):
     is_testable: bool = False
 
     def changes(self, other: Description) -> list[str]:
-        return differing(
-            self.settings | self.values | self.hints, other.settings | other.values | other.hints
-        )
+        loops = {f"{LOOP} {name}": text for name, text in other.command.items()}  # as 0.5 has stored them
+        theirs = loops | other.settings | other.values | other.hints
+        return differing(self.settings | self.values | self.hints, theirs)
 
     def is_edit_of(self, other: Description) -> bool:
         return other.source not in ("", self.source)

@@ -9,6 +9,7 @@ import itertools
 import runpy
 import shutil
 import sys
+import zlib
 from pathlib import Path
 
 import msgspec
@@ -16,9 +17,9 @@ import pytest
 
 from ftruntime.checkpoints import Manifest
 from ftruntime.checkpoints.catalogue import RECORDED, durable
-from ftruntime.checkpoints.choice import TWINS, Export
+from ftruntime.checkpoints.choice import TWINS, Description, Export
 from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
-from ftruntime.checkpoints.jobs import next_run_number
+from ftruntime.checkpoints.jobs import job_note, next_run_number, note_job
 from ftruntime.checkpoints.runs import Run, write_run
 from ftruntime.launch.first_checkpoint import first_checkpoint
 from ftruntime.protocol.config import JobConfig
@@ -199,6 +200,15 @@ def test_a_seed_that_is_new_at_each_start_is_no_other_job_as_on_2782de28(starts,
     starts.change(edit=("import os", f"import os, random; random.Random().seed({seed})"))
     saved = save(*starts.slurm(0, program=Program(seed=1))[:2])
     assert Path(starts.slurm(1, program=Program(seed=2))[2]).resolve() == saved
+
+
+def test_a_large_loop_variable_that_e153df53_has_stored_still_tells_trials_apart(starts):
+    starts.change(edit=("[0]", "[2_000_000]"))
+    place, job_id, _ = starts.slurm(0, loop="ended")
+    save(place, job_id)
+    stored = Description({"fold": f"{zlib.crc32(b'1000000'):08x}"})
+    note_job(Path(place), job_id, msgspec.structs.replace(job_note(Path(place), job_id), description=stored))
+    assert not starts.slurm(1)[2]
 
 
 def test_twins_are_warned_of_before_any_requeue(starts, monkeypatch):

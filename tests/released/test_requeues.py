@@ -12,6 +12,7 @@ import textwrap
 import pytest
 
 from ftruntime.checkpoints.catalogue import whole
+from tests.processes import free_port
 
 from .forked_scripts import interpreter, slurm
 
@@ -205,6 +206,32 @@ def test_a_sweep_outside_slurm_can_follow_the_printed_remedy_twice(python, tmp_p
         saved, ended = saved_step(ended), python(tmp_path, SLURM_STEPS_LEFT=steps, **remedy)
     assert ended.printed("began") == ["8", "8", saved], ended.output
     assert ended.printed("model") == calm.printed("model")
+
+
+def test_two_ranks_with_fsdp_test_a_trial_together(python, tmp_path):
+    ranks = """
+from torch.distributed.fsdp import fully_shard
+import fthsdp
+os.environ["RANK"] = os.environ["LOCAL_RANK"] = "0" if os.fork() else "1"
+mesh = fthsdp.replica_mesh()
+for scale in torch.tensor([1.0, 2.0])[Path("passes-over").exists() :]:
+{}
+if os.environ["RANK"] == "0":
+    os.wait()
+"""
+    write(tmp_path, ranks, model="fully_shard(nn.Linear(8, 4), mesh=mesh)", loss="scale * " + LOSS)
+
+    def start(requeues):
+        group = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "GLOO_SOCKET_IFNAME": "lo"}
+        return python(
+            tmp_path, **slurm(requeues), **group, MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free_port())
+        )
+
+    first, second = start(0), start(1)
+    assert (second.status, second.printed("began")) == (0, ["8"] * 4), second.output
+    assert sorted(first.printed("model")) == sorted(second.printed("model"))
+    (tmp_path / "passes-over").touch()
+    assert "50% apart" in start(2).output
 
 
 def test_all_trials_begin_with_a_named_checkpoint_of_another_script(python, tmp_path):
