@@ -9,6 +9,7 @@ import itertools
 import runpy
 import shutil
 import sys
+import threading
 import zlib
 from pathlib import Path
 
@@ -25,7 +26,7 @@ from ftruntime.launch.first_checkpoint import first_checkpoint
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.description import Program
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.membership.restarts import Request, Restarts, _process
+from ftruntime.train.membership.restarts import Request, Restarts
 
 SCRIPT = """
 import os
@@ -83,7 +84,7 @@ class Starts:
 
     def alone(self, request=None, loop="open", program=None, **variables):
         begun = []
-        _process.cache_clear()
+        vars(threading.main_thread()).pop("_fthsdp_process", None)  # each start is a new process
 
         def trainer(model, lr):
             restarts = Restarts("job", request)

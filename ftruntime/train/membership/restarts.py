@@ -7,12 +7,12 @@ agent, or a Slurm job. ``checkpoints/choice.py`` decides which job it continues.
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import secrets
 import socket
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -134,7 +134,7 @@ class Restarts:
             command["the task"] = variables.get("SLURM_PROCID", "0")
         folder = str(request.output_dir) if request else ""
         self._may_restart = bool(self._slurm_job[1]) or variables.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
-        self._process = _process(os.getpid(), os.getcwd())
+        self._process = _process()
         self._note = JobNote(
             folder=folder, attempts=attempts, description=Description(command), process=self._process.name
         )
@@ -396,9 +396,11 @@ def _rotate(job: StoredJob) -> None:
         delete(folder / INITIAL)
 
 
-@functools.cache
-def _process(pid: int, folder: str) -> _Process:
-    return _Process(f"{socket.gethostname()} {pid} {secrets.token_hex(4)}", [])
+def _process() -> _Process:
+    """Return this process's record. It hangs on the main thread, since simulated processes share modules."""
+    records: dict[object, _Process] = vars(threading.main_thread()).setdefault("_fthsdp_process", {})
+    new = _Process(f"{socket.gethostname()} {os.getpid()} {secrets.token_hex(4)}", [])
+    return records.setdefault((os.getpid(), os.getcwd()), new)
 
 
 def _agent() -> str:
