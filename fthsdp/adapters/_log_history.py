@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from ftruntime.formats import refusal
 from ftruntime.observe import say
-from ftruntime.train import ConfigError
+from ftruntime.protocol.errors import ConfigError
 
 FORMAT: Final = 1
 _MAX_HELD: Final = 16  # a rank that dies has left out at most the entries of one step

@@ -11,6 +11,8 @@ if not all(map(find_spec, ["litdata", "streaming", "webdataset"])):
     pytest.skip("needs the libraries of .ci/loaders", allow_module_level=True)
 
 from fthsdp import ConfigError
+from ftruntime.protocol.config import Origin
+from tests.data.fed import FedJob
 from tests.data.library_loaders import loader, write
 from tests.data.stream_jobs import RANK_ROWS, assert_as_plain_loop, output, train
 
@@ -61,3 +63,10 @@ def test_a_loader_with_common_options_trains_as_its_plain_loop(name, workers, fi
 def test_shards_that_litdata_would_split_again_are_refused(files, tmp_path):
     with pytest.raises(ConfigError, match="without Sharded"):
         train(partial(loader, "litdata+Sharded", 0, files), 2, False, tmp_path)
+
+
+def test_a_stored_job_that_has_only_the_first_share_continues_with_a_warning(files, monkeypatch, capfd):
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    stored = {"state": {"shards": 2, "batch": 2, "stride": 2}, "config": {"origin": Origin(1, (4,))}}
+    job = FedJob(partial(loader, "litdata", 0, files, RANK_ROWS), 1, 2, **stored)
+    assert job.run(1).values("id") == [4, 5, 6, 7] and "begin a new job" in capfd.readouterr().err
