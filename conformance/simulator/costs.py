@@ -18,6 +18,8 @@ HOST_GRACE_S: Final = 50.0  # the same if it hits one of a replica's hosts, and 
 LAST_SAVE_S: Final = 22.0  # what a last save may need after SIGTERM
 GIVE_UP_S: Final = 600.0  # after so long without hosts or a store, a start may fail
 RETRIES: Final = 5
+STABLE_S: Final = 30.0  # a replica that fails sooner after its start gets a backoff
+LONGEST_BACKOFF_S: Final = 300.0
 CATCH_UP_STEPS: Final = 5
 WARM_UP_STEPS: Final = 3
 STEP_SLACK_S: Final = 0.2  # for the all-reduce and the commit
@@ -80,6 +82,7 @@ CUT_OFF: Final = Cost("one replica loses the network", 20, 15, 15, restarts=True
 NETWORK_OUTAGE: Final = Cost("a partition or network outage", 15, 15, 15, restarts=True, waits=2, stalls=2)
 DELAY: Final = Cost(f"a slow link, or a silence of under {BRIEF_S:g} s", 1, 1, 1, waits=2, stalls=2)
 STORE_OUTAGE: Final = Cost("the store is down", 5, 5, 5, waits=1, stalls=1)
+STORE_LOSS: Final = Cost("the store loses its data", 40, 40, 40)
 LAUNCHER_OUTAGE: Final = Cost("the launcher is down", 0, 2, 2, waits=1)
 STORAGE_OUTAGE: Final = Cost("the checkpoint storage is down or slow", 0, 5, 5, waits=2)
 PAUSE: Final = Cost("`job.pause()`", 1, 1, 1, waits=1)
@@ -100,6 +103,7 @@ TABLE: Final = (
     NETWORK_OUTAGE,
     DELAY,
     STORE_OUTAGE,
+    STORE_LOSS,
     LAUNCHER_OUTAGE,
     STORAGE_OUTAGE,
     PAUSE,
@@ -113,10 +117,11 @@ NOTES: Final = f"""\
 - Survivors also wait for slow replays, for a fetch that outlasts `catch_up.window`, and for one step if they
   take over the missing samples.
 - The column for one replica applies whenever fewer than `min_replicas` survive.
-- Costs add up until all replicas have trained a step together. A replica that fails again gets a backoff, and
-  may be given up after {RETRIES} failures. A start may fail after {GIVE_UP_S:g} s without hosts or a store.
+- Costs add up until all replicas have trained a step together. A replica that fails again by then, or within
+  {STABLE_S:g} s, gets a backoff of up to {LONGEST_BACKOFF_S:g} s. It may be given up after {RETRIES} failures
+  that the job has not got past, and a start after {GIVE_UP_S:g} s without hosts or a store.
 - The measured steps leave out a start, its first step, a pause, the code after the loop, and the second try
-  after a hang. Each further hang there doubles the bound.
+  after a hang. Each further hang there doubles the bound. Without `fthsdp launch`, nothing ends a freeze.
 - A last save may fail if faults delay it for {LAST_SAVE_S:g} s. After SIGTERM, and before the job's first
   save, a step and two saves count towards that time.
 - If other hosts can take over, an outage of over {GRACE_S:g} s may lose the unsaved steps, and so may one of

@@ -93,13 +93,22 @@ def draw_history(r: Random, script: Script) -> History:
     *earlier, last = (
         replace(one, faults=_faults(r, history, one, firsts[n])) for n, one in enumerate(launches)
     )
+    if last.way != "alone" and r.random() < (0.5 if history.has_ftar or last.hosts > 1 else 0.25):
+        step = firsts[-2] + r.randint(2, 5)
+        followers = [one for one in last.faults if one.follows][: r.randrange(2)]
+        last = replace(
+            last, until=max(last.until, step + 1), faults=(_everyday_fault(r, last, step), *followers)
+        )
     # A launch whose faults are not meant for its end goes on, if that is cheap until a recovery is overdue.
     if not any(injection.fault.step == last.until for injection in last.faults):
         recovery_s = len(last.faults) * (3 + restart_s(history) + catch_up_s(history)) * (last.replicas > 1)
         more_steps = min(math.ceil(recovery_s / step_s), 2 if step_s > 12 else 15)
         last = replace(last, until=last.until + CALM_STEPS + more_steps)
     history = replace(history, launches=(*earlier, last))
-    return replace(history, samples=_samples(r, history))
+    samples = _samples(r, history)
+    if "frozen" in history.habits and r.random() < 0.4:
+        history = replace(history, habits=(*history.habits, "teacher"))
+    return replace(history, samples=samples)
 
 
 def _start_s(r: Random, step_s: float) -> float:
@@ -131,7 +140,9 @@ def _habits(r: Random, launches: Sequence[Launch], settings: dict[str, Any]) -> 
     some: list[Habit] = ["scheduler", "dropout", "buffers", "frozen", "accumulation", "evaluation"]
     habits = [habit for habit in some if r.random() < 0.45]
     if "frozen" in habits and not any(one.way == "alone" or one.experiment for one in launches):
-        habits += ["unseeded"] * r.randrange(2)
+        # An edited script with other initial weights is rightly refused.
+        if r.randrange(2) and not any("comment" in one.changes for one in launches):
+            habits.append("unseeded")
     data: list[Habit] = [] if any("skip" in launch.changes for launch in launches) else ["epochs"]
     if len({(one.replicas, one.ranks) for one in launches}) == 1:  # a stream cannot be resized
         # Otherwise the survivors would fork readers for a missing replica's shards.
@@ -231,6 +242,24 @@ def _faults(r: Random, history: History, launch: Launch, first_step: int) -> tup
     return tuple(faults)
 
 
+def _everyday_fault(r: Random, launch: Launch, step: int) -> Injection:
+    """Draw what clusters meet most, in a job that is whole. Among other faults its bounds would be loose."""
+    replica = r.randrange(launch.replicas)
+    rank, outage = {"rank": (replica, r.randrange(launch.ranks))}, {"duration": spread(r, 55, 100)}
+    choices: list[tuple[str, dict[str, Any]]] = [
+        ("crash", rank),
+        ("hang", rank),
+        ("pause", {**rank, "duration": LONGEST_OUTAGE_S}),
+    ]
+    if launch.way == "nodes":
+        choices += [("crash", {"host": (replica, 0)}), ("link_flap", {"host": (replica, 0), **outage})]
+        choices += [("link_flap", {"building": 0, **outage})] * launch.hosts
+    kind, fields = r.choice(choices)
+    make: Callable[..., Any] = KINDS[kind]
+    point = r.choice(("compute.launch", "compute.bucket", "round.reduced", "apply.done"))
+    return Injection(make(point=point, step=step, **fields))
+
+
 def _onset(r: Random, history: History, steps: range, follows: bool) -> dict[str, Any]:
     phases = ("time", "time", "recovery", "recovery") if follows else ("time", "start", "end", "step", "step")
     phase = r.choice((*phases, "step", "save"))
@@ -255,7 +284,7 @@ def _fields(r: Random, kind: str, launch: Launch, at_leader: bool) -> dict[str, 
     # A switch restarts within a minute or two, and a frozen process seldom wakes up.
     outage = r.choice((lasts, {"duration": spread(r, 45, 130)}))
     freeze = r.choice((lasts, {"duration": LONGEST_OUTAGE_S}))
-    network = [host | outage, {"building": 0} | outage] if launch.way == "nodes" else []
+    network: list[dict[str, Any]] = [host | outage, {"building": 0} | outage] if launch.way == "nodes" else []
     choices: dict[str, list[dict[str, Any]]] = {
         "crash": [rank, rank, rank, {"replica": replica}, host, {"building": 0}],
         "pause": [rank | freeze, node | lasts, {"replica": replica} | freeze],

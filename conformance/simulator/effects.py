@@ -94,8 +94,9 @@ class Effects:
 
     def _is_stuck(self, cost: Cost, ranks: Sequence[Rank], seconds: float = math.inf) -> None:
         """Charge a hang or freeze of ``ranks``. It is found quickly only in the measured steps."""
-        if seconds < costs.BRIEF_S:
+        if seconds < costs.BRIEF_S or self._launch.way == "alone":
             self._delay(seconds)
+        if seconds < costs.BRIEF_S:
             return
         replica = ranks[0].replica
         is_repeated = self._account.has(costs.HANG, costs.UNTIMED_HANG)
@@ -332,7 +333,7 @@ class Effects:
             # The rebuilt head lacks a replica that had not joined, which therefore starts again.
             late = {rank.replica for rank in self._cluster.living_ranks() if not rank.has_trained}
             self._judge.charge(costs.ERROR, late)
-            self._judge.charge(costs.ROLLBACK, self._all)
+            self._judge.charge(costs.STORE_LOSS, self._all)
 
     def partition(self, fault: network.Partition) -> None:
         """Cut the hosts of two groups apart. The launcher is on the store's host."""

@@ -20,6 +20,7 @@ Habit = Literal[
     "buffers",
     "frozen",
     "unseeded",
+    "teacher",
     "accumulation",
     "epochs",
     "stream",

@@ -27,7 +27,6 @@ from .witness import Save, State, Witness
 
 PATIENCE_S: Final = 200.0  # a job that is overdue for so long is not simulated further
 START_S: Final = 0.1, 1.0  # between the starts of a replica's ranks, on one host and on several
-LONGEST_BACKOFF_S: Final = 300.0
 STEPS_LOST: Final = 3  # the launcher's exit status
 RESTART: Final = 75  # that of a rank that asks for one
 # ``fthsdp check`` would need a log of the faults for these. The table of costs is stricter than they are.
@@ -66,7 +65,8 @@ class Judge:
         self.foreign_files: list[str] = []
         self.stops = 0
         self.must_stop_at = math.inf
-        self._failures = Counter[int]()  # of the present submission, by replica
+        self._failures = Counter[int]()  # that the job has not got past, by replica
+        self._quick_failures = Counter[int]()  # in a row, each soon after a start
         self._unexcused: list[Rank] = []
         self._disturbed_s = 0.0
         self._sizes: set[tuple[int, int]] = set()
@@ -123,16 +123,26 @@ class Judge:
         for rank in victims:
             rank.process.on_exit.append(exited)
         if cost.restarts:
-            failures = max((self._failures[replica] for replica in replicas), default=0)
-            charge.backoff_s = min(2.0**failures - 1, LONGEST_BACKOFF_S)
-            self._failures.update(replicas)
-            self.allow_restart(replicas, max(1, cost.waits) * lasts_s)
-            account.may_fail_job |= self.cluster.launch.way == "alone" or failures + 1 >= costs.RETRIES
-            account.is_state_lost |= cost.loss is Loss.UNSAVED and not self.holders()
-            started_s = max((rank.started_s for rank in self.cluster.living_ranks()), default=0.0)
-            if self.history.script == "driver" and now < started_s + costs.restart_s(self.history):
-                account.unsaveable_s += self.history.save_s  # a bare driver is saving its initial state
+            self._charge_restart(charge)
         return charge
+
+    def _charge_restart(self, charge: Charge) -> None:
+        account, cost, replicas = self.account, charge.cost, charge.absent
+        for replica in replicas:
+            ages_s = [kernel.now - rank.started_s for rank in self.cluster.living_ranks(replica)]
+            if min(ages_s, default=0.0) > costs.STABLE_S and not self._failures[replica]:
+                self._quick_failures[replica] = 0
+            charge.backoff_s = max(charge.backoff_s, 2.0 ** self._quick_failures[replica] - 1)
+        charge.backoff_s = min(charge.backoff_s, costs.LONGEST_BACKOFF_S)
+        self._quick_failures.update(replicas)
+        self._failures.update(replicas)
+        self.allow_restart(replicas, max(1, cost.waits) * charge.lasts_s)
+        is_out_of_retries = max(self._failures.values(), default=0) >= costs.RETRIES
+        account.may_fail_job |= self.cluster.launch.way == "alone" or is_out_of_retries
+        account.is_state_lost |= cost.loss is Loss.UNSAVED and not self.holders()
+        started_s = max((rank.started_s for rank in self.cluster.living_ranks()), default=0.0)
+        if self.history.script == "driver" and kernel.now < started_s + costs.restart_s(self.history):
+            account.unsaveable_s += self.history.save_s  # a bare driver is saving its initial state
 
     def allow_restart(self, replicas: Collection[int], lasts_s: float = 0.0) -> None:
         """Let those processes of ``replicas`` fail that exist now, or that start within ``lasts_s``."""
@@ -163,7 +173,7 @@ class Judge:
             self.witness.rollback_stored(head.rollback.to_step, head.sent_back)
             if goodput := self._goodputs.get(self.cluster.folder):
                 goodput.rolled_back(head.rollback.to_step)
-        if head.end.contributors and head.end.round == head.round - 1 and head.end != before.end:
+        if head.end.contributors and before.end.round < head.end.round == head.round - 1:
             self.committed(head.end.step, [member.replica for member in head.end.contributors])
 
     def committed(self, step: int, trainers: Collection[int]) -> None:
@@ -180,6 +190,8 @@ class Judge:
         finished = {rank.replica for rank in self._exports} if self.ends_twice else set()
         expected = {replica for replica in range(replicas) if self._failures[replica] < costs.RETRIES}
         self._timekeeper.committed(kernel.now, step, trainers, expected - finished)
+        if not self.account.charges and step > self.witness.highest_step:
+            self._failures.clear()
         self.steps += 1
         self.calm_steps += 1
 
@@ -214,6 +226,7 @@ class Judge:
         launch = self.cluster.launch
         self._submitted_s, self.is_preempted = kernel.now, False
         self._failures.clear()
+        self._quick_failures.clear()
         cost = (
             costs.RELAUNCH
             if launch.way == "nodes" and self.cluster.folder in self._goodputs
@@ -308,7 +321,7 @@ class Judge:
             self.report("status", f"tell stop {self.must_stop_at} has succeeded, but the job trains on")
 
     def check_saving(self) -> None:
-        """Report a healthy job that trains on for two intervals, and the time of two saves, without one."""
+        """Report a healthy job that lets a save fall due, and the time of two saves pass, without one."""
         witness, settings = self.witness, self.history.settings
         saved_s = witness.saves[-1].whole_s if witness.saves else 0.0
         started_s = max(rank.started_s for rank in self.cluster.ranks)
@@ -316,7 +329,7 @@ class Judge:
             self._unsaved_since, self._save_due_s = (kernel.now, witness.newest.step), math.inf
         seconds, steps = kernel.now - self._unsaved_since[0], witness.newest.step - self._unsaved_since[1]
         by_clock = self.history.script == "trainer" and seconds > 120 * settings.get("save_minutes", math.inf)
-        if steps > 2 * settings.get("checkpoint_every", math.inf) or (by_clock and steps > 2):
+        if steps > settings.get("checkpoint_every", math.inf) or (by_clock and steps > 2):
             self._save_due_s = min(self._save_due_s, kernel.now + 2 * self.history.save_s + 1)
         if kernel.now > self._save_due_s:
             self.report("no save", f"{steps} steps in {seconds:.0f} s have passed without a checkpoint")

@@ -117,11 +117,12 @@ class Operator:
                     disk.put(*save.backup.popitem())
             elif not save.is_forgotten and any(f"forget {save.step}" in text for text in advice):
                 self._judge.account.is_state_lost = True
-                self._tell("forget", save.step, accepted=partial(self._forgotten, save))
+                self._tell("forget", save.step, accepted=partial(self._forgotten, save, kernel.now))
 
-    def _forgotten(self, save: Save) -> None:
+    def _forgotten(self, save: Save, told_s: float) -> None:
         save.is_forgotten = True  # old advice would otherwise give up the next checkpoint of that step
-        self._judge.check_listing(save, "withdrawn")
+        if self._witness.refused_s < told_s:  # or the storage may have refused the mark
+            self._judge.check_listing(save, "withdrawn")
 
     def prepare(self, change: Change) -> None:
         """Make a change while the job does not run, and wait for it."""

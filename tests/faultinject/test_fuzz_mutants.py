@@ -23,12 +23,14 @@ def run(*args):
     return CliRunner().invoke(main, ["mutants", *(str(a) for a in args)])
 
 
-@pytest.mark.parametrize("file", ["table.toml", "runtime.toml", "scale.toml", "simulator.toml"])
+@pytest.mark.parametrize(
+    "file", ["table.toml", "runtime.toml", "scale.toml", "simulator.toml", "simulator_blind.toml"]
+)
 def test_every_mutant_fits_the_sources_and_can_be_compiled(file):
     table = mutants(file)
-    assert len(table) >= {"scale.toml": 12, "simulator.toml": 20}.get(file, 30) and len(
-        {mutant.name for mutant in table}
-    ) == len(table)
+    assert len(table) >= {"scale.toml": 12, "simulator.toml": 20, "simulator_blind.toml": 18}.get(
+        file, 30
+    ) and len({mutant.name for mutant in table}) == len(table)
     for mutant in table:
         assert mutant.rule and mutant.edit
         for module, source in bent_sources(mutant).items():

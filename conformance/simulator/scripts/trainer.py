@@ -6,6 +6,7 @@ The history's ``habits`` add to the script:
     dropout       random numbers, which must follow from the microbatch alone
     buffers       a buffer that sums the samples over all ranks
     frozen        frozen weights, which with ``unseeded`` each process draws anew
+    teacher       a hook changes these frozen weights in every fifth update
     accumulation  two microbatches in a step
     epochs        three epochs of the map-style data
     stream        iterable data over many epochs; with ``shards`` the script splits it
@@ -105,6 +106,9 @@ class Model(torch.nn.Module):
         if "frozen" in self._habits:
             counts["frozen"] = counts["frozen"] or int(self.frozen[0])
             assert (self.frozen == counts["frozen"]).all(), "the frozen weights have changed"
+            if "teacher" in self._habits and update.step % 5 == 0:
+                self.frozen.data += 1
+                counts["frozen"] += 1
         self._probe.updated(update.step, before, samples, self.values())
 
 
@@ -177,6 +181,6 @@ def main(probe: Probe) -> None:
             if "dropout" in habits and step.batch_samples and not step.warm_up:
                 probe.drew(step.number, samples.tolist(), model.dropout(torch.ones(64)).numpy().tobytes())
             if "buffers" in habits:
-                model.seen += step.batch_samples
+                model.seen.add_(step.batch_samples)
             step.backward(model(samples))
     probe.export(job.step, model.values(), job.is_main)
