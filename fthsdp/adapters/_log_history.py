@@ -112,7 +112,9 @@ class LogHistory:
     def _take(self, line: bytes, path: Path) -> None:
         try:
             content = dict(json.loads(line))
-        except (ValueError, TypeError):  # it is being written, or a kill has cut it short
+        except (ValueError, TypeError):
+            if line.endswith(b"\n") and line.strip():  # or it is being written, or a kill has cut it short
+                self._warn(f"{path} has a damaged line")
             return
         if why := refusal(content.get("format", FORMAT), FORMAT):
             raise ConfigError(f"{path}: {why}")
@@ -121,7 +123,7 @@ class LogHistory:
             if key not in self._entries or self._entries[key][0] < content["time"]:
                 self._entries[key] = content["time"], content["entry"]
 
-    def _warn(self, error: OSError) -> None:
+    def _warn(self, error: OSError | str) -> None:
         if not self._has_warned:
             say(f"cannot use the job's log history ({error}): trainer_state.json may lack entries")
         self._has_warned = True

@@ -31,3 +31,8 @@ def test_a_history_of_a_newer_format_is_refused(tmp_path):
     (tmp_path / "other.jsonl").write_text('{"format": 2}\n')
     with pytest.raises(ConfigError, match="format 2 is newer"):
         LogHistory(tmp_path).until(1)
+
+
+def test_a_damaged_line_is_passed_over_with_a_warning(tmp_path, capfd):
+    (tmp_path / "other.jsonl").write_text("{,}\n")
+    assert LogHistory(tmp_path).until(1) == [] and "other.jsonl" in capfd.readouterr().err
