@@ -83,7 +83,7 @@ class Account:
     def add(self, charge: Charge) -> None:
         self.charges.append(charge)
         self._has_lost_quorum |= not self.has_quorum()
-        if charge.cost.loss is not Loss.NONE:
+        if charge.cost.loss in (Loss.NONE_IF_SAVED, Loss.UNSAVED):
             self._last_saves.append(charge.cost)
 
     def committed(self, now: float, trainers: Collection[int]) -> None:

@@ -37,6 +37,8 @@ class Rank:
 
     step, step_at_s:  the newest step that it has computed, and when; at first, the job's step and its start
     error:            what its next computation raises; ``fails_perturbed`` also leaves the weights changed
+    has_met_damage:   it has needed a checkpoint that a fault has damaged
+    is_replaced:      a fault has let its successor start while it still lives
     """
 
     process: Process

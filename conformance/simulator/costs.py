@@ -1,6 +1,6 @@
 """The table of what each kind of fault may cost with the default settings.
 
-docs/guarantees.md is generated from this file, and the judge has no other bounds. So whoever relaxes the
+docs/guarantees.md is generated from this file, and the judge takes its bounds from it. So whoever relaxes the
 judge changes the promise. Nothing here is imported from the runtime, whose timeouts must follow the table.
 """
 
@@ -35,6 +35,8 @@ class Loss(enum.Enum):
     NONE = "none"
     NONE_IF_SAVED = "none; it saves first"
     UNSAVED = "unsaved ones"
+    AS_ABOVE = "as above"
+    GIVEN_UP = "those that the operator gives up"
 
 
 class Cost(NamedTuple):
@@ -73,7 +75,7 @@ UNTIMED_HANG: Final = Cost(
     20,
     840,
     840,
-    Loss.NONE_IF_SAVED,
+    Loss.AS_ABOVE,
     restarts=True,
     is_silent=True,
 )
@@ -86,7 +88,7 @@ STORE_LOSS: Final = Cost("the store loses its data", 40, 40, 40)
 LAUNCHER_OUTAGE: Final = Cost("the launcher is down", 0, 2, 2, waits=1)
 STORAGE_OUTAGE: Final = Cost("the checkpoint storage is down or slow", 0, 5, 5, waits=2)
 PAUSE: Final = Cost("`job.pause()`", 1, 1, 1, waits=1)
-ROLLBACK: Final = Cost("`tell go-back`, or a damaged checkpoint", 0, 15, 15)
+ROLLBACK: Final = Cost("`tell go-back`, or a damaged checkpoint", 0, 15, 15, Loss.GIVEN_UP)
 UNHEARD_EXIT: Final = Cost("a replica exits without the store's knowledge", 0, 120, 120)
 
 TABLE: Final = (
@@ -123,9 +125,9 @@ NOTES: Final = f"""\
 - The measured steps leave out a start, its first step, a pause, the code after the loop, and the second try
   after a hang. Each further hang there doubles the bound. Without `fthsdp launch`, nothing ends a freeze.
 - A last save may fail if faults delay it for {LAST_SAVE_S:g} s. After SIGTERM, and before the job's first
-  save, a step and two saves count towards that time.
+  save, a step and two saves count towards that time. A paused replica may leave at SIGTERM without a save.
 - If other hosts can take over, an outage of over {GRACE_S:g} s may lose the unsaved steps, and so may one of
-  {HOST_GRACE_S:g} s at one of the replica's hosts.
+  {HOST_GRACE_S:g} s at one of the replica's hosts. A shorter freeze of the only replica restarts nothing.
 - The reported goodput is true to {100 * GOODPUT_ERROR:g} points and one step, and to {UNCOUNTED_S:g} s for
   each launcher that was killed. It can be too low after the launcher was frozen."""
 

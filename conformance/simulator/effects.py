@@ -48,6 +48,7 @@ class Effects:
     def __init__(self, judge: Judge) -> None:
         self._judge = judge
         self._cluster = judge.cluster
+        self._faults = judge.faults
         self._account = judge.account
         self._launch = judge.cluster.launch
         self._all = range(self._launch.replicas)
@@ -101,14 +102,14 @@ class Effects:
         replica = ranks[0].replica
         is_repeated = self._account.has(costs.HANG, costs.UNTIMED_HANG)
         is_timed = all(rank.steps_begun > 1 and not (rank.has_left_loop or rank.is_paused) for rank in ranks)
-        self._judge.charge(cost, [replica], victims=ranks, over_after_s=seconds)
+        self._faults.charge(cost, [replica], victims=ranks, over_after_s=seconds)
         if (is_repeated or not is_timed) and seconds > cost.wait_s:
-            charge = self._judge.charge(costs.UNTIMED_HANG, [replica], victims=ranks, over_after_s=seconds)
+            charge = self._faults.charge(costs.UNTIMED_HANG, [replica], victims=ranks, over_after_s=seconds)
             charge.backoff_s += charge.cost.wait_s * (2 ** self._hangs[replica] - 1)
             self._hangs[replica] += 1
 
     def _delay(self, seconds: float) -> None:
-        self._judge.charge(costs.DELAY, (), seconds).over_s += seconds  # for TCP's backoff
+        self._faults.charge(costs.DELAY, (), seconds).over_s += seconds  # for TCP's backoff
         self._account.unsaveable_s += 2 * seconds
 
     def _cut(self, cut: Callable[[Host, Host], bool], replicas: Collection[int], seconds: float) -> None:
@@ -118,17 +119,17 @@ class Effects:
             self._delay(seconds)
             return
         cost = costs.CUT_OFF if len(replicas) == 1 else costs.NETWORK_OUTAGE
-        self._judge.charge(cost, replicas, seconds).over_s += seconds  # for TCP's backoff
+        self._faults.charge(cost, replicas, seconds).over_s += seconds  # for TCP's backoff
         self._account.unsaveable_s += 2 * seconds
         launch = self._launch
         can_take_over = launch.replicas > 1 or launch.spares >= launch.hosts
         if self._account.unsaveable_s > 2 * costs.GRACE_S and can_take_over:
-            self._account.is_state_lost |= not self._judge.holders()
+            self._account.is_state_lost |= not self._faults.holders()
 
     def _always_fails(self) -> None:
         """Charge the errors after which the job is given up."""
         for _ in range(2 * costs.RETRIES):  # it also tries the checkpoint before, or another host
-            self._judge.charge(costs.ERROR, self._all).over_s = math.inf
+            self._faults.charge(costs.ERROR, self._all).over_s = math.inf
         self._account.allow_restart(self._all, math.inf)
 
     # -- processes -----------------------------------------------------------------------------
@@ -144,12 +145,12 @@ class Effects:
 
     def all_replicas_crash(self, fault: Fault) -> None:
         ranks = self._ranks(fault)
-        self._judge.charge(costs.KILL, {rank.replica for rank in ranks})
+        self._faults.charge(costs.KILL, {rank.replica for rank in ranks})
         self._cluster.kill(rank.process for rank in ranks)
 
     def _lose_power(self, hosts: Sequence[Host]) -> None:
         ranks = [rank for rank in self._cluster.living_ranks() if rank.process.host in hosts]
-        self._judge.charge(costs.LOST_HOST, {rank.replica for rank in ranks}, REBOOT_S)
+        self._faults.charge(costs.LOST_HOST, {rank.replica for rank in ranks}, REBOOT_S)
         self._account.unsaveable_s += REBOOT_S
         self._account.may_fail_job |= self._cluster.head in hosts
         self._judge.unexamined = "a power loss has shortened the journals"
@@ -184,9 +185,12 @@ class Effects:
 
     def pause(self, fault: processes.Pause) -> None:
         ranks = self._ranks(fault)
-        if fault.host and fault.duration >= costs.BRIEF_S:
+        is_awaited = len(self._all) == 1 and not self._account.charges and fault.duration < costs.HOST_GRACE_S
+        if is_awaited:
+            self._delay(fault.duration)
+        elif fault.host and fault.duration >= costs.BRIEF_S:
             away_s = self._without_host_s(fault.duration)
-            self._judge.charge(costs.LOST_HOST, [ranks[0].replica], away_s, ranks, fault.duration)
+            self._faults.charge(costs.LOST_HOST, [ranks[0].replica], away_s, ranks, fault.duration)
         else:
             self._is_stuck(costs.FREEZE, ranks, fault.duration)
         is_at_end = self._judge.witness.newest.step >= self._launch.until or self._judge.may_end_early
@@ -198,7 +202,7 @@ class Effects:
 
     def _raise(self, fault: Fault, error: str) -> None:
         ranks = self._ranks(fault)
-        self._judge.charge(costs.ERROR, {rank.replica for rank in ranks}, victims=ranks)
+        self._faults.charge(costs.ERROR, {rank.replica for rank in ranks}, victims=ranks)
         for rank in ranks:
             rank.error = error
 
@@ -207,7 +211,7 @@ class Effects:
 
     def corrupt_parameter(self, fault: devices.CorruptParameter) -> None:
         """Let the script fail at a moment at which it has changed its weights."""
-        self._judge.charge(costs.KILL, [fault.rank[0]], victims=self._ranks(fault))
+        self._faults.charge(costs.KILL, [fault.rank[0]], victims=self._ranks(fault))
         for rank in self._ranks(fault):
             rank.error, rank.fails_perturbed = DEVICE_ERRORS["out_of_memory"], True
 
@@ -245,7 +249,7 @@ class Effects:
     def _excuse_if_only_paused(self, warned: Collection[int]) -> None:
         """A replica in a pause is no backup of the others, and leaves at SIGTERM without a save."""
         paused = {rank.replica for rank in self._cluster.living_ranks() if rank.is_paused} & {*warned}
-        healthy = self._judge.holders()
+        healthy = self._faults.holders()
         self._account.is_state_lost |= bool(healthy) and healthy <= paused and len(healthy) < len(self._all)
 
     def notice(self, fault: job.Notice) -> None:
@@ -253,7 +257,7 @@ class Effects:
         self._excuse_if_only_paused(self._all)
         self._judge.is_preempted = not self._account.may_fail_job
         self._account.may_fail_job = True
-        self._judge.charge(costs.PREEMPTION, self._all, fault.seconds, self._cluster.living_ranks())
+        self._faults.charge(costs.PREEMPTION, self._all, fault.seconds, self._cluster.living_ranks())
         self._account.is_state_lost |= fault.seconds < NOTICE_S
         everything = self._cluster.living()
         self._cluster.release()
@@ -267,7 +271,7 @@ class Effects:
             warned = [process for process in self._on([self._host(fault)]) if process.name.startswith("node")]
             self._cluster.keep_away(self._host(fault), fault.duration)
             away_s = self._without_host_s(fault.duration)
-        self._judge.charge(costs.PREEMPTION, [fault.replica], away_s, self._ranks(fault))
+        self._faults.charge(costs.PREEMPTION, [fault.replica], away_s, self._ranks(fault))
         self._preempt(warned, warned, NOTICE_S)
 
     def node_lost(self, fault: job.NodeLost) -> None:
@@ -275,26 +279,26 @@ class Effects:
         host = self._host(fault)
         if not (away_s := self._without_host_s(0.0)):
             self._cluster.keep_away(host, REPAIR_S)
-        self._judge.charge(costs.LOST_HOST, [fault.rank[0]], away_s, self._ranks(fault))
+        self._faults.charge(costs.LOST_HOST, [fault.rank[0]], away_s, self._ranks(fault))
         self._cluster.kill(process for process in self._on([host]) if process.name.startswith("node"))
 
     def job_killed(self, fault: job.JobKilled) -> None:
         self._account.may_fail_job = True
-        self._judge.charge(costs.KILL, self._all)
+        self._faults.charge(costs.KILL, self._all)
         self._cluster.release()
         self._cluster.kill(self._cluster.living())
 
     def launcher_killed(self, fault: job.LauncherKilled) -> None:
         self._account.may_fail_job = True
         if self._launch.way != "nodes":  # the next launcher adopts ranks on nodes
-            self._judge.charge(costs.KILL, self._all)
+            self._faults.charge(costs.KILL, self._all)
         self._cluster.kill(self._cluster.main)
 
     def launcher_down(self, fault: operation.LauncherDown) -> None:
         self._freeze("launcher", costs.LAUNCHER_OUTAGE, fault.duration)
 
     def _freeze(self, name: str, cost: Cost, seconds: float) -> None:
-        self._judge.charge(cost, (), seconds)
+        self._faults.charge(cost, (), seconds)
         self._account.unsaveable_s += seconds
         for process in self._cluster.living(name):
             signals.suspend(process, seconds)
@@ -304,12 +308,12 @@ class Effects:
     def store_away(self, fault: store.StoreAway) -> None:
         self._freeze("store", costs.STORE_OUTAGE, fault.duration)
         if fault.duration > costs.GIVE_UP_S:  # only a replica that has joined waits for ever
-            self._judge.charge(costs.ERROR, set(self._all) - self._judge.holders(), fault.duration)
+            self._faults.charge(costs.ERROR, set(self._all) - self._faults.holders(), fault.duration)
 
     def store_restart(self, fault: Fault) -> None:
         if any(save.step >= self._launch.until for save in self._judge.witness.saves):
-            self._judge.charge(costs.UNHEARD_EXIT)
-        self._judge.charge(costs.STORE_OUTAGE)
+            self._faults.charge(costs.UNHEARD_EXIT)
+        self._faults.charge(costs.STORE_OUTAGE)
         self._cluster.kill(self._cluster.living("store"))
 
     def store_slow(self, fault: store.StoreSlow) -> None:
@@ -321,7 +325,7 @@ class Effects:
                 self._account.may_fail_job |= not self._cluster.living("store")  # a launch has a time limit
                 kernel.sleep(until_s - kernel.now)
 
-        self._judge.charge(costs.STORE_OUTAGE, (), fault.duration)
+        self._faults.charge(costs.STORE_OUTAGE, (), fault.duration)
         self._account.unsaveable_s += fault.duration
         _for_a_while(disk.hazards, wait, fault.duration)
 
@@ -332,8 +336,8 @@ class Effects:
             self._judge.unexamined = "the store has lost its log"
             # The rebuilt head lacks a replica that had not joined, which therefore starts again.
             late = {rank.replica for rank in self._cluster.living_ranks() if not rank.has_trained}
-            self._judge.charge(costs.ERROR, late)
-            self._judge.charge(costs.STORE_LOSS, self._all)
+            self._faults.charge(costs.ERROR, late)
+            self._faults.charge(costs.STORE_LOSS, self._all)
 
     def partition(self, fault: network.Partition) -> None:
         """Cut the hosts of two groups apart. The launcher is on the store's host."""
@@ -363,9 +367,9 @@ class Effects:
                 and self._launch.spares
                 and self._account.unsaveable_s > 2 * costs.HOST_GRACE_S
             ):
-                self._account.is_state_lost |= not self._judge.holders()
+                self._account.is_state_lost |= not self._faults.holders()
             return
-        self._judge.charge(costs.STORE_OUTAGE)
+        self._faults.charge(costs.STORE_OUTAGE)
         own = [rank.process for rank in self._cluster.living_ranks(ranks[0].replica)]
         for end in ranks[0].process.descriptors.values():
             if isinstance(end, Socket) and end.peer is not None and end.peer.process not in own:
@@ -375,7 +379,7 @@ class Effects:
     def message_delay(self, fault: network.MessageDelay) -> None:
         """Delay what the ranks send on the connections that they have dialled, so that others overtake it."""
         senders = [rank.process for rank in self._ranks(fault)]
-        self._judge.charge(costs.DELAY, (), fault.duration)
+        self._faults.charge(costs.DELAY, (), fault.duration)
         self._account.unsaveable_s += 20 * fault.seconds  # a last save takes several round trips
 
         def delay_s(end: Socket) -> float:
@@ -404,11 +408,11 @@ class Effects:
             if path.startswith(CHECKPOINTS):
                 ranks = [rank for rank in self._cluster.ranks if rank.process is kernel.process]
                 if not any(rank.has_trained for rank in ranks):  # a start may need the storage
-                    self._judge.allow_restart([rank.replica for rank in ranks])
+                    self._faults.allow_restart([rank.replica for rank in ranks])
                     self._account.may_fail_job = True
                 act(operation, path)
 
-        self._judge.charge(costs.STORAGE_OUTAGE, (), lasts_s)
+        self._faults.charge(costs.STORAGE_OUTAGE, (), lasts_s)
         self._account.unsaveable_s += lasts_s
         _for_a_while(disk.hazards, hazard, lasts_s)
 
@@ -469,7 +473,7 @@ class Effects:
 
     def order(self, fault: job.Order) -> None:
         if fault.order == "leave":
-            self._judge.charge(costs.PREEMPTION, [fault.replica], ORDER_S, self._ranks(fault))
+            self._faults.charge(costs.PREEMPTION, [fault.replica], ORDER_S, self._ranks(fault))
         Operator(self._judge).order(fault)
 
     def second_submission(self, fault: job.SecondSubmission) -> None:

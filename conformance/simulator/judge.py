@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections import Counter
 from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Final
@@ -13,9 +12,10 @@ from typing import Final
 from ftruntime.protocol.head import Head
 
 from . import costs
-from .account import Account, Charge
+from .account import Account
 from .cluster import CHECKPOINTS, LATE_NODES_S, Cluster, Rank
-from .costs import LAST_SAVE_S, Cost, Loss
+from .costs import LAST_SAVE_S
+from .faults import Faults
 from .history import Finding, History, Launch
 from .store_log import heads_in, log_of
 from .system import processes
@@ -26,7 +26,6 @@ from .timekeeper import Goodput, Timekeeper
 from .witness import Save, State, Witness
 
 PATIENCE_S: Final = 200.0  # a job that is overdue for so long is not simulated further
-START_S: Final = 0.1, 1.0  # between the starts of a replica's ranks, on one host and on several
 STEPS_LOST: Final = 3  # the launcher's exit status
 RESTART: Final = 75  # that of a rank that asks for one
 # ``fthsdp check`` would need a log of the faults for these. The table of costs is stricter than they are.
@@ -50,6 +49,7 @@ class Judge:
 
     witness: Witness
     account: Account
+    faults: Faults
     _timekeeper: Timekeeper
 
     def __init__(self, history: History, cluster: Cluster) -> None:
@@ -65,8 +65,6 @@ class Judge:
         self.foreign_files: list[str] = []
         self.stops = 0
         self.must_stop_at = math.inf
-        self._failures = Counter[int]()  # that the job has not got past, by replica
-        self._quick_failures = Counter[int]()  # in a row, each soon after a start
         self._unexcused: list[Rank] = []
         self._disturbed_s = 0.0
         self._sizes: set[tuple[int, int]] = set()
@@ -94,69 +92,8 @@ class Judge:
         self.findings.append(Finding(label, detail))
         self.is_broken |= self.is_hasty
 
-    # -- faults --------------------------------------------------------------------------------
-
     def disturbed(self) -> None:
         self._disturbed_s, self.calm_steps = kernel.now, 0
-
-    def charge(
-        self,
-        cost: Cost,
-        replicas: Collection[int] = (),
-        lasts_s: float = 0.0,
-        victims: Sequence[Rank] = (),
-        over_after_s: float = math.inf,
-    ) -> Charge:
-        """Note a fault that hits ``replicas`` and ``lasts_s``. If it has ``victims``, it is over when they
-        have exited, or at the latest ``over_after_s``."""
-        account, now = self.account, kernel.now
-        charge = Charge(cost, now, now + (over_after_s if victims else lasts_s), {*replicas}, lasts_s)
-        account.add(charge)
-        if not victims:
-            account.healed_s = max(account.healed_s, charge.over_s)
-        charge.over_s += costs.RECONNECT_S * (cost is costs.STORE_OUTAGE)
-
-        def exited() -> None:
-            if all(rank.process.status is not None for rank in victims):
-                charge.over_s = min(charge.over_s, kernel.now)
-
-        for rank in victims:
-            rank.process.on_exit.append(exited)
-        if cost.restarts:
-            self._charge_restart(charge)
-        return charge
-
-    def _charge_restart(self, charge: Charge) -> None:
-        account, cost, replicas = self.account, charge.cost, charge.absent
-        for replica in replicas:
-            ages_s = [kernel.now - rank.started_s for rank in self.cluster.living_ranks(replica)]
-            if min(ages_s, default=0.0) > costs.STABLE_S and not self._failures[replica]:
-                self._quick_failures[replica] = 0
-            charge.backoff_s = max(charge.backoff_s, 2.0 ** self._quick_failures[replica] - 1)
-        charge.backoff_s = min(charge.backoff_s, costs.LONGEST_BACKOFF_S)
-        self._quick_failures.update(replicas)
-        self._failures.update(replicas)
-        self.allow_restart(replicas, max(1, cost.waits) * charge.lasts_s)
-        is_out_of_retries = max(self._failures.values(), default=0) >= costs.RETRIES
-        account.may_fail_job |= self.cluster.launch.way == "alone" or is_out_of_retries
-        account.is_state_lost |= cost.loss is Loss.UNSAVED and not self.holders()
-        started_s = max((rank.started_s for rank in self.cluster.living_ranks()), default=0.0)
-        if self.history.script == "driver" and kernel.now < started_s + costs.restart_s(self.history):
-            account.unsaveable_s += self.history.save_s  # a bare driver is saving its initial state
-
-    def allow_restart(self, replicas: Collection[int], lasts_s: float = 0.0) -> None:
-        """Let those processes of ``replicas`` fail that exist now, or that start within ``lasts_s``."""
-        self.account.allow_restart(replicas, kernel.now + lasts_s + START_S[self.cluster.launch.hosts > 1])
-
-    def holders(self) -> set[int]:
-        """Return the replicas that train on the newest state, and that no fault has hit."""
-        witness = self.witness
-        spared = (rank for rank in self.cluster.living_ranks() if not self._may_fail(rank))
-        trained = (rank for rank in spared if rank.has_trained and rank.step_at_s >= witness.rolled_back_s)
-        return {rank.replica for rank in trained if rank.step >= witness.newest.step - 1}
-
-    def _may_fail(self, rank: Rank) -> bool:
-        return self.account.may_fail(rank.replica, rank.started_s)
 
     # -- the store -----------------------------------------------------------------------------
 
@@ -188,10 +125,10 @@ class Judge:
                 is_slowed=self.account.has(costs.DELAY),
             )
         finished = {rank.replica for rank in self._exports} if self.ends_twice else set()
-        expected = {replica for replica in range(replicas) if self._failures[replica] < costs.RETRIES}
+        expected = {replica for replica in range(replicas) if self.faults.failures[replica] < costs.RETRIES}
         self._timekeeper.committed(kernel.now, step, trainers, expected - finished)
         if not self.account.charges and step > self.witness.highest_step:
-            self._failures.clear()
+            self.faults.failures.clear()
         self.steps += 1
         self.calm_steps += 1
 
@@ -209,6 +146,7 @@ class Judge:
             )
         self.witness = self._witnesses[launch.experiment]
         self.account = self.witness.account
+        self.faults = Faults(self.history, self.cluster, self.witness)
         self._timekeeper = Timekeeper(self.history, self.account, self._report_time)
         self._exports, self._mains = {}, []
         self.must_stop_at = math.inf
@@ -225,13 +163,9 @@ class Judge:
     def submitted(self) -> None:
         launch = self.cluster.launch
         self._submitted_s, self.is_preempted = kernel.now, False
-        self._failures.clear()
-        self._quick_failures.clear()
-        cost = (
-            costs.RELAUNCH
-            if launch.way == "nodes" and self.cluster.folder in self._goodputs
-            else costs.LAUNCH
-        )
+        self.faults.submitted()
+        may_adopt = launch.way == "nodes" and self.cluster.folder in self._goodputs
+        cost = costs.RELAUNCH if may_adopt else costs.LAUNCH
         hosts_late_s = LATE_NODES_S if launch.elastic else 0.0
         self.account.submitted(
             kernel.now, cost, launch.replicas, hosts_late_s, bool(self.cluster.living_ranks())
@@ -251,7 +185,7 @@ class Judge:
         self._check_exits([one for one in self._unexcused if one.replica == rank.replica])
         for earlier in self.cluster.living_ranks(rank.replica):
             earlier.is_replaced |= (
-                earlier.position == rank.position and earlier is not rank and self._may_fail(earlier)
+                earlier.position == rank.position and earlier is not rank and self.faults.may_fail(earlier)
             )
         self.witness.started(rank)
         rank.process.on_exit.append(partial(self._exited, rank))
@@ -266,11 +200,11 @@ class Judge:
         account.is_state_lost |= is_unsaved
         # The ranks of an ended job or a new run do not wait for an operator to give up a damaged checkpoint.
         if is_unsaved or rank.has_met_damage:
-            self.charge(costs.ERROR, [rank.replica])
+            self.faults.charge(costs.ERROR, [rank.replica])
             account.may_fail_job = True
         elif self._has_lost_its_origin(rank):
-            self.charge(costs.ERROR, [rank.replica])
-        if not self._may_fail(rank):
+            self.faults.charge(costs.ERROR, [rank.replica])
+        if not self.faults.may_fail(rank):
             self._unexcused.append(rank)  # unless the launcher is ending a job that may fail
 
     def _check_exits(self, unexcused: Sequence[Rank]) -> None:
@@ -283,7 +217,7 @@ class Judge:
             for rank in self.cluster.living_ranks():
                 if rank.process is kernel.process and not (rank.has_met_damage or self.account.has_quorum()):
                     rank.has_met_damage = True
-                    self.charge(costs.ROLLBACK, range(self.cluster.launch.replicas))
+                    self.faults.charge(costs.ROLLBACK, range(self.cluster.launch.replicas))
 
     def _has_lost_its_origin(self, rank: Rank) -> bool:
         """Whether ``tell go-back`` has overtaken a rank that was to resize the job from a later step."""
@@ -300,7 +234,7 @@ class Judge:
         self._continue_if_stopped()
         if self.witness.highest_step >= self.cluster.launch.until:
             self.ends_twice = True
-            self.charge(costs.UNHEARD_EXIT)
+            self.faults.charge(costs.UNHEARD_EXIT)
 
     def check_progress(self) -> None:
         """Report a job that should have trained or ended by now."""

@@ -43,7 +43,7 @@ class Operator:
         elif fault.order == "stop":
             self._stop()
         else:
-            charge = self._judge.charge(costs.ROLLBACK, range(self._cluster.launch.replicas))
+            charge = self._judge.faults.charge(costs.ROLLBACK, range(self._cluster.launch.replicas))
             charge.over_s = math.inf
             command = self._go_back(accepted=self._judge.sent_back)
             command.on_exit.append(lambda: setattr(charge, "over_s", kernel.now))
@@ -105,7 +105,7 @@ class Operator:
     def _cancel(self, launcher: Process) -> None:
         # The first launcher frees the folder shortly before it exits, so this one may have begun.
         if children := [one for one in self._cluster.living() if one.parent is launcher]:
-            self._judge.allow_restart(range(self._cluster.launch.replicas))
+            self._judge.faults.allow_restart(range(self._cluster.launch.replicas))
         self._cluster.kill([launcher, *children])
 
     def mend_damaged(self, lines: int) -> None:

@@ -113,7 +113,7 @@ class Scheduler:
         )
         judge.submitted()
         if launch.replicas < self._killed_replicas:  # this launch cannot know that the others are dead
-            judge.charge(costs.UNHEARD_EXIT)
+            judge.faults.charge(costs.UNHEARD_EXIT)
         self._injector.effects.submitted()
         cluster.submit()
         read = len(console.lines)
@@ -132,7 +132,7 @@ class Scheduler:
             self.judge.check_leftovers()
         account.is_state_lost |= bool(cluster.living("rank"))
         self._killed_replicas = cluster.launch.replicas if was_killed else 0
-        self.judge.allow_restart(range(cluster.launch.replicas))
+        self.judge.faults.allow_restart(range(cluster.launch.replicas))
         cluster.kill(cluster.living())
         account.forget_restarts()
 

@@ -71,11 +71,11 @@ class Save:
 class Witness:
     """Judges the states and the rollbacks of one experiment.
 
-    newest:      the newest state since the last rollback, which the job reached at ``progress_s``
-    ordered:     the steps to which an operator has sent the job back
-    skipped:     the samples that an operator has told it to skip
-    must_begin_at: the step to which an operator has sent it while it did not run
-    refused_s:   when the storage last answered a call with an error
+    newest:         the newest state since the last rollback, which the job reached at ``progress_s``
+    ordered:        the steps to which an operator has sent the job back
+    skipped:        the samples that an operator has told it to skip
+    must_begin_at:  the step to which an operator has sent it while it did not run
+    refused_s:      when the storage last answered a call with an error
     """
 
     def __init__(self, history: History, experiment: int, account: Account, report: Report) -> None:

@@ -24,6 +24,13 @@ def test_a_host_that_is_stopped_past_its_lease_returns_without_a_restart(simulat
     assert not restarted(outcome) and longest_stall_s(outcome) < 100
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("target", [{"rank": [0, 0]}, {"rank": [0, 1]}, {"host": [0, 0]}], ids=str)
+def test_the_only_replica_outlasts_a_short_freeze(simulator, target):
+    freeze = fault("pause", duration=49, **target)
+    assert not restarted(check(simulator, job(freeze, way="nodes", ranks=2, hosts=2, spares=1)))
+
+
 def test_a_launcher_that_is_stopped_for_long_restarts_nothing(simulator):
     stop = fault("launcher_down", replica=0, duration=40)
     assert not restarted(check(simulator, job(stop, way="nodes", replicas=2, spares=1, step_s=8)))
