@@ -188,7 +188,8 @@ class Chunks:
                 outgoing.slots[slot] = ring.sent(post.give)
             if post.send:
                 sent.append((post, *outgoing.slots[slot]))
-        if sent:
+        # One event can begin a round and drop it, as at a catcher whose window is full.
+        if sent and round in self._parts.rank.member.shares:
             self._send(round, outgoing, sent)
 
     def _send(self, round: Round, outgoing: _Outgoing, sent: list[tuple[f.Post, Bytes, Spot]]) -> None:
