@@ -48,6 +48,7 @@ from .save_turns import SaveLimits
 from .saving import Saving, Standing
 from .session import Phase
 from .shrink import ShrunkLayout
+from .store import View
 
 
 class Leader(Orders):
@@ -56,6 +57,7 @@ class Leader(Orders):
     __slots__ = (
         "_awaited",
         "_due",
+        "_expired",
         "_grace_over",
         "_pacing",
         "_prepared",
@@ -84,6 +86,7 @@ class Leader(Orders):
         self.place: Place = ()
         self._timed: Round = 0  # the newest round whose timers were set
         self._due: Round = 0  # the newest round whose close timer has fired
+        self._expired: Round = 0  # the newest round that has timed out here under a launcher
         self._grace_over: Round = 0
         self._rested: Round = 0  # the newest round whose retry backoff (``rest``) has elapsed
         self._prepared = False
@@ -128,6 +131,9 @@ class Leader(Orders):
         if self.leaving.departure is Departure.NOTICE:
             self.leaving.is_alone = False  # the store is back
         self.session.answered(call, answer, out)
+        # Without a launcher, a lease that a dying rank has ended must stay so, since nobody ends it again.
+        if self._is_watched and isinstance(answer, View):
+            self.session.regain_lease(out)
         self._reconcile(out)
 
     def watched(self, change: object, out: list[Effect]) -> None:
@@ -208,6 +214,8 @@ class Leader(Orders):
             return
         if name == "store":
             self.session.unanswered(tag, out)
+            if self._is_watched:
+                self.session.regain_lease(out)
             self.leaving.is_alone |= self.leaving.departure is not Departure.NONE
         elif name == "alone":  # the holders that seem to stay may be frozen
             self.leaving.is_alone |= not self.leaving.nobody_stays(self._head(), self.session)
@@ -230,6 +238,7 @@ class Leader(Orders):
         elif name == "rest":
             self._rested = max(self._rested, tag)
         elif name == "round":
+            self._expired = tag if self._is_watched else 0
             self._round_late(tag, "the round has not ended in time", out)
         elif name == "late":
             self._late(tag, out)
@@ -557,7 +566,6 @@ class Leader(Orders):
     def _report(self, head: Head, out: list[Effect]) -> None:
         """Publish this replica's record when required. Healthy contributors write nothing."""
         stance, accuses = self._stance(head)
-        suspect = has_penalty(head, self.session.me) or head.plan.contributors == (self.session.me,)
         record = Record(
             member=self.session.me,
             held=self.held,
@@ -574,7 +582,7 @@ class Leader(Orders):
             pace=self._pacing.meter.pace,
             layout=self.layout,
             growing=self.leaving.grow_after is not None,
-            stalled=self._stalled if suspect else 0,
+            stalled=self._stalled if self._is_suspect(head) else 0,
             lagging=self.tap_lag.is_awaited(head.round) or self._replays_slowly(head),
             unsaved=self._unsaved(),
             description=self.session.description,
@@ -610,6 +618,15 @@ class Leader(Orders):
             or self.leaving.is_asked
         ):
             self.session.publish(record, out)
+
+    def _is_suspect(self, head: Head) -> bool:
+        """Whether plans should leave this replica out while it computes a dropped round. The only survivor
+        of a failure does that too, so where a launcher ends hangs, its step must first have timed out."""
+        me = self.session.me
+        if head.plan.contributors != (me,):
+            return has_penalty(head, me)
+        is_blamed = any(one.member == me and one.failed > head.end.round for one in head.penalties)
+        return is_blamed or self._expired > head.end.round or not self._is_watched
 
     def _stance(self, head: Head) -> tuple[Stance, tuple[Replica, ...]]:
         run = self.run

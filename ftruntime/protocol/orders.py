@@ -60,6 +60,7 @@ class Orders:
     __slots__ = (
         "_accused",
         "_begun",
+        "_carried",
         "_broken",
         "_config",
         "_enlisted",
@@ -104,6 +105,7 @@ class Orders:
         self._replay_lag = ReplayLag()
         self.step_times = StepTimes()
         self._is_watched = False
+        self._carried: tuple[Round, ErrorReport] | None = None  # an accusation for the next round
         self._overdue_s = 0.0  # for how long the ranks have been awaited beyond their deadline
         self.down: list[m.Message] = []
         self._begun: Round = 0  # the newest plan that was passed on to the ranks
@@ -192,6 +194,8 @@ class Orders:
             self._command(m.Verdict.DROP, run.round, (), None, out)
             return True
         if run.state in WHOLE:
+            if self._is_watched and run.state is RunState.KEPT and run.report is not None:
+                self._carried = run.round + 1, run.report
             run.move(RunState.APPLYING)
             if not all(map(math.isfinite, run.scalars)):
                 step = run.plan.base.step
@@ -496,7 +500,17 @@ class Orders:
             self._refuse(head, plan, out)
             return False
         self._pass_on(head, plan, out)
+        self._repeat_accusation(out)
         return True
+
+    def _repeat_accusation(self, out: list[Effect]) -> None:
+        """Give the new round up if its ring has a peer for which this replica has just waited in vain. The
+        last round was committed all the same, so the plan could not know of that."""
+        run, carried, self._carried = self.run, self._carried, None
+        if run is not None and carried is not None:
+            round, report = carried
+            if round == run.round and any(member.replica in report.accused for member in run.plan.ring()):
+                self._seal(run, report, out)
 
     def _hold_on(self, head: Head, out: list[Effect]) -> None:
         """Have the ranks buffer a new round's sums even while they install a state or apply an earlier round.

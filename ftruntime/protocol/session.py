@@ -174,6 +174,12 @@ class Session:
         self.client.ask("renew", store.Renew(self.me, lease), out)
         out.append(SetTimer("renew", 0, lease / 3))
 
+    def regain_lease(self, out: list[Effect]) -> None:
+        """Renew a lease that the store does not show, without waiting for the next renewal."""
+        is_registered = self.phase in (Phase.ACTIVE, Phase.HEADLESS)
+        if is_registered and not (self.client.leased(self.me) or self.client.busy("renew")):
+            self.client.ask("renew", store.Renew(self.me, self._config.timeouts.lease), out)
+
     def poll(self, out: list[Effect]) -> None:
         """Read the store, in case the watch missed an event, and set the timer for the next poll."""
         if self.phase is Phase.GONE:
