@@ -29,8 +29,8 @@ class Condition(enum.IntEnum):
     SAVING = 4  # it trains no more, and waits until its state is safe
     SILENT = 5  # it has no heartbeat, as when a call holds the interpreter's lock
     PAUSED = 6  # its script has announced long work
-    SUSPENDED = 7  # a signal has stopped it
-    UNWATCHED = 8  # it is not in its training loop
+    UNWATCHED = 7  # it is not in its training loop
+    SUSPENDED = 8  # a signal has stopped it
     UNREACHABLE = 9  # its node does not report
 
 
@@ -38,7 +38,7 @@ class Vitals(NamedTuple):
     """Sums up the heartbeats of some ranks of a replica.
 
     advances:  changes whenever a busy rank or one of its children gets further
-    round_s:   the ranks' ``timeouts.round``
+    round_s:   the ranks' ``timeouts.round``; 0 outside their training loop
     position:  of the first rank that is in ``condition``
     """
 

@@ -17,6 +17,8 @@ from .scratch import Log
 
 EXTERNAL_SIGNALS = ("SIGKILL", "SIGTERM", "SIGINT", "SIGHUP")
 NO_ANSWER = re.compile(r"\bnode \S+ does not answer")
+# Only torch's own error shows that a loader's worker was killed.
+LOST_WORKER = re.compile(r"DataLoader worker \(pid.*\) (is killed by signal|exited unexpectedly)")
 WRITTEN_BY_A_LIFE = (
     "register start shrunk grows initial computed reused applied dropped installed shard".split()
 )
@@ -75,9 +77,12 @@ class WithKills:
 
     def _kills(self, turns: list[Entry]) -> Iterator[Entry]:
         exited = {(entry[2], entry[3]) for entry in turns if entry[0] == "exit"}
+        lost_worker = {(e[2], e[3]) for e in turns if e[0] == "exit" and LOST_WORKER.search(e[4])}
         newest: dict[int, Life] = {}
         for kind, time, replica, incarnation, *fields in turns:
-            if kind == "crash" and str(fields[1]).endswith(EXTERNAL_SIGNALS):
+            if kind == "crash" and (
+                str(fields[1]).endswith(EXTERNAL_SIGNALS) or (replica, incarnation) in lost_worker
+            ):
                 yield ["fault", time, {"kind": "crash", "replica": replica}]
             elif kind == "hangs":
                 life = replica, incarnation

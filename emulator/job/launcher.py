@@ -13,7 +13,7 @@ from typing import Any, Protocol
 import faultinject
 from ftruntime.heartbeat import Condition, Vitals
 from ftruntime.launch.rules.life_end import Cause, Ended, LifeEnd
-from ftruntime.launch.rules.stalls import POLL_S, Stuck
+from ftruntime.launch.rules.stalls import POLL_S
 from ftruntime.launch.rules.supervisor import Backoff, Limits, ProcessState, Supervisor
 from ftruntime.log.eventlog import Entry
 from ftruntime.protocol import store as s
@@ -292,28 +292,23 @@ class Launcher:
             self._frozen.get(report.life, set()).discard(report.position)
             return
         if report.life not in self._frozen:
-            self._hub.kernel.at(now + POLL_S, self._poll, (report.life, 1))
+            self._hub.kernel.at(now + POLL_S, self._poll, report.life)
         self._frozen.setdefault(report.life, set()).add(report.position)
 
-    def _poll(self, which: tuple[Life, int], now: float) -> None:
+    def _poll(self, life: Life, now: float) -> None:
         """Ask the supervisor about a life for as long as it has frozen processes. A healthy life is not
         polled, since that would only cost time."""
-        life, polls = which
         replica, hub, supervisor = life[0], self._hub, self.supervisor
         if not (self._present(life) and self._frozen[life]):
             del self._frozen[life]
             if self._present(life):
                 supervisor.poll(replica, Vitals(Condition.IDLE))
             return
-        hub.kernel.at(now + POLL_S, self._poll, (life, polls + 1))
+        hub.kernel.at(now + POLL_S, self._poll, life)
         if now < self._away_until[replica]:
             return
-        found: Stuck | LifeEnd | None = supervisor.poll(
-            replica, Vitals(Condition.SUSPENDED, 0, hub.config.timeouts.round)
-        )
-        if life not in self._registered and polls * POLL_S % supervisor.look_s == 0:
-            found = supervisor.look(replica, works=False, has_store=True)
-        if found is not None:
+        vitals = Vitals(Condition.SUSPENDED, round_s=hub.config.timeouts.round)
+        if (found := supervisor.poll(replica, vitals)) is not None:
             hub.reached("launcher.no_lease", (replica, 0), now)
             self.end(replica, found.reason, now, Ended.HUNG)
 

@@ -157,7 +157,9 @@ class LaunchedJob:
         self._adopts = resumes
         is_refilled = resumes and has_lost_store(folder)  # by the ranks that live on
         founds = not (external or is_refilled) and loses_nothing(folder, self._checkpoints, begin_with)
-        self._absences = Absences(self._loop, store, key, options.job, self._is_over, self._absent, founds)
+        self._absences = Absences(
+            self._loop, store, key, options.job, self._is_over, self._absent, founds, self._runs
+        )
         self._read_head = partial(read_head, store, key, options.job)
         self._was_signalled = False
         self.loses_steps = False
@@ -377,6 +379,9 @@ class LaunchedJob:
         ranks on nodes may have outlived an earlier launcher."""
         return not self._adopts and (replica >= self._options.replicas or life < self._launcher.life(replica))
 
+    def _runs(self, replica: Replica, life: int) -> bool:
+        return (self._launcher.state(replica), self._launcher.life(replica)) == (ProcessState.RUNNING, life)
+
     def _given_up(self) -> list[Replica]:
         replicas = range(self._options.replicas)
         return [replica for replica in replicas if self._launcher.state(replica) is ProcessState.AWAY]
@@ -428,7 +433,8 @@ class LaunchedJob:
             step = failure.step + 1
             log_failed_step(self._options.folder / "journals", step, failure.samples)
             remedy = f"If {describe_samples(failure.samples)} are the cause, run `{tell} skip {step}` and"
-        say_error(f"the job trains on without replica {replica}. {remedy} `{tell} revive {replica}`")
+        revive = f"{tell} revive --replica {replica}"
+        say_error(f"the job trains on without replica {replica}. {remedy} `{revive}`")
 
     def _doubt_candidate(self, replica: Replica) -> None:
         """Hold a script's exit status against a candidate, as its ranks do with an exception."""

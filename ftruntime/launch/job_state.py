@@ -37,6 +37,7 @@ class Absences:
     founds:    whether a store without a head since this launch proves that the job is new. If so, later lives
                are told to create the job. Otherwise only a replica's first life creates one, and all first
                lives may fail before they join
+    runs:      returns whether a life has processes. It may register before ``absent`` knows of that
     """
 
     def __init__(
@@ -48,10 +49,12 @@ class Absences:
         is_over: Callable[[Replica, int], bool],
         absent: Callable[[], list[Replica]],
         founds: bool,
+        runs: Callable[[Replica, int], bool] = lambda replica, life: False,
     ) -> None:
         self._loop = loop
         self._is_over = is_over
         self._absent = absent
+        self._runs = runs
         self._leases_are_clean = False
         self._founds = founds
         self._leaders: dict[Replica, RankEndpoint] = {}
@@ -86,7 +89,11 @@ class Absences:
         for member in stale:
             self._client.ask(WRITE, s.Expire(member))
         for replica in self._absent():
-            if head is not None and head.latest(replica) >= 0:
+            if (
+                head is not None
+                and head.latest(replica) >= 0
+                and not self._runs(replica, head.latest(replica) - 1)
+            ):
                 record = gone(MemberId(replica, head.latest(replica)))
                 if record not in view.records and record.member not in view.leased:
                     self._client.ask(WRITE, s.Put(record))

@@ -1,4 +1,4 @@
-"""Trains with one kind of long or irregular work outside ``job.pause()``: ``python long_work.py KIND``.
+"""Trains with long or irregular work outside ``job.pause()``: ``python long_work.py KIND...``.
 
 The work takes longer than the job's timeouts. The main rank writes the weights to ``result.json``.
 """
@@ -55,10 +55,10 @@ def wait():
 
 # The steps at which the loop's body does the work.
 IN_BODY = {
-    "evaluation": ({4}, evaluate),
-    "compilation": ({4}, compile_here),
+    "evaluation": ({2}, evaluate),
+    "compilation": ({3}, compile_here),
     "compiler_process": ({4}, lambda: subprocess.run([sys.executable, "-c", BUSY_CHILD], check=True)),
-    "slow_writes": ({4}, write_slowly),
+    "slow_writes": ({5}, write_slowly),
     "slow_first_step": ({0}, wait),
     "evaluation_at_one_rank": ({4}, lambda: os.environ["RANK"] == "0" and evaluate()),
     "remote_evaluations": ({3, 6}, wait),
@@ -86,15 +86,15 @@ def new_model():
     return model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
 
 
-def main(kind):
-    steps, work = IN_BODY.get(kind, ((), None))
-    workers, load = IN_LOADER.get(kind, (0, None))
+def main(kinds):
+    works = {step: work for kind, (steps, work) in IN_BODY.items() if kind in kinds for step in steps}
+    workers, load = IN_LOADER.get(kinds[0], (0, None))
     model, optimizer = new_model()
     loader = DataLoader(Samples(load), 2 // int(os.environ["WORLD_SIZE"]), num_workers=workers)
     job = Trainer(model, optimizer, loader, config={"timeouts": {"chunk": 4, "round": 10}})
     for step in job.steps(until=STEPS):
-        if step.number in steps and not step.warm_up:
-            work()
+        if step.number in works and not step.warm_up:
+            works[step.number]()
         for x in step:
             step.backward(model(x).square().mean())
     if job.is_main:
@@ -103,4 +103,4 @@ def main(kind):
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(sys.argv[1:])

@@ -9,7 +9,12 @@ from tests.processes import Processes
 
 from . import long_work
 
-LOOK_LIKE_HANGS = {"remote_evaluations", "call_that_holds_the_gil", "waiting_loader"}
+ADVANCE = [
+    "slow_first_step+evaluation+compilation+compiler_process+slow_writes",
+    "evaluation_at_one_rank",
+    "busy_loader_worker",
+]
+LOOK_LIKE_HANGS = ["remote_evaluations", "call_that_holds_the_gil", "waiting_loader"]
 
 
 def plain_weights():
@@ -22,13 +27,12 @@ def plain_weights():
 
 
 @pytest.mark.real_time
-@pytest.mark.parametrize("kind", [*long_work.IN_BODY, *long_work.IN_LOADER])
+@pytest.mark.parametrize("kind", ADVANCE + LOOK_LIKE_HANGS)
 def test_long_work_completes_and_restarts_once_only_if_it_shows_no_advance(tmp_path, kind):
     ranks = 2 if kind == "evaluation_at_one_rank" else 1
-    with Processes(tmp_path) as job:
-        job.fthsdp(
-            "launch", "--replicas", 1, "--ranks", ranks, "--max-restarts", 0, "--", long_work.__file__, kind
-        )
+    with Processes(tmp_path, FTHSDP_HANG_SECONDS="") as job:
+        options = "--replicas", 1, "--ranks", ranks, "--max-restarts", 0
+        job.fthsdp("launch", *options, "--", long_work.__file__, *kind.split("+"))
         assert job.statuses() == [0], job.output
         result = json.loads((tmp_path / "result.json").read_text())
         assert result["restarts"] == (kind in LOOK_LIKE_HANGS), job.output

@@ -122,3 +122,26 @@ def test_a_round_ends_as_soon_as_the_launcher_has_given_up_a_silent_host(simulat
 def test_check_accepts_a_rollback_after_a_partition_that_outlasts_its_grace(simulator):
     cut = fault("partition", groups=[[0, 1], ["store"]], duration=300)
     assert times_of(check(simulator, job(cut, way="nodes", replicas=2, spares=1, until=4)), ROLLBACK)
+
+
+def test_a_restart_that_freezes_before_it_joins_is_ended_within_90_s(simulator):
+    frozen = stuck("freeze", [0, 0], follows=True, point="launcher.start")
+    assert restart_s(check(simulator, job(fault("crash", rank=[0, 0]), frozen)), number=2) < 90
+
+
+@pytest.mark.parametrize("settings", [{}, ZEROS], ids=["tap", "zeros"])
+def test_a_replica_that_replays_more_slowly_than_the_other_trains_returns(simulator, settings):
+    shape = {"replicas": 2, "fetch_s": 3, "replay_s": 2.5, "settings": settings, "until": 30}
+    outcome = check(simulator, job(fault("crash", rank=[1, 0]), **shape))
+    assert times_of(outcome, "replays updates more slowly") and times_of(outcome, "replica 1 was back")
+
+
+def test_the_only_survivor_is_not_taken_for_stalled_when_the_other_returns_within_its_step(simulator):
+    pause = fault("evaluation", replica=0, duration=3)
+    shape = {"script": "trainer", "replicas": 2, "step_s": 7, "until": 7}
+    outcome = check(simulator, job(pause, settings={**ZEROS, "ftar": {"sums": "ftar"}}, **shape))
+    assert times_of(outcome, "try 2") and not times_of(outcome, "try 3")
+
+
+def test_replicas_renew_at_once_the_leases_that_the_store_has_lost(simulator):
+    assert sum(stalls_s(check(simulator, job(fault("store_empty"), replicas=2)), 1)) < 10

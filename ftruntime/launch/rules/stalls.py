@@ -1,4 +1,4 @@
-"""Decides when a replica that has joined the job is stuck. It does no I/O.
+"""Decides when a replica of a Trainer's job is stuck. It does no I/O.
 
 A *stall* lasts while a rank is busy or silent, and no rank or child of the replica advances
 (``ftruntime/heartbeat.py``). Ranks that wait for other replicas or for the store are idle, and not stalled.
@@ -136,7 +136,7 @@ class Stalls:
 
     def _limit_s(self, replica: Replica, head: Head) -> float:
         life = self._lives[replica]
-        condition, round_s = life.vitals.condition, life.vitals.round_s
+        condition, round_s = life.vitals.condition, life.vitals.round_s or Timeouts().round
         is_default = round_s == Timeouts().round
         if condition is Condition.SUSPENDED or life.is_told:
             return min(round_s, self._hang_s)

@@ -340,18 +340,23 @@ class Supervisor:
     # -- hangs ---------------------------------------------------------------------------------
 
     def poll(self, number: Replica, vitals: Vitals, has_store: bool = True) -> Stuck | None:
-        """Return why a running replica is stuck, if it is. Call this every ``stalls.POLL_S``."""
+        """Return why a running replica is stuck, if it is. Call this every ``stalls.POLL_S``. Without the
+        store, an outage may explain any wait."""
         life = self[number].life
         if self.is_ending:
             return None
         is_cut_off = vitals.condition is Condition.UNREACHABLE and not self[number].is_leased
         if self._is_superfluous(number) and (is_cut_off or self._deadlines.is_overdue(number)):
             return Stuck("it shows no sign of life, and the others have finished the job", can_save=False)
-        if not (has_store and life.incarnation):  # an outage explains any wait
-            vitals = Vitals()
-        elif life.is_paused and vitals.condition is Condition.BUSY:
-            vitals = vitals._replace(condition=Condition.PAUSED)
-        return self.stalls.poll(number, vitals)
+        return self.stalls.poll(number, vitals if has_store and self._is_timed(life, vitals) else Vitals())
+
+    def _is_timed(self, life: Life, vitals: Vitals) -> bool:
+        """Whether ``vitals`` may show a stall. Outside its loop, ``look`` judges a life that runs."""
+        if vitals.condition is not Condition.SUSPENDED:
+            return life.incarnation > 0 and not (life.is_paused and vitals.condition is Condition.BUSY)
+        # Without a checkpoint, what a script exports after its loop is all that remains of the job.
+        is_after_loop = life.incarnation > 0 and not vitals.round_s
+        return self.script.has_trainer and (self._is_saved or not is_after_loop)
 
     @property
     def _is_saved(self) -> bool:
