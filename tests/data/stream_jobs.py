@@ -41,6 +41,10 @@ def seeded_by_rank(rows):
     return random.Random(dist.get_rank()).sample(rows, len(rows))
 
 
+def seeded_by_rank_among_many(rows):
+    return [row / 1000 for row in random.Random(dist.get_rank()).sample(range(100_000), 1000)]
+
+
 class OwnRows(IterableDataset):
     """Shuffles itself in each pass, and gives the ``share`` of its rank."""
 

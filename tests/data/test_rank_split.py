@@ -16,6 +16,7 @@ pytestmark = pytest.mark.slow
 def test_each_row_is_trained_once_in_an_epoch_whoever_splits(share, tmp_path):
     jobs.assert_as_plain_loop(*jobs.train(partial(jobs.own_loader, share), 2, True, tmp_path))
     assert "more often" not in jobs.output(tmp_path)
+    assert ("use one seed" in jobs.output(tmp_path)) == (share is jobs.by_rank)
 
 
 def test_unequal_shares_begin_again_alone_with_a_warning(tmp_path):
@@ -27,3 +28,8 @@ def test_unequal_shares_begin_again_alone_with_a_warning(tmp_path):
 def test_ranks_that_shuffle_all_rows_with_their_own_seeds_are_refused(tmp_path):
     with pytest.raises(ConfigError, match="with the same seed"):
         jobs.train(partial(jobs.own_loader, jobs.seeded_by_rank), 2, True, tmp_path)
+
+
+def test_own_seeds_that_a_sample_of_rows_does_not_reveal_get_a_warning(tmp_path):
+    jobs.train(partial(jobs.own_loader, jobs.seeded_by_rank_among_many), 2, True, tmp_path)
+    assert jobs.output(tmp_path).count("use one seed") == 1

@@ -99,6 +99,7 @@ def is_split(epoch: Iterator[Any], batch: int, part: int, is_known: bool, is_new
 
     All ranks of the replica call it together. Raises ConfigError if the loaders differ, but have rows in
     common, as when each rank shuffles all of the data with its own seed. Only a new job samples the rows.
+    Samples of large or packed data may have none in common all the same, so that job also warns.
     """
     batches = list(islice(epoch, _COMPARED_BATCHES))
     start = fingerprint(batches)
@@ -124,6 +125,11 @@ def is_split(epoch: Iterator[Any], batch: int, part: int, is_known: bool, is_new
         raise ConfigError(
             f"ranks 0 and {other.first} {other.value}: give every rank all of the data, with the same seed, "
             "or give each data-parallel rank its own rows"
+        )
+    if is_new and not is_known and not part:
+        say(
+            "the ranks' loaders begin with different rows, so the stream counts as split by rank: if each "
+            "rank only shuffles all of it with its own seed, use one seed, or every rank will train every row"
         )
     return True
 
