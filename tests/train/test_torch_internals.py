@@ -15,8 +15,12 @@ from ftruntime.train import torch_internals
 
 RUNTIME = Path(torch_internals.__file__).parents[1]
 SOURCES = {file: file.read_text() for file in RUNTIME.rglob("*.py")}
+BY_NAME = ("getattr", "hasattr", "_clipping_refused")
 OF_OTHERS = {"_asdict", "_bindings", "_distributed", "_exit", "_fields", "_indices", "_replace"}
 OF_OTHERS |= {"_ex_iterable", "_starting_state_dict"}  # of datasets
+OF_OTHERS |= {"_datasets"}  # of litdata; those below are of mosaicml-streaming
+OF_OTHERS |= {"_next_epoch", "_parallel_rank_world", "_shared_barrier", "_shm_prefix_int"}
+OF_OTHERS |= {"_unique_rank_world"}
 
 
 def private_names(tree):
@@ -24,7 +28,7 @@ def private_names(tree):
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute) and ast.unparse(node.value) not in ("self", "cls", "super()"):
             yield from re.findall(r"^_[^_].*", node.attr)
-        elif isinstance(node, ast.Call) and ast.unparse(node.func) in ("getattr", "hasattr", "_replaced"):
+        elif isinstance(node, ast.Call) and ast.unparse(node.func) in BY_NAME:
             yield from re.findall(r"^'(_[^_].*)'$", ast.unparse(node.args[1]))
 
 
