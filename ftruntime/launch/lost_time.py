@@ -86,6 +86,10 @@ class LostTime:
     def see(self, before: Head, head: Head, now: float) -> None:
         """Account for the commit, rollback or failed round that leads from ``before`` to ``head``."""
         self._is_finished = head.finished
+        if head.job != before.job and not head.end.step and head.rollback is None:
+            self._step, self._early = 0, []  # the script's next phase counts from 0 again
+            self._first_durations_s = []
+            self.store(now)
         # A go-back while no launcher runs, or a resize from a checkpoint, shows only as a lower step.
         self._roll_back(min(before.end.step, head.end.step))
         if head.end.step <= before.end.step:

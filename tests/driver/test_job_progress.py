@@ -175,6 +175,17 @@ def test_the_next_launch_counts_the_last_save_and_a_go_back_in_between(tmp_path)
     assert totals.lost["between launches"] >= 200
 
 
+def test_the_next_phase_of_a_script_is_no_rollback(tmp_path):
+    account = LostTime(tmp_path, 0.0)
+    for step in range(1, 11):
+        account.see(at(step - 1), at(step), step)
+    first, second = (replace(at(step), job="the next phase") for step in (0, 1))
+    account.see(at(10), first, 15.0)
+    account.see(first, second, 16.0)
+    totals = account.totals(16.0)
+    assert totals.useful_s == pytest.approx(11) and "rollback" not in totals.lost
+
+
 def test_a_killed_launcher_leaves_an_account_of_all_but_its_last_seconds(tmp_path):
     account = LostTime(tmp_path, 0.0)
     for step in range(1, 23):
