@@ -20,6 +20,7 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from ftruntime.protocol.description import differing, some
+from ftruntime.protocol.head import CANDIDATE
 from ftruntime.protocol.proof import Result
 
 ARGUMENTS: Final = "the arguments"
@@ -434,6 +435,9 @@ def _relation_to_open(
     swept = {name for names in differences if decisive.keys().isdisjoint(names) for name in names}
     if SEED in hints & swept:
         return _Relation.OTHER
+    if here.description.may_repeat and not here.description.is_named and _newest([job]).endswith(CANDIDATE):
+        # It may be a trial that has ended with ``break``.
+        swept |= {name for name in hints if name.startswith((SEED, LOOP))}
     if swept.isdisjoint(hints - {OUTPUT_DIR}) or _keeps_order(here, job):
         return _Relation.SAME
     return _Relation.UNSURE

@@ -197,6 +197,20 @@ def test_each_trial_of_a_sweep_goes_on_with_its_own_job(python, tmp_path, name, 
     assert second.printed("model") == calm.printed("model")
 
 
+@pytest.mark.parametrize(
+    ("loop", "status", "began"),
+    [("for seed in seeds:", 0, ["0"]), ("while seeds:\n    seed = seeds.pop() % 10", 2, [])],
+    ids=["for", "while"],
+)
+def test_a_trial_that_has_ended_with_break_is_not_the_next_seeds(python, tmp_path, loop, status, began):
+    around = "seeds = [654321] if Path('done').exists() else [123456]\n" + loop + "\n{}"
+    write(tmp_path, around, seed="torch.manual_seed(seed)", interruption="break")
+    python(tmp_path, **slurm(0), SLURM_STEPS_LEFT="5")
+    (tmp_path / "done").touch()
+    second = python(tmp_path, **slurm(1))
+    assert (second.status, second.printed("began")) == (status, began), second.output
+
+
 def test_a_sweep_outside_slurm_can_follow_the_printed_remedy_twice(python, tmp_path):
     parts = SWEEPS["seeds"][0] | {"body": "if 'SLURM_CANCELLED' in os.environ: os._exit(1)"}
     calm = python(write(tmp_path / "calm", **parts))

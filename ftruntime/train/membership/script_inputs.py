@@ -98,7 +98,9 @@ class ScriptInputs:
                 for target in (one for one in ast.walk(loop.target) if isinstance(one, ast.Name)):
                     found[target.id] = _text(code.value(code.scope(node), (target.id,)), whole=True)
         read = {name: text for name, text in found.items() if not UNREAD.search(text)}  # as 0.5 names them
-        read |= {f"{LOOP} {name}": UNREAD.sub("", text) for name, text in found.items()}
+        for name, text in found.items():
+            rest = UNREAD.sub("", text)  # if that is the only word, it is what the loop varies
+            read[f"{LOOP} {name}"] = rest if re.search(r"\w", rest) else text
         return _digests(read), _digests({f"{LOOP} {name}": text for name, text in found.items()})
 
     def calls(self) -> dict[str, str]:
