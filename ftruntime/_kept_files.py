@@ -7,6 +7,9 @@ import os
 import shutil
 import tempfile
 from pathlib import Path
+from typing import Final
+
+INDEX: Final = "paths.txt"  # tells a user where each copy belongs
 
 
 class KeptFiles:
@@ -30,6 +33,8 @@ class KeptFiles:
         if not copy.exists():
             shutil.copy2(path, copy)
         self.copies[path] = copy
+        with (self.folder / INDEX).open("ab") as index:
+            index.write(os.fsencode(f"{copy.name}\t{path}\n"))
 
     def put_back(self) -> None:
         with contextlib.suppress(OSError):  # what could not be moved stays in the folder

@@ -31,7 +31,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from ._kept_files import KeptFiles
+from ._kept_files import INDEX, KeptFiles
 from .after_import import when_imported
 from .copies import callers, watch_until_joined
 from .step_count import STATE_MAKER, Earlier, StepCounter, file_time, own_count
@@ -97,10 +97,21 @@ class ResumeCheck:
     def _exiting(self) -> None:
         """Settle the kept files of a script that ends before its first step."""
         self._is_watching = False
-        if self._read:
+        if not self._kept.copies:
             self._kept.discard()
+        elif self._read and not hasattr(sys, "last_value") and any(map(os.path.exists, self._kept.copies)):
+            # It may have resumed with nothing left to train, and have saved its result.
+            _say(f"the script has replaced files without a step; the earlier ones are in {self._kept.folder}")
         else:
-            self._kept.put_back()
+            self._put_back(replaces_small=False)
+
+    def _put_back(self, replaces_small: bool) -> None:
+        self._kept.put_back()
+        for path, content in self._small.items():
+            with contextlib.suppress(OSError):
+                if replaces_small or not path.exists():
+                    path.parent.mkdir(parents=True, exist_ok=True)
+                    path.write_bytes(content)
 
     # -- files ---------------------------------------------------------------------------------
 
@@ -181,6 +192,11 @@ class ResumeCheck:
         else:
             try:
                 self._kept.keep(path, is_rewritten)
+                if len(self._kept.copies) == 1:  # nothing can be said after SIGKILL
+                    _say(
+                        f"the restarted script replaces or deletes {path}; if it is killed before its first "
+                        f"step, such files stay in {self._kept.folder}, where {INDEX} lists them"
+                    )
             except OSError as error:
                 if path.exists() and not self._read:
                     self._stop(f"it is about to replace or delete {path}, which cannot be kept ({error})")
@@ -256,11 +272,7 @@ class ResumeCheck:
         """Exit without an exception, for which the script might have a handler that saves."""
         self._is_watching = False
         self._counter.note(starts_over=True)
-        self._kept.put_back()
-        for path, content in self._small.items():
-            with contextlib.suppress(OSError):
-                path.parent.mkdir(parents=True, exist_ok=True)
-                path.write_bytes(content)
+        self._put_back(replaces_small=True)
         _say(f"ConfigError: the restarted script does not resume: {finding}")
         time.sleep(PUT_BACK_S)
         os._exit(1)

@@ -235,6 +235,43 @@ def test_an_unasked_restart_trains_only_if_it_resumes_and_destroys_nothing(tmp_p
     assert json.loads(found) == expected
 
 
+CLEARS = """
+import os, shutil, sys
+from pathlib import Path
+from ftruntime.resume_check import ResumeCheck
+from ftruntime.step_count import Earlier, step_counter
+ResumeCheck(Earlier(0.0, True, 0, 1, True), step_counter).start()
+Path("cache").read_bytes()
+shutil.rmtree("out")
+os.mkdir("out")
+"""
+
+
+@pytest.mark.parametrize(
+    ("end", "is_put_back"),
+    [
+        ("raise OSError", True),
+        ("sys.exit(1)", True),
+        ("Path('out/last').touch(); raise OSError", True),
+        ("Path('out/last').touch()", False),
+        ("os.kill(os.getpid(), 9)", False),
+    ],
+)
+def test_a_restart_that_ends_before_its_first_step_loses_no_checkpoint(tmp_path, end, is_put_back):
+    (tmp_path / "out").mkdir()
+    files = {"cache": b"\0", "out/last": b"\x80weights", "out/latest": b"last"}
+    for name, content in files.items():
+        (tmp_path / name).write_bytes(content)
+    done = subprocess.run([sys.executable, "-c", CLEARS + end], cwd=tmp_path, capture_output=True, text=True)
+    if is_put_back:
+        assert {name: (tmp_path / name).read_bytes() for name in files} == files
+        assert not list(tmp_path.glob(".fthsdp-kept-*"))
+    else:
+        (kept,) = tmp_path.glob(".fthsdp-kept-*")
+        assert str(kept) in done.stderr and (kept / "0-last").read_bytes() == files["out/last"]
+        assert f"0-last\t{tmp_path}/out/last" in (kept / "paths.txt").read_text()
+
+
 def run(folder, what, *options, script=SCRIPT, **variables):
     command = [*FTHSDP, "launch", "--standalone", *options, script, what]
     environment = {**os.environ, "PYTHONPATH": str(ROOT), **variables}
