@@ -33,6 +33,7 @@ WEIGHTS: Final = "the initial weights"
 SEED: Final = "the seed"
 OUTPUT_DIR: Final = "output_dir"
 NAME_TRIALS: Final = "give each Trainer of a sweep its own job="
+ALIKE: Final = "nothing tells it from another trial of a sweep"
 TWINS: Final = f"an earlier job of this command looks the same, so a restart may stop: {NAME_TRIALS}"
 
 
@@ -47,6 +48,7 @@ class Description(msgspec.Struct, frozen=True):
     source:      a digest of the code, which tells an edited job from the next trial of a sweep
     may_repeat:  whether the script may make this Trainer several times, in a loop or through a library
     is_testable: whether a step can be repeated, to compare its gradient
+    is_unread:   whether it is made in a loop that has no variable which could be read
     """
 
     command: dict[str, str] = {}
@@ -56,6 +58,7 @@ class Description(msgspec.Struct, frozen=True):
     values: dict[str, str] = {}
     may_repeat: bool = False
     is_testable: bool = False
+    is_unread: bool = False
 
     def changes(self, other: Description) -> list[str]:
         loops = {f"{LOOP} {name}": text for name, text in other.command.items()}  # as 0.5 has stored them
@@ -93,6 +96,7 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     gradient:  that of its last step's samples at its final state (``admission/_last_gradient.py``)
     offered:   the ``number`` of the Trainer whose refusal has named this job as a candidate
     parent:    the checkpoint from which FTHSDP_BEGIN_WITH has made it begin
+    is_left:   whether the script has left the training loop early, by ``break`` or an exception
     """
 
     host: str = ""
@@ -111,6 +115,7 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     gradient: Result | None = None
     offered: int | None = None
     parent: str = ""
+    is_left: bool = False
 
     def has_process_of(self, other: JobNote) -> bool:
         return bool(self.process) and (self.process, self.attempts) == (other.process, other.attempts)
@@ -359,7 +364,8 @@ def _recognised(start: Start, earlier: Sequence[StoredJob], trials: Sequence[Sto
         return Choice(Action.BEGIN, own=same[:1], message=warning)
     if not same:
         names = own.changes(candidates[0].note.description)
-        return cannot_tell(f"it differs from the earlier start in {some(names)}", candidates)
+        why = f"it differs from the earlier start in {some(names)}" if names else ALIKE
+        return cannot_tell(why, candidates)
     # The order alone says nothing, because a script may pass over the Trainers that have finished.
     in_turn = same if len(same) == 1 else [job for job in same if job.note.number == here.number]
     if len(in_turn) != 1:
@@ -375,7 +381,7 @@ def _taken(here: JobNote, job: StoredJob, alike: Sequence[StoredJob]) -> Choice:
     may_be_passed_over = bool(alike) or (theirs.is_anonymous and job.is_finished and job.note.loop == "ended")
     needs_proof = may_be_passed_over and not _keeps_order(here, job)
     if needs_proof and gradient is None:
-        return cannot_tell("nothing tells it from another trial of a sweep", [job])
+        return cannot_tell(ALIKE, [job])
     warning = ""
     if names or job.is_finished or own.is_anonymous:
         verb = "takes the finished" if job.is_finished else "continues the"
@@ -430,13 +436,17 @@ def _relation_to_open(
 ) -> _Relation:
     """Judge an interrupted job by the ``hints`` in which it differs. One counts only if it is all that tells
     two stored trials apart, since a name with the time in it differs between trials too."""
-    decisive = here.description.settings | here.description.values
+    own = here.description
+    decisive = own.settings | own.values
     differences = [trial.note.description.changes(job.note.description) for trial in trials]
     swept = {name for names in differences if decisive.keys().isdisjoint(names) for name in names}
     if SEED in hints & swept:
         return _Relation.OTHER
-    if here.description.may_repeat and not here.description.is_named and _newest([job]).endswith(CANDIDATE):
-        # It may be a trial that has ended with ``break``.
+    if own.may_repeat and not own.is_named and (job.note.is_left or _newest([job]).endswith(CANDIDATE)):
+        # It may be a trial that has ended with ``break``, which leaves no gradient to test.
+        has_same_folder = own.hints.get(OUTPUT_DIR) and OUTPUT_DIR not in hints
+        if own.is_unread and len(trials) == 1 and not (has_same_folder or _keeps_order(here, job)):
+            return _Relation.UNSURE
         swept |= {name for name in hints if name.startswith((SEED, LOOP))}
     if swept.isdisjoint(hints - {OUTPUT_DIR}) or _keeps_order(here, job):
         return _Relation.SAME

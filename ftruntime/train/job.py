@@ -439,6 +439,8 @@ class Job:
         if how is not Left.BODY or self._left_early:
             return
         self._left_early = True
+        if self._mode.standalone is not None and not is_garbage:
+            self._mode.standalone.left()
         self.refuse_next_phase("a break, which ends only one replica's loop: use job.stop()")
         self._process.pause(True, final=True)
         if not (is_garbage or self._is_released):  # other replicas can still fetch the state

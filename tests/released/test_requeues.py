@@ -211,6 +211,34 @@ def test_a_trial_that_has_ended_with_break_is_not_the_next_seeds(python, tmp_pat
     assert (second.status, second.printed("began")) == (status, began), second.output
 
 
+TENSORS = "for p in torch.tensor([1.0, 2.0])[Path('done').exists() :]:\n{}"
+
+
+@pytest.mark.parametrize(
+    ("parts", "steps"),
+    [({"loss": "p * " + LOSS}, "5"), ({"initialise": "model.weight.data *= p", "save_every": "1"}, "4")],
+    ids=["loss", "initial weights, and a step that is saved already"],
+)
+def test_an_unreadable_trial_after_a_break_stops_until_it_is_named(python, tmp_path, parts, steps):
+    write(tmp_path, TENSORS, **parts, interruption="time.sleep(0.3); break", after="break")
+    python(tmp_path, **slurm(0), SLURM_STEPS_LEFT=steps)
+    (tmp_path / "done").touch()
+    refused = python(tmp_path, **slurm(1))
+    assert refused.status == 2 and "job=" in refused.output, refused.output
+    named = python(write(tmp_path, TENSORS, **parts, more="job=f'p{int(p)}'"), **slurm(2))
+    assert (named.status, named.printed("began")) == (0, ["0"]), named.output
+
+
+@pytest.mark.parametrize(
+    ("parts", "interruption"),
+    [({"around": TENSORS}, "sigterm()"), (NUMPY, "break"), (HYDRA | NUMPY, "break")],
+)
+def test_a_preempted_trial_or_one_trainer_after_a_break_continues(python, tmp_path, parts, interruption):
+    python(write(tmp_path, **parts, interruption=interruption), **slurm(0), SLURM_STEPS_LEFT="5")
+    second = python(tmp_path, **slurm(1))
+    assert second.status == 0 and int(second.printed("began")[0]) >= 4, second.output
+
+
 def test_a_sweep_outside_slurm_can_follow_the_printed_remedy_twice(python, tmp_path):
     parts = SWEEPS["seeds"][0] | {"body": "if 'SLURM_CANCELLED' in os.environ: os._exit(1)"}
     calm = python(write(tmp_path / "calm", **parts))

@@ -234,6 +234,13 @@ class Restarts:
         if self._note.loop != "open":
             self.note(loop="open", gradient=None)
 
+    def left(self) -> None:
+        """Note that a possible trial has left its loop early. A later Trainer may have changed its note."""
+        if self._begun.place and self._note.description.may_repeat:
+            place, job_id = location(self._begun.place), self._begun.job_id
+            if (note := job_note(place, job_id)) is not None:
+                note_job(place, job_id, replace(note, is_left=True))
+
     def note(self, **changes: Any) -> None:
         """Store the job's note, with ``changes``."""
         self._note = replace(self._note, **changes)
@@ -359,6 +366,7 @@ def _with_script(own: Description, output_dir: str) -> Description:
         hints=hints | {f"{VARIABLE} {name}": text for name, text in read},
         source=inputs.source(),
         may_repeat=inputs.may_repeat(),
+        is_unread=inputs.has_unread_loop(),
     )
 
 

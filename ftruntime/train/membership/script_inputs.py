@@ -89,14 +89,23 @@ class ScriptInputs:
             is_in_loop or is_called_back or self._has_library_caller or len(code.running) < len(self._frames)
         )
 
+    def has_unread_loop(self) -> bool:
+        """Whether the script is in a loop whose turns ``loops`` cannot tell apart."""
+        return not all(any(texts.values()) for texts in self._loop_variables())
+
+    def _loop_variables(self) -> Iterator[dict[str, str]]:
+        code = self._code
+        for node in (outer for call in code.running for outer in code.around(call)):
+            if isinstance(node, ast.While):
+                yield {}
+            for loop in [node] if isinstance(node, ast.For) else getattr(node, "generators", ()):
+                names = [one.id for one in ast.walk(loop.target) if isinstance(one, ast.Name)]
+                yield {name: _text(code.value(code.scope(node), (name,)), whole=True) for name in names}
+
     def loops(self) -> tuple[dict[str, str], dict[str, str]]:
         """Return digests of the variables of the loops that the script is in: without ``UNREAD`` words, and
         whole."""
-        code, found = self._code, {}
-        for node in (outer for call in code.running for outer in code.around(call)):
-            for loop in [node] if isinstance(node, ast.For) else getattr(node, "generators", ()):
-                for target in (one for one in ast.walk(loop.target) if isinstance(one, ast.Name)):
-                    found[target.id] = _text(code.value(code.scope(node), (target.id,)), whole=True)
+        found = {name: text for texts in self._loop_variables() for name, text in texts.items()}
         read = {name: text for name, text in found.items() if not UNREAD.search(text)}  # as 0.5 names them
         for name, text in found.items():
             rest = UNREAD.sub("", text)  # if that is the only word, it is what the loop varies

@@ -87,6 +87,10 @@ class Standalone:
         with contextlib.suppress(OSError):
             self._restarts.trains_on()
 
+    def left(self) -> None:
+        with contextlib.suppress(OSError, BadCheckpoint):
+            self._restarts.left()
+
     def refuse(self, why: str, is_other_trial: bool = False) -> None:
         """Give back the job that this start has taken, and raise ConfigError. All ranks must call it."""
         self._ask(lambda: self._restarts.refuse(why, is_other_trial))
