@@ -285,7 +285,7 @@ class Communicator:
         peer that has such a write pending, because that peer is probably lost.
         """
         kept = {exchange.right} if isinstance(exchange, PythonExchange) else set()
-        for peer in {write.peer for write in self._late_writes.values()} - kept:
+        for peer in sorted({write.peer for write in self._late_writes.values()} - kept):
             self._part(peer)
         if isinstance(exchange, PythonExchange):
             exchange.held = {number: write.slot for number, write in self._late_writes.items()}
@@ -293,19 +293,19 @@ class Communicator:
     def _connect(self, exchange: Exchange) -> list[Gone]:
         """Reconnect to peers whose connections broke, and ask writers of earlier rounds whether their writes
         have ended, so that their slots can be reused. Return the peers that cannot be reached."""
-        for peer in {writer.peer for writer in self.grants.awaited} & self._cards.keys():
+        for peer in sorted({writer.peer for writer in self.grants.awaited} & self._cards.keys()):
             if self._has_ended(peer):
                 self._release_dead(peer)
         writers = {writer.peer for writer in self.grants.awaited}
         self._forget_earlier_incarnations(writers)
         broken = []
         probably_dead = self._disconnected_at.keys() - set(exchange.members)  # not dialled in every round
-        for peer in self._gone & ({exchange.left, exchange.right} | (writers - probably_dead)):
+        for peer in sorted(self._gone & ({exchange.left, exchange.right} | (writers - probably_dead))):
             try:
                 self._reach(peer)
             except WireError as error:
                 broken.append(Gone(peer, str(error)))
-        for peer, round in self.grants.awaited:
+        for peer, round in sorted(self.grants.awaited):
             self.wire.feel(peer)
             if peer in exchange.members:  # others do not poll, and the probes would pile up there
                 self.wire.tell(peer, Probe(round, self.me.incarnation))
@@ -326,7 +326,7 @@ class Communicator:
         """Disconnect from incarnations that a later one has replaced. Those in ``writers`` are kept: slots
         are reserved for their late writes, so their death must still be detected."""
         last = {peer.replica: peer for peer in sorted(self._cards)}
-        for peer in self._cards.keys() - set(last.values()) - writers:
+        for peer in sorted(self._cards.keys() - set(last.values()) - writers):
             del self._cards[peer]
             self._windows.pop(peer, None)
             self._disconnected_at.pop(peer, None)

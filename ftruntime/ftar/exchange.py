@@ -174,7 +174,7 @@ class Exchange(abc.ABC):
         self._watch_kernel(now)
         if now >= self._ping_at:
             self._ping_at = now + PING_S
-            for neighbour in {self.left, self.right}:
+            for neighbour in sorted({self.left, self.right}):
                 self._wire.feel(neighbour)
         if self._timer_due(now):
             self._timers = [at for at in self._timers if at > now]

@@ -28,7 +28,10 @@ class TestTheRuntime(SimulatorConformance):
 def test_a_history_replays_exactly_in_another_process_and_order(simulator, script):
     drawn = (numbered(1, number, script) for number in count())
     short = (one for one in drawn if restart_s(one) + one.step_s < 1)
-    histories = list(islice((one for one in short if one.has_ftar == (script == "trainer")), 2))
+    # With three replicas, FTAR has two neighbours whose order could vary.
+    has_ring = script == "trainer"
+    fitting = (one for one in short if one.has_ftar == has_ring == (one.launches[-1].replicas == 3))
+    histories = list(islice(fitting, 2))
     with closing(Simulator()) as other:
         again = [other.run(loads(dumps(history).encode())) for history in reversed(histories)]
     assert [simulator.run(history) for history in histories] == again[::-1]
