@@ -40,9 +40,10 @@ class Totals(msgspec.Struct, frozen=True):
 
 @dataclass
 class _EarlyStep:
-    """A step that counts with ``seconds``, and that a ``share`` of the replicas has trained."""
+    """A step that a ``share`` of the replicas trained in ``measured_s``. It counts with ``seconds``."""
 
     number: int
+    measured_s: float
     seconds: float
     share: float
     is_first: bool
@@ -110,7 +111,7 @@ class LostTime:
         self._steps += head.end.step - before.end.step
         self._step = head.end.step
         if len(self._first_durations_s) < EARLY_STEPS:
-            self._early.append(_EarlyStep(self._step, trained_s, share, not self._has_committed))
+            self._early.append(_EarlyStep(self._step, trained_s, trained_s, share, not self._has_committed))
             self._first_durations_s.append(trained_s)
             self._correct_early_steps()
         self._has_committed = True
@@ -122,10 +123,11 @@ class LostTime:
         """Take out of the first steps what later ones show to have been a compilation or a stall."""
         usual_s = median_low(self._first_durations_s)
         for step in self._early:
-            if step.seconds > STALL_FACTOR * usual_s:
-                excess_s, step.seconds = (step.seconds - usual_s) * step.share, usual_s
-                self._lose("start" if step.is_first else "other", excess_s)
-                self._useful_s -= excess_s
+            seconds = usual_s if step.measured_s > STALL_FACTOR * usual_s else step.measured_s
+            excess_s, step.seconds = (step.seconds - seconds) * step.share, seconds
+            cause = "start" if step.is_first else "other"
+            self.stalls.lost[cause] = max(0.0, self.stalls.lost.get(cause, 0.0) + excess_s)
+            self._useful_s -= excess_s
 
     def _roll_back(self, step: int) -> None:
         if (undone := min(self._steps, self._step - step)) <= 0:

@@ -163,6 +163,13 @@ def test_a_stall_in_the_first_steps_is_not_taken_for_training(tmp_path):
     assert account.totals(103).useful_s == pytest.approx(4)
 
 
+def test_a_launcher_that_adopts_a_job_late_in_a_step_counts_the_next_in_full(tmp_path):
+    account = LostTime(tmp_path, 0.0)
+    for step, now in enumerate([1, 21, 41, 61]):
+        account.see(at(step), at(step + 1), now)
+    assert account.totals(61).useful_s == pytest.approx(61)
+
+
 def test_the_next_launch_counts_the_last_save_and_a_go_back_in_between(tmp_path):
     account = LostTime(tmp_path, 0.0)
     for step in range(1, 11):
