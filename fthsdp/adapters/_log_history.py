@@ -7,6 +7,7 @@ history is the union of these files. If a step is logged again after a rollback,
 from __future__ import annotations
 
 import json
+import logging
 import secrets
 import time
 from collections import Counter, deque
@@ -16,8 +17,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from ftruntime.formats import refusal
-from ftruntime.observe import say
-from ftruntime.protocol.errors import ConfigError
+from ftruntime.train import ConfigError
 
 FORMAT: Final = 1
 _MAX_HELD: Final = 16  # a rank that dies has left out at most the entries of one step
@@ -125,7 +125,9 @@ class LogHistory:
 
     def _warn(self, error: OSError | str) -> None:
         if not self._has_warned:
-            say(f"cannot use the job's log history ({error}): trainer_state.json may lack entries")
+            logging.getLogger("fthsdp").warning(
+                "cannot use the job's log history (%s): trainer_state.json may lack entries", error
+            )
         self._has_warned = True
 
 

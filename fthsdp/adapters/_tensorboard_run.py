@@ -6,6 +6,7 @@ turn gets a new file, whose name comes after all others, whatever the clock of i
 
 from __future__ import annotations
 
+import logging
 import secrets
 import time
 from pathlib import Path
@@ -26,19 +27,23 @@ class Run:
         self._has_own_folder = getattr(callback, "logging_dir", None) is not None
         self._events: list[bytes] = []
         self._file: Path | None = None
+        self._has_turn = self._has_warned = False
         callback._SummaryWriter = lambda log_dir: _Summaries(self)
 
     def begin_turn(self, default_folder: Path) -> None:
         """Write to a new file from now on, in ``default_folder`` unless the script has chosen one."""
         if not self._has_own_folder:
             self._callback.logging_dir = str(default_folder)
+        self._file, self._has_turn = None, True
+        self.flush()
+
+    def _new_file(self) -> Path:
         folder = Path(self.get_logdir())
         folder.mkdir(parents=True, exist_ok=True)
         stamps = (file.name.split(".")[3] for file in folder.glob(f"{_PREFIX}*"))
         stamp = max([int(time.time()), *(int(stamp) + 1 for stamp in stamps if stamp.isdecimal())])
-        self._file = folder / f"{_PREFIX}{stamp:010d}.{secrets.token_hex(4)}"
         self._events.insert(0, Event(wall_time=time.time(), file_version="brain.Event:2").SerializeToString())
-        self.flush()
+        return folder / f"{_PREFIX}{stamp:010d}.{secrets.token_hex(4)}"
 
     def get_logdir(self) -> str:
         return str(self._callback.logging_dir)
@@ -47,11 +52,20 @@ class Run:
         self._events.append(event.SerializeToString())
 
     def flush(self) -> None:
-        if self._file is not None and self._events:
+        """Write the waiting events. An exception here, within an update, could cost the unsaved steps."""
+        if not self._has_turn or (self._file and not self._events):
+            return
+        try:
+            self._file = self._file or self._new_file()
             with self._file.open("ab") as file:
                 for event in self._events:
                     RecordWriter(file).write(event)
-            self._events.clear()
+        except OSError as error:
+            self._file = None  # TensorBoard reads nothing after a torn record
+            if not self._has_warned:
+                logging.getLogger("fthsdp").warning("TensorBoard's run will lack points: %s", error)
+            self._has_warned = True
+        self._events.clear()
 
     close = flush
 

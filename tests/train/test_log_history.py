@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from fthsdp import ConfigError
@@ -36,3 +38,19 @@ def test_a_history_of_a_newer_format_is_refused(tmp_path):
 def test_a_damaged_line_is_passed_over_with_a_warning(tmp_path, capfd):
     (tmp_path / "other.jsonl").write_text("{,}\n")
     assert LogHistory(tmp_path).until(1) == [] and "other.jsonl" in capfd.readouterr().err
+
+
+@pytest.mark.slow
+def test_tensorboards_run_goes_on_after_an_error_of_the_storage(tmp_path):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    from fthsdp.adapters._tensorboard_run import Run
+
+    callback, folder = SimpleNamespace(), tmp_path / "run"
+    folder.touch()
+    Run(callback).begin_turn(folder)
+    folder.unlink()
+    writer = callback._SummaryWriter(folder)
+    writer.add_scalar("loss", 0.5, 7)
+    writer.flush()
+    assert [point.step for point in EventAccumulator(str(folder)).Reload().Scalars("loss")] == [7]
