@@ -94,6 +94,9 @@ class Rank(Names):
                 )
                 self._parts.append(Part(name, ("model", f"{layer}.{name}"), tensor))
 
+    def copy_frozen(self, state: Bytes) -> bool:
+        return False  # it has no frozen parameters
+
     def state(self) -> Bytes:
         tensors = [local(part.tensor).flatten() for part in self._parts]
         return torch.cat([*tensors, torch.ones(2)]).numpy().view(np.uint8)

@@ -40,7 +40,8 @@ def training(step=35, checkpoints=(20, 30), until=100):
 
 def test_a_head_without_orders_has_the_digest_that_earlier_releases_gave_it():
     head = training()
-    released = msgspec.msgpack.encode(msgspec.structs.astuple(head)[:RELEASED_FIELDS])
+    stored = msgspec.structs.replace(head, plan=msgspec.structs.astuple(head.plan)[:12])  # without ``main``
+    released = msgspec.msgpack.encode(msgspec.structs.astuple(stored)[:RELEASED_FIELDS])
     assert mark(head) == hashlib.blake2b(released, digest_size=8).hexdigest()
     assert mark(msgspec.structs.replace(head, steering=steering.save(head).steering)) != mark(head)
 
