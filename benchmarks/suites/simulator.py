@@ -1,8 +1,8 @@
 """Measures the simulator: its speed and replay, its branch coverage, and the planted bugs that it finds.
 
-python -m benchmarks.suites.simulator speed --write
-python -m benchmarks.suites.simulator coverage --histories 300 --write
-python -m benchmarks.suites.simulator bugs --write
+python -m benchmarks.suites.simulator speed --histories 32 --write
+python -m benchmarks.suites.simulator coverage --histories 80 --write
+python -m benchmarks.suites.simulator bugs --seed 3 --histories 300 --write
 """
 
 from __future__ import annotations
