@@ -94,13 +94,18 @@ def test_large_values_pass_and_idle_connections_block_no_client():
         assert answers(*at) and idle[0].recv(1) == b""
 
 
-def test_one_search_finds_all_waiting_descendants_and_is_not_trusted_later(monkeypatch):
+@pytest.mark.parametrize(
+    ("host", "has_sock_diag"), [("127.0.0.1", True), ("::ffff:127.0.0.1", True), ("127.0.0.1", False)]
+)
+def test_a_descendants_connection_is_found_without_a_list_of_all_sockets(host, has_sock_diag, monkeypatch):
     """Searching all processes for each of 256 ranks took a launcher more than a minute."""
+    if not has_sock_diag:
+        monkeypatch.setattr("ftruntime.wire.descriptors._SOCK_DIAG", 99)
     searches, search = [], psutil.net_connections
     monkeypatch.setattr(psutil, "net_connections", lambda kind: searches.append(kind) or search(kind))
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        client = ["bash", "-c", f"exec 3<>/dev/tcp/127.0.0.1/{port}; read; exec 3>&-; echo; read"]
+        client = ["bash", "-c", f"exec 3<>/dev/tcp/{host}/{port}; read; exec 3>&-; echo; read"]
         with contextlib.ExitStack() as stack:
             children, sources = [], []
             for _ in range(3):
@@ -109,7 +114,9 @@ def test_one_search_finds_all_waiting_descendants_and_is_not_trusted_later(monke
                 accepted, source = server.accept()
                 stack.enter_context(accepted)
                 sources.append(source)
-            assert all(owns_connection(source, port, True) for source in sources[:2]) and len(searches) == 1
+            assert all(owns_connection(source, port, True) for source in sources[:2])
+            assert bool(searches) != has_sock_diag
+            assert not owns_connection(("127.0.0.2", sources[0][1]), port, True)
             children[2].stdin.write(b"\n")
             children[2].stdout.readline()
             assert not owns_connection(sources[2], port, True)
