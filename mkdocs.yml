@@ -39,6 +39,7 @@ nav:
       - Scale validation: docs/guides/scale.md
       - Troubleshooting: docs/guides/troubleshooting.md
       - From torchrun or torchft: docs/guides/equivalents.md
+  - Limits: docs/limits.md
   - Reference:
       - Scripts:
           - docs/train.md
@@ -54,6 +55,7 @@ nav:
           - docs/alone.md
           - docs/launch.md
           - docs/hosts.md
+          - docs/ftar.md
           - docs/operate.md
           - docs/steer.md
           - docs/resume.md
@@ -66,68 +68,78 @@ nav:
           - docs/validate.md
           - docs/failure-logs.md
           - docs/emulate.md
-      - docs/api.md
-      - docs/commands.md
-      - docs/variables.md
-      - docs/timeouts.md
-      - docs/job-file.md
-      - docs/schedules.md
-      - docs/guarantees.md
-      - docs/backends.md
-      - CHANGELOG.md
-      - Measurements:
-          - docs/results.md
-          - benchmarks/README.md
-          - benchmarks/cluster/clocks.md
-          - benchmarks/cluster/common_causes.md
-          - benchmarks/cluster/hangs.md
-          - benchmarks/cluster/soak.md
-          - benchmarks/cluster/without_launcher.md
-          - benchmarks/cluster/warm_spare.md
-          - benchmarks/comparison/beside_torchrun.md
-          - benchmarks/comparison/real_sizes.md
-          - benchmarks/comparison/real_bytes.md
-          - benchmarks/comparison/time_to_return.md
-          - benchmarks/comparison/step_time.md
-          - benchmarks/comparison/vs_torchft.md
-          - benchmarks/crashtest/README.md
-          - benchmarks/crashtest/mutants.md
-          - benchmarks/forecasts/gpu_loss.md
-          - benchmarks/frameworks/stock.md
-          - benchmarks/ftar/README.md
-          - benchmarks/rehearsal/README.md
-          - benchmarks/rehearsal/public_programs.md
-          - benchmarks/rehearsal/model_families.md
-          - benchmarks/rehearsal/published.md
-          - benchmarks/scale/one_run.md
-          - benchmarks/scale/phases.md
-          - benchmarks/scale/planted_bugs.md
-          - benchmarks/scale/rank_costs.md
-          - benchmarks/suites/README.md
-          - benchmarks/suites/mutants.md
-          - benchmarks/suites/simulator.md
-          - benchmarks/training/checkpoints.md
-          - benchmarks/training/slow_saves.md
-          - benchmarks/training/differences.md
-          - benchmarks/training/habits.md
-          - benchmarks/training/plain_loop.md
-          - benchmarks/training/shrink.md
-          - benchmarks/training/stream_restarts.md
+          - docs/schedules.md
+      - Interfaces:
+          - docs/api.md
+          - docs/variables.md
+          - docs/timeouts.md
+          - docs/guarantees.md
+          - docs/backends.md
+      - Appendices:
+          - docs/commands.md
+          - docs/settings.md
+          - docs/job-file.md
+          - docs/fault-kinds.md
+          - CHANGELOG.md
+  - Measurements:
+      - docs/results.md
+      - benchmarks/README.md
+      - benchmarks/cluster/clocks.md
+      - benchmarks/cluster/common_causes.md
+      - benchmarks/cluster/hangs.md
+      - benchmarks/cluster/soak.md
+      - benchmarks/cluster/warm_spare.md
+      - benchmarks/cluster/without_launcher.md
+      - benchmarks/comparison/beside_torchrun.md
+      - benchmarks/comparison/real_bytes.md
+      - benchmarks/comparison/real_sizes.md
+      - benchmarks/comparison/step_time.md
+      - benchmarks/comparison/time_to_return.md
+      - benchmarks/comparison/vs_torchft.md
+      - benchmarks/crashtest/README.md
+      - benchmarks/crashtest/mutants.md
+      - benchmarks/forecasts/gpu_loss.md
+      - benchmarks/frameworks/stock.md
+      - benchmarks/ftar/README.md
+      - benchmarks/rehearsal/README.md
+      - benchmarks/rehearsal/model_families.md
+      - benchmarks/rehearsal/public_programs.md
+      - benchmarks/rehearsal/published.md
+      - benchmarks/scale/emulator.md
+      - benchmarks/scale/one_run.md
+      - benchmarks/scale/phases.md
+      - benchmarks/scale/planted_bugs.md
+      - benchmarks/scale/rank_costs.md
+      - benchmarks/suites/README.md
+      - benchmarks/suites/mutants.md
+      - benchmarks/suites/simulator.md
+      - benchmarks/training/accuracy.md
+      - benchmarks/training/checkpoints.md
+      - benchmarks/training/differences.md
+      - benchmarks/training/habits.md
+      - benchmarks/training/plain_loop.md
+      - benchmarks/training/shrink.md
+      - benchmarks/training/slow_saves.md
+      - benchmarks/training/stream_restarts.md
   - Internals:
       - docs/design.md
-      - docs/driver.md
-      - docs/ftar.md
-      - Protocol:
-          - docs/protocol/consensus.md
-          - docs/protocol/session.md
-          - docs/protocol/step.md
-          - docs/protocol/ftar.md
-          - docs/protocol/catch-up.md
-          - docs/protocol/data.md
-          - docs/protocol/comparison.md
-          - docs/protocol/ending.md
-      - Test fthsdp itself:
-          - CONTRIBUTING.md
-          - docs/simulator.md
+      - CONTRIBUTING.md
+      - Runtime:
+          - ftruntime/protocol/README.md
+          - ftruntime/driver/README.md
+          - ftruntime/ftar/README.md
+          - ftruntime/train/README.md
+          - ftruntime/launch/README.md
+          - ftruntime/checkpoints/README.md
+          - fthsdp/doctor/README.md
+      - Test harness:
+          - conformance/simulator/README.md
+          - faultinject/README.md
+          - emulator/README.md
+          - emulator/gpu/README.md
+          - emulator/rehearsal/README.md
+          - emulator/timing/README.md
+          - fthsdp/crashtest/README.md
+          - fthsdp/validate/README.md
           - fthsdp/selftest/museum/README.md
           - emulator/museum/README.md

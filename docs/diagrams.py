@@ -290,7 +290,8 @@ MAKERS: dict[str, Callable[..., str]] = {
 
 def pages() -> list[Path]:
     """Return every page that may hold generated blocks."""
-    return [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+    readmes = [ROOT / folder / "README.md" for folder in (".", "ftruntime/protocol", "emulator")]
+    return [*readmes, *sorted((ROOT / "docs").rglob("*.md"))]
 
 
 def renewed(text: str, runs: bool = False) -> str:

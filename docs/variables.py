@@ -85,14 +85,17 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "FTHSDP_FTAR_READS": (
             "1 with RDMA",
             "`0` fetches the state over TCP instead of by one-sided reads "
-            "([FTAR](ftar.md#a-returning-replica)).",
+            "([FTAR](../ftruntime/ftar/README.md#a-returning-replica)).",
         ),
         "FTHSDP_NCCL_OVERLAP": (
             "0",
             "`1` lets `nccl` sums run beside the backward pass, at the risk of a "
             "[deadlock](ftar.md#collective-libraries).",
         ),
-        "FTHSDP_NIXL_BACKEND": ("ucx", "`libfabric` (experimental) is for [EFA](ftar.md#aws-efa)."),
+        "FTHSDP_NIXL_BACKEND": (
+            "ucx",
+            "`libfabric` (experimental) is for [EFA](../ftruntime/ftar/README.md#aws-efa).",
+        ),
         "FTHSDP_FTAR_LOOP": (
             "",
             "`python` selects the slow reference loop of [FTAR](ftar.md). `native` forbids falling back "
@@ -125,7 +128,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         ),
         "FTHSDP_COMPILED": (
             "the cache",
-            "The folder of the emulator's [compiled core](emulate.md#large-jobs), or `off` for plain Python.",
+            "The folder of the [emulator](../emulator/README.md)'s compiled core, or `off` for plain Python.",
         ),
         "FTHSDP_CACHE": (
             "`fthsdp` in `$XDG_CACHE_HOME` or `~/.cache`",

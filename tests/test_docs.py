@@ -25,11 +25,17 @@ from fthsdp.cli import main
 from ftruntime.protocol import config
 
 ROOT = Path(__file__).resolve().parent.parent
+PACKAGES = ("fthsdp", "ftruntime", "emulator", "faultinject", "conformance")
 PAGES = sorted(
     [ROOT / name for name in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md")]
-    + list(ROOT.glob("*/museum/README.md"))
-    + [page for folder in ("docs", "benchmarks", "examples") for page in (ROOT / folder).rglob("*.md")]
+    + [
+        page
+        for folder in ("docs", "benchmarks", "examples", *PACKAGES)
+        for page in (ROOT / folder).rglob("*.md")
+    ]
 )
+APPENDICES = ("commands.md", "settings.md", "job-file.md", "fault-kinds.md")  # generated from the code
+MAX_WORDS = 36_000
 DIAGRAMS = runpy.run_path(str(ROOT / "docs/diagrams.py"))
 HEADING = re.compile(r"^#+ +(.*)$", re.M)
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.M | re.S)
@@ -70,11 +76,15 @@ def _every(find):
 
 def test_every_documentation_page_is_checked():
     found = {_id(page) for page in PAGES}
-    assert {
-        f"docs/protocol/{name}.md" for name in "consensus step ftar catch-up session data".split()
-    } <= found
+    assert {"ftruntime/protocol/README.md", "fthsdp/selftest/museum/README.md"} <= found
     assert {"docs/design.md", "docs/guarantees.md", "docs/schedules.md"} <= found
     assert {"docs/guides/convert.md", "docs/guides/troubleshooting.md"} <= found
+
+
+def test_the_manual_does_not_grow():
+    pages = [page for page in (ROOT / "docs").rglob("*.md") if page.name not in APPENDICES]
+    words = sum(len(_text(page).split()) for page in pages)
+    assert words <= MAX_WORDS, "cut what is outdated, or move internals beside their code (CONTRIBUTING.md)"
 
 
 @pytest.mark.parametrize("page", DIAGRAMS["pages"](), ids=_id)
@@ -106,7 +116,7 @@ def test_an_undocumented_variable_is_reported_with_the_remedy(monkeypatch):
 @pytest.mark.slow
 def test_the_worked_example_gives_the_trace_that_it_shows():
     """The short one: where its trace has changed, those of the longer ones have, too."""
-    text = _text(ROOT / "docs/emulate.md")
+    text = _text(ROOT / "emulator/README.md")
     (block,) = [b for b in DIAGRAMS["BLOCK"].finditer(text) if b["kind"] == "run"]
     shown, printed = block["body"].rstrip("\n"), DIAGRAMS["run"](block["what"].strip())
     trace = re.compile(r"trace hash +(\S+)")
@@ -164,6 +174,13 @@ def test_relative_links_resolve(page, link):
 def test_every_page_is_linked_from_another():
     linked = {(page.parent / link.partition("#")[0]).resolve() for page in PAGES for link in _links(page)}
     assert not [_id(page) for page in PAGES if page not in linked and page.name != "README.md"]
+
+
+def test_pages_that_the_source_names_exist():
+    named = re.compile(r"\bdocs/[\w/-]+\.md|\b[\w/]+/README\.md")
+    files = [file for folder in (*PACKAGES, "examples") for file in (ROOT / folder).rglob("*.py")]
+    names = {name for file in files for name in named.findall(file.read_text(encoding="utf-8"))}
+    assert names and not [name for name in names if not any(page.match(name) for page in PAGES)]
 
 
 def _sources(page):

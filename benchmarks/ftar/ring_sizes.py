@@ -43,7 +43,7 @@ def nic(tier: Tier, gbps: float = 400.0) -> Link:
     return Link(2e-6 * (1, 7, 15, 30)[tier], share * 8 / (gbps * 1e9), 20e-6)
 
 
-HOST: Final = Link(50e-6, 1 / 1.5e9, 100e-6)  # sockets of processes of one machine (docs/driver.md)
+HOST: Final = Link(50e-6, 1 / 1.5e9, 100e-6)  # sockets of processes of one machine (driver/README.md)
 
 
 class Sizes(NamedTuple):

@@ -1,4 +1,4 @@
-"""Assembles the event log of a real job from what each of its processes wrote (docs/driver.md).
+"""Assembles the event log of a real job from what each of its processes wrote (driver/README.md).
 
 The run folder holds the journals of the processes, the store's write-ahead log and the job's configuration.
 It may also hold faults.jsonl, in which a user records what was done to the processes, one log entry per line,

@@ -1,4 +1,4 @@
-"""Runs the shipped runtime under a virtual operating system, through drawn faults (docs/simulator.md)."""
+"""Runs the shipped runtime under a virtual operating system, through drawn faults (simulator/README.md)."""
 
 from __future__ import annotations
 

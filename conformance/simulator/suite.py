@@ -1,4 +1,4 @@
-"""Tests the installed runtime through drawn histories (docs/simulator.md). It needs no fixture:
+"""Tests the installed runtime through drawn histories (simulator/README.md). It needs no fixture:
 
 class TestRuntime(SimulatorConformance):
     examples = 500

@@ -1,4 +1,4 @@
-"""Tests a network with one-sided writes for FTAR (``ftruntime.ftar.transport.wire.Wire``, docs/ftar.md).
+"""Tests a network with one-sided writes for FTAR (``ftruntime.ftar.transport.wire.Wire``, ftar/README.md).
 
     class TestMine(WireConformance):
         @pytest.fixture

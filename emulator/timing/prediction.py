@@ -33,7 +33,7 @@ TRAINING_PASSES = 3  # the backward pass has twice the products of the forward p
 
 
 class Prediction(msgspec.Struct, frozen=True, kw_only=True):
-    """The predicted time of one optimizer step. docs/step-time.md defines each figure."""
+    """The predicted time of one optimizer step. timing/README.md defines each figure."""
 
     seconds: float
     low_seconds: float

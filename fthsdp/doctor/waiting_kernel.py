@@ -1,4 +1,4 @@
-"""Checks that FTAR's kernel holds up neither the GPU nor the rank's heartbeats (docs/ftar.md)."""
+"""Checks that FTAR's kernel holds up neither the GPU nor the rank's heartbeats (ftar/README.md)."""
 
 from __future__ import annotations
 

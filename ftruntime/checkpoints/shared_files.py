@@ -1,4 +1,4 @@
-"""Gives a checkpoint a file that another one has, without writing it again (docs/resume.md).
+"""Gives a checkpoint a file that another one has, without writing it again (checkpoints/README.md).
 
 The file is a hard link, or in an object store a copy that the server makes. So every checkpoint is complete,
 and may be copied or deleted without regard for the others.

@@ -1,4 +1,4 @@
-"""Holds and sums the gradient buffers of the ring all-reduce on CPUs (design 3.4, docs/driver.md).
+"""Holds and sums the gradient buffers of the ring all-reduce on CPUs (design 3.4, driver/README.md).
 
 No chunk is copied. The first ring step sends directly from the gradient buffer. Later chunks are received
 into the result buffer, and are summed and forwarded from there. A fully reduced chunk overwrites its own

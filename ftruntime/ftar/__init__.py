@@ -1,4 +1,4 @@
-"""FTAR, the fault-tolerant all-reduce, implemented with GPU kernels and one-sided writes (docs/ftar.md).
+"""FTAR, the fault-tolerant all-reduce, implemented with GPU kernels and one-sided writes (ftar/README.md).
 
 These terms are used throughout the package:
 

@@ -1,4 +1,4 @@
-"""Decides by which *path* (``ftar``, ``nccl`` or ``host``) a ring sums its gradients (docs/ftar.md).
+"""Decides by which *path* (``ftar``, ``nccl`` or ``host``) a ring sums its gradients (ftar/README.md).
 
 Every member calls ``decide`` with the same findings of all members, and so gets the same answer. A *trial* is
 a small all-reduce of known values. The whole ring tries a path first. If that fails, each pair of neighbours

@@ -1,4 +1,4 @@
-"""Runs one rank's FTAR all-reduces: successive rounds, each with its own members (docs/ftar.md).
+"""Runs one rank's FTAR all-reduces: successive rounds, each with its own members (ftar/README.md).
 
 Slots stay registered and connections stay up between rounds. Receive slots are reused only after the local
 kernel has ended, and the peer that wrote to them has confirmed that its writes are over (``Quiet``) or has

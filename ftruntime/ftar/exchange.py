@@ -1,7 +1,7 @@
 """The base class that runs one all-reduce round at one rank, with a Python or a C++ polling loop.
 
 The protocol's ``Ring`` state machine handles timeouts, probes silent neighbours, and decides which replica
-caused a failure. A subclass moves the chunks (docs/ftar.md).
+caused a failure. A subclass moves the chunks (ftar/README.md).
 """
 
 from __future__ import annotations

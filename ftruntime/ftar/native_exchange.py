@@ -1,4 +1,4 @@
-"""Runs a round in which the native loop moves the chunks (docs/ftar.md).
+"""Runs a round in which the native loop moves the chunks (ftar/README.md).
 
 No Python runs for a chunk. When a decision is needed (a timer, a probe, a lost neighbour), the loop's
 counters are first replayed into the protocol's ring, which then decides as if it had moved the chunks.

@@ -1,4 +1,4 @@
-"""Runs a round in which Python moves the chunks. It is the reference for the native loop (docs/ftar.md).
+"""Runs a round in which Python moves the chunks. It is the reference for the native loop (ftar/README.md).
 
 The protocol's effects are carried out in their order, but no sooner than the kernel allows:
 

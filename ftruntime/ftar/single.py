@@ -1,4 +1,4 @@
-"""The all-reduce of a job with one replica, whose gradients are their own sums (docs/ftar.md)."""
+"""The all-reduce of a job with one replica, whose gradients are their own sums (ftar/README.md)."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@
 finish, but acknowledges nothing more to the left neighbour. Timeouts (``ring_timeouts``) are a separate state
 machine: a late or failed ring is still in one of these states and still processes what arrives.
 
-Chunks are numbered as in ``geometry.py``. docs/protocol/ftar.md has the rules for slots and credits, and
+Chunks are numbered as in ``geometry.py``. protocol/README.md has the rules for slots and credits, and
 proves that they cannot deadlock. Every input takes the time ``now`` (seconds) and appends to ``out`` what it
 wants done; inputs that may be stale return False when ignored.
 """

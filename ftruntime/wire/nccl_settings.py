@@ -1,4 +1,4 @@
-"""Reads the network settings that a site has made for NCCL, so that UCX can follow them (docs/ftar.md)."""
+"""Reads the network settings that a site has made for NCCL, so that UCX can follow them (ftar/README.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every way to start, against every kind of change. The expected results are the table of docs/resume.md.
+"""Every way to start, against every kind of change. docs/resume.md and docs/alone.md sum up the results.
 
 A script runs in this process, with a stand-in for the Trainer that asks the real code which job it is.
 """
@@ -48,10 +48,22 @@ CHANGES = {
     "an environment variable that the training uses": {"WIDTH": "8"},
     "another one that the script reads": {"VERBOSE": "1"},
 }
-PAGE = (Path(__file__).parents[2] / "docs/resume.md").read_text()
-LINES = PAGE[PAGE.index("| what differs") :].partition("\n\n")[0].splitlines()
-(_, *WAYS), _, *ROWS = ([cell.strip() for cell in line.strip("|").split("|")] for line in LINES)
-TABLE = {change: dict(zip(WAYS, cells, strict=True)) for change, *cells in ROWS}
+# In these ways to start, no change matters.
+ALWAYS = {"same folder": "continues", "named": "branches", "rerun": "begins", "Hugging Face": "continues"}
+COLUMNS = ("new host", "new folder", "restart")
+ROWS = {
+    "nothing": ("continues", "continues", "continues"),
+    "a comment, or other code": ("continues", "continues", "continues"),
+    "the number of ranks": ("continues", "continues", "continues"),
+    "a setting of the optimizer or the Trainer": ("continues", "continues", "stops"),
+    "a value in the loss": ("continues", "continues", "stops"),
+    "the variable of a loop around the Trainer": ("continues", "continues", "begins"),
+    "the arguments": ("begins", "stops", "begins"),
+    "an environment variable that the training uses": ("begins", "begins", "continues"),
+    "another one that the script reads": ("begins", "begins", "continues"),
+}
+WAYS = [*ALWAYS, *COLUMNS]
+TABLE = {change: ALWAYS | dict(zip(COLUMNS, cells, strict=True)) for change, cells in ROWS.items()}
 
 
 def save(place, job_id, step=4, number=0, key=None):

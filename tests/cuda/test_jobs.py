@@ -1,4 +1,4 @@
-"""The GPU back ends under a CUDA build of torch, on a stand-in for the driver (docs/ftar.md)."""
+"""The GPU back ends under a CUDA build of torch, on a stand-in for the driver (ftar/README.md)."""
 
 import itertools
 import os

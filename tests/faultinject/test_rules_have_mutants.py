@@ -1,4 +1,4 @@
-"""Every rule that has an id in docs/design.md has a mutant that breaks it, or a reason why it has none."""
+"""Every rule with an id in protocol/README.md has a mutant that breaks it, or a reason why it has none."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ WITHOUT = {
 
 
 def test_every_rule_has_a_mutant_or_a_reason():
-    rules = re.findall(r"\((R\d+)\)", (ROOT / "docs/design.md").read_text(encoding="utf-8"))
+    rules = re.findall(r"\((R\d+)\)", (ROOT / "ftruntime/protocol/README.md").read_text(encoding="utf-8"))
     assert set(rules) == MUTANTS.keys() | WITHOUT.keys()
 
 

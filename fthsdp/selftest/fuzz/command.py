@@ -77,7 +77,7 @@ def fuzz(
     point ("fthsdp faults list").
 
     With --simulator, each case is a history of several launches, with the shipped launcher, nodes, store,
-    checkpoints and Trainer, and is judged by what a user would see (docs/simulator.md).
+    checkpoints and Trainer, and is judged by what a user would see (conformance/simulator/README.md).
 
     Exit status: 0 all is well; 1 a case failed, or something was never reached; 2 bad input; 130 interrupted
     with Ctrl-C (what was done until then is reported).

@@ -27,7 +27,7 @@ class Edit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Describes a change to the code that breaks ``rule``, from ``section`` of docs/design.md.
+    """Describes a change to the code that breaks ``rule``, from ``section`` of protocol/README.md.
 
     If several safeguards enforce the rule, removing just one may be harmless. ``together`` then names the
     mutant that removes them all. ``job`` has the options of ``fthsdp run`` for a size at which it shows.

@@ -1,4 +1,4 @@
-"""Receives, sums and forwards gradient chunks in the built-in ring all-reduce (docs/driver.md).
+"""Receives, sums and forwards gradient chunks in the built-in ring all-reduce (driver/README.md).
 
 Chunks that are ready together and adjacent in memory are *joined*: sent in one frame under the first one's
 number, and summed in one call. The protocol still sees them one by one. A resent chunk is never joined, so

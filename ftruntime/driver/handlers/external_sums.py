@@ -1,4 +1,4 @@
-"""Runs an all-reduce back end, such as FTAR or NCCL, for one round after another (docs/driver.md).
+"""Runs an all-reduce back end, such as FTAR or NCCL, for one round after another (driver/README.md).
 
 A thread of its own calls the back end. So neither the control thread nor the training thread waits for it,
 and a round is summed while its later gradients are still computed.

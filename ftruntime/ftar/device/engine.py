@@ -1,4 +1,4 @@
-"""The device side of a rank's FTAR all-reduce: its slots, its kernels and their work queue (docs/ftar.md).
+"""The device side of a rank's FTAR all-reduce: its slots, its kernels and their work queue (ftar/README.md).
 
 A queued *operation* consumes a received chunk, produces one to send, or both. The protocol treats it as done
 once it is queued. The kernel runs it later, so the transfer and acknowledgement that depend on it are delayed

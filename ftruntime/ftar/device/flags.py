@@ -1,4 +1,4 @@
-"""Flags shared by the host and the kernel: a few words of pinned host memory (docs/ftar.md).
+"""Flags shared by the host and the kernel: a few words of pinned host memory (ftar/README.md).
 
 Each word has one writer and only grows, across rounds and launches. So neither side ever resets a word, and a
 stale value is recognisable:

@@ -1,4 +1,4 @@
-"""The Triton kernel that sums the chunks of one gradient bucket in the ring all-reduce (docs/ftar.md).
+"""The Triton kernel that sums the chunks of one gradient bucket in the ring all-reduce (ftar/README.md).
 
 The host queues an operation for each chunk: read the received chunk, add this rank's gradient, and store the
 result in a send slot, in the output buffer, or both. Each thread block handles its own tiles and reports to

@@ -1,5 +1,5 @@
 """Buffers for the summed gradients, into which the left neighbour writes finished chunks directly
-(docs/ftar.md).
+(ftar/README.md).
 
 A buffer holds all buckets of a round and is registered once. It is free again when no view of it is left, so
 holding a view is enough to keep it out of use while a late write may still land there.

@@ -1,4 +1,4 @@
-"""A fault-tolerant all-reduce on NCCL or gloo, with the interface of FTAR's ``Communicator`` (docs/ftar.md).
+"""A fault-tolerant all-reduce on NCCL or gloo, with the interface of ``Communicator`` (ftar/README.md).
 
 A collective cannot identify a member that stalls, and a process group has fixed members. So each round begins
 with a rendezvous, which identifies absent members and costs a few round trips. The group is aborted and

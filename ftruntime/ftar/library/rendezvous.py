@@ -1,5 +1,5 @@
 """Makes the members of a round meet before a collective, which would hang if one of them were absent
-(docs/ftar.md).
+(ftar/README.md).
 
 Every member runs a small store, and a round uses the store of its first member. Each member writes to it the
 round in which its process group was created, or 0 if it has no group. All read the same values, so all make

@@ -1,4 +1,4 @@
-"""The Python side of ``native_loop.cpp``: builds it, and passes it memory and rounds (docs/ftar.md)."""
+"""The Python side of ``native_loop.cpp``: builds it, and passes it memory and rounds (ftar/README.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lets nixl use libfabric in place of UCX, as AWS's EFA needs (docs/ftar.md).
+"""Lets nixl use libfabric in place of UCX, as AWS's EFA needs (ftar/README.md).
 
 Observed behaviour of that plug-in in nixl 1.5.1, and how it is handled:
 

@@ -1,4 +1,4 @@
-"""Sends credits as one-sided writes of 8 bytes into the memory of the left neighbour (docs/ftar.md).
+"""Sends credits as one-sided writes of 8 bytes into the memory of the left neighbour (ftar/README.md).
 
 Acknowledgements are cumulative, so the latest supersedes earlier ones and none needs its own message. Every
 member has a *cell* for each replica, which only that replica writes. It holds the round and the count of

@@ -1,4 +1,4 @@
-"""The interface that FTAR requires of a *wire*, a network with one-sided writes (docs/ftar.md).
+"""The interface that FTAR requires of a *wire*, a network with one-sided writes (ftar/README.md).
 
 A member writes into the receive slots of its right neighbour, which only gets a notification. Three rules
 keep this safe when any member aborts, dies or stalls:

@@ -1,4 +1,4 @@
-"""Writes and reads checkpoints with torch.distributed.checkpoint, atomically (docs/driver.md).
+"""Writes and reads checkpoints with torch.distributed.checkpoint, atomically (checkpoints/README.md).
 
 All ranks of a replica write one checkpoint together, into a draft that is published once everything is
 stored. Each rank adds a file with the checksums of the files that it wrote. ``dcp.load`` and torch's other

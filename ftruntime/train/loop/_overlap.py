@@ -273,7 +273,7 @@ class OverlappedGradients(Gradients):
         self._withdrawals += stale
         self._is_off = bool(unsafe) or self._withdrawals == MAX_WITHDRAWALS
         if self._is_off and self._overlaps and not self._layout.position:
-            inform("the all-reduce now waits for the backward pass (docs/layouts.md in fthsdp's sources)")
+            inform("the all-reduce now waits for the backward pass (docs/limits.md in fthsdp's sources)")
         return bool(stale)
 
     # -- writes by the script ------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Copies tensors between host and device, concurrently with computation (docs/driver.md).
+"""Copies tensors between host and device, concurrently with computation (driver/README.md).
 
     queue            device  copies are carried out by
     ---------------  ------  -------------------------------------------------------------------

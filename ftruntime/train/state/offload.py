@@ -1,4 +1,4 @@
-"""Keeps an optimizer's state in host memory, and brings it to the device for each step (docs/driver.md).
+"""Keeps an optimizer's state in host memory, and brings it to the device for each step (driver/README.md).
 
 Between steps each tensor is in a host buffer, its *home*, where donors and checkpoints read it. A step
 updates one bucket after the other. Meanwhile a copy queue moves the next bucket's state to the device, and

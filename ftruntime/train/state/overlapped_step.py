@@ -1,5 +1,5 @@
 """Steps an optimizer bucket by bucket while a snapshot of the state is still being copied
-(docs/driver.md)."""
+(driver/README.md)."""
 
 from __future__ import annotations
 

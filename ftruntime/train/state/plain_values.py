@@ -1,4 +1,4 @@
-"""Serialises plain Python values so that they come back with their exact types (docs/driver.md).
+"""Serialises plain Python values so that they come back with their exact types (driver/README.md).
 
 JSON turns numeric keys into strings and tuples into lists, and has no infinity. That breaks schedulers:
 MultiStepLR looks each step up in a Counter, and finds nothing if its keys have become strings (!).

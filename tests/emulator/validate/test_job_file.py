@@ -47,7 +47,7 @@ def test_the_table_of_published_runs_has_the_figures_that_the_program_prints():
     )
     shown, computed = (
         [re.findall(r"\d+(?:\.\d+)?", line) for line in text.splitlines()]
-        for text in ((DOCS / "validate.md").read_text(), printed.stdout)
+        for text in ((DOCS.parent / "fthsdp/validate/README.md").read_text(), printed.stdout)
     )
     assert len(computed) >= 7 and not [figures for figures in computed if figures not in shown]
 
