@@ -37,7 +37,10 @@ class Processes(contextlib.AbstractContextManager):
         self.processes = []
         path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
         quick = {"OMP_NUM_THREADS": "1", "RES_OPTIONS": "timeout:1 attempts:1"}  # see .ci/environment
-        self.variables = {**quick, **os.environ, "PYTHONPATH": path, **variables}
+        inherited = dict(os.environ)
+        if inherited.get("FTHSDP_HANG_SECONDS") == "0":  # only for pytest itself: jobs run as they ship
+            del inherited["FTHSDP_HANG_SECONDS"]
+        self.variables = {**quick, **inherited, "PYTHONPATH": path, **variables}
 
     def __exit__(self, *_):
         self.close()

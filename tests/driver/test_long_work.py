@@ -30,7 +30,7 @@ def plain_weights():
 @pytest.mark.parametrize("kind", ADVANCE + LOOK_LIKE_HANGS)
 def test_long_work_completes_and_restarts_once_only_if_it_shows_no_advance(tmp_path, kind):
     ranks = 2 if kind == "evaluation_at_one_rank" else 1
-    with Processes(tmp_path, FTHSDP_HANG_SECONDS="") as job:
+    with Processes(tmp_path) as job:
         options = "--replicas", 1, "--ranks", ranks, "--max-restarts", 0
         job.fthsdp("launch", *options, "--", long_work.__file__, *kind.split("+"))
         assert job.statuses() == [0], job.output

@@ -38,7 +38,7 @@ for step in job.steps(until=20_000 if "sample" in sys.argv else 12):
 @pytest.fixture
 def job(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
-    with Processes(tmp_path, FTHSDP_HANG_SECONDS="") as processes:
+    with Processes(tmp_path) as processes:
         yield processes
 
 
