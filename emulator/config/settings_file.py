@@ -129,7 +129,8 @@ def _sorted_out(raw: dict[str, Any]) -> dict[str, Any]:
         if name in TABLES and not (name == "catch_up" and isinstance(value, str)):
             overrides[name] = merge(_table(name, overrides.get(name, {})), _table(name, value))
         elif name in RunSettings.__struct_fields__:
-            fields[name] = value
+            # A stored run lists every field, but has run with its overrides on top of them.
+            fields[name] = value if name in TABLES else nested.get(key, value)
         else:
             overrides[name] = value
     _check_overrides(overrides, fields)
