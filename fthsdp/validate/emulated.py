@@ -37,6 +37,7 @@ from .sizes import sizes, traffic_bytes
 
 RANKS = 2
 HANG_CAUSE = "NCCL time-out"
+HOST_CAUSES = ("host maintenance", "kernel", "reboot")
 SILENT_NODE_S = 10.0  # The launcher gives a node up after this time (docs/launch.md).
 LEAD_STEPS = 3  # A run trains this many steps before the logged failure that it begins with.
 GOLDEN_RATIO = (5**0.5 - 1) / 2  # Its multiples spread any number of seeds evenly over a log.
@@ -161,12 +162,17 @@ def faults_of(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
         found = faults_with_repairs(job, seed)
     else:
         found = _interruptions(job, seed, _begin_seconds(job, seed), None)
-    timeouts = settings_of(job, seed).job_config().timeouts
-    if job.recorded:
-        found = _silent_first(found, silent_host_seconds(job))
+    return as_emulated(job, found)
+
+
+def as_emulated(
+    job: PlannedJob, interruptions: Iterator[tuple[AnyFault, ...]]
+) -> Iterator[tuple[AnyFault, ...]]:
+    """Return faults that cost the emulated ranks what ``interruptions`` would cost the real job."""
+    round_s = settings_of(job, 0).job_config().timeouts.round
     return (
-        tuple(moved(as_a_real_hang(fault, job.layout.replicas, timeouts.round), RANKS) for fault in faults)
-        for faults in found
+        tuple(moved(as_a_real_hang(fault, job.layout.replicas, round_s), RANKS) for fault in faults)
+        for faults in _silent_first(interruptions, silent_host_seconds(job))
     )
 
 
@@ -186,10 +192,20 @@ def as_a_real_hang(fault: AnyFault, replicas: int, round_s: float) -> AnyFault:
 
 def hang_share(job: PlannedJob) -> float:
     """Return the share of the job's failures that are hangs."""
+    return _share(job, ("hang", "hang and repair"), (HANG_CAUSE,))
+
+
+def lost_host_share(job: PlannedJob) -> float:
+    """Return the share of the job's failures that silence a host. Of a log, each reboot or repair counts."""
+    return _share(job, ("reboot", "repair"), HOST_CAUSES)
+
+
+def _share(job: PlannedJob, effects: tuple[str, ...], causes: tuple[str, ...]) -> float:
+    """Return the share of the log's failures with ``effects``, or without a log that of ``causes``."""
     if job.recorded:
-        effects = [event.effect for event in job.recorded if event.effect != "flap"]
-        return sum(effect in ("hang", "hang and repair") for effect in effects) / max(1, len(effects))
-    return sum(c.percent for c in CAUSES if c.name == HANG_CAUSE) / sum(c.percent for c in CAUSES)
+        logged = [event.effect for event in job.recorded if event.effect != "flap"]
+        return sum(effect in effects for effect in logged) / max(1, len(logged))
+    return sum(c.percent for c in CAUSES if c.name in causes) / sum(c.percent for c in CAUSES)
 
 
 def silent_host_seconds(job: PlannedJob) -> float:
@@ -214,6 +230,7 @@ def _silent_first(
             delayed.append(tuple(replace(fault, at=round(at + silent_s, 3)) for fault in faults))
         else:
             yield faults
+    yield from delayed
 
 
 def faults_with_repairs(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:

@@ -8,7 +8,7 @@ from ftruntime.protocol.config import Timeouts
 
 from .availability import ROLLBACKS, long_term_losses
 from .capacity import gpu_memory, network
-from .emulated import away_seconds, hang_share, mtbf_seconds
+from .emulated import away_seconds, hang_share, lost_host_share, mtbf_seconds, silent_host_seconds
 from .job import PlannedJob, changed
 from .record import duration_text
 from .sizes import BACKWARD, ftar_seconds
@@ -48,12 +48,14 @@ def more_replicas(job: PlannedJob) -> str:
 
 
 def _failures_cost(job: PlannedJob) -> float:
-    """Return the share of the time that goes to restarts, repeated steps, rollbacks and hangs."""
+    """Return the share of the time that goes to restarts, repeated steps, rollbacks and silent faults."""
     replicas = job.layout.replicas
     each_s = away_seconds(job) / replicas + (job.model.step_seconds if replicas > 1 else 0.0)
     timeouts = Timeouts(**job.runtime.timeouts)
-    stall_s = 2 * timeouts.chunk  # After it, only the replica that hangs is idle.
-    each_s += hang_share(job) * (stall_s + (timeouts.round - stall_s) / replicas)
+    silences = (hang_share(job), timeouts.round), (lost_host_share(job), silent_host_seconds(job))
+    for share, silent_s in silences:
+        stall_s = min(silent_s, 2 * timeouts.chunk)  # After it, only the silent replica is idle.
+        each_s += share * (stall_s + (silent_s - stall_s) / replicas)
     return min(1.0, each_s / mtbf_seconds(job) + long_term_losses(job).get(ROLLBACKS, 0.0))
 
 

@@ -1,4 +1,4 @@
-"""A silent fault costs in the emulation of ``fthsdp validate`` about what it costs the shipped runtime."""
+"""A fault costs in the emulation of ``fthsdp validate`` about what it costs the shipped runtime."""
 
 import re
 
@@ -7,10 +7,9 @@ from msgspec.structs import replace
 
 from conformance.simulator.probe import BATCH
 from emulator.emulation import STORAGE_S, Emulation
-from emulator.job.hub import APPLY_S
 from faultinject import Schedule
-from faultinject.vocabulary import Hang, Pause
-from fthsdp.validate.emulated import as_a_real_hang, settings_of
+from faultinject.vocabulary import Crash, Hang, Pause
+from fthsdp.validate.emulated import as_emulated, settings_of
 from fthsdp.validate.job_file import parse_job
 
 from .jobs import check, fault, job, times_of
@@ -25,6 +24,11 @@ run: {{hours: {hours}}}
 """
 AT_S = 1 + 2.5 * STEP_S
 FAULTS = {
+    "kill": (Crash(rank=(0, 1), at=AT_S), fault("crash", rank=[0, 1], at=START_S + AT_S)),
+    "lost host": (
+        Crash(host=(0, 0), at=AT_S),
+        fault("link_flap", host=[0, 0], duration=999, at=START_S + AT_S),
+    ),
     "hang": (Hang(rank=(0, 1), at=AT_S), fault("hang", rank=[0, 1], at=START_S + AT_S)),
     "freeze": (
         Pause(rank=(0, 0), duration=999, at=AT_S),
@@ -35,19 +39,22 @@ FAULTS = {
 
 def forecast_s(injected, replicas):
     text = JOB.format(STEP_S=STEP_S, START_S=START_S, replicas=replicas, hours=STEPS * STEP_S / 3600)
-    settings = settings_of(parse_job(text), 0)
+    planned = parse_job(text)
+    settings = settings_of(planned, 0)
     settings = replace(settings, overrides={**settings.overrides, "prove": False})  # as the simulated script
     ends_s = []
-    for faults in ((), (as_a_real_hang(injected, replicas, 60.0),)):
+    for faults in ((), sum(as_emulated(planned, iter([(injected,)])), ())):
         emulation = Emulation(settings, Schedule(faults=faults), lambda entry: None)
         emulation.run()
         ends_s.append(emulation.hub.over)
-    missing_s = emulation.hub.steps_committed * (STEP_S + APPLY_S) - emulation.hub.productive
+    missing_s = emulation.hub.steps_committed * STEP_S - emulation.hub.productive
     return ends_s[1] - ends_s[0] + missing_s
 
 
 def simulated_s(simulator, injected, replicas):
     shape = {"replicas": replicas, "ranks": 2, "settings": {"catch_up": {"mode": "zeros"}}}
+    if "host" in injected["fault"]:
+        shape |= {"way": "nodes", "hosts": 2, "spares": 1}
     outcome = check(
         simulator, job(injected, step_s=STEP_S, start_s=START_S, save_s=STORAGE_S, until=STEPS, **shape)
     )

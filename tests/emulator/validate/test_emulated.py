@@ -7,9 +7,19 @@ import pytest
 
 import faultinject
 from emulator.emulation import Emulation
+from emulator.results.run_folder import RunDir
 from faultinject.vocabulary import Crash, Hang
 from fthsdp.selftest.fuzz.run import Names
-from fthsdp.validate.emulated import RANKS, faults_of, moved, mtbf_seconds, settings_of, shape_of
+from fthsdp.validate.emulated import (
+    RANKS,
+    _silent_first,
+    faults_of,
+    moved,
+    mtbf_seconds,
+    settings_of,
+    shape_of,
+    silent_host_seconds,
+)
 from fthsdp.validate.history import watch
 from fthsdp.validate.job_file import parse_job
 
@@ -36,12 +46,17 @@ def test_two_representative_ranks_lose_the_same_time_as_all_ranks(seed):
     whole = msgspec.structs.replace(few, ranks_per_replica=JOB.ranks_per_replica, fold=False)
     drawn = faultinject.interruptions(shape_of(JOB), seed=seed, mtbf_seconds=mtbf_seconds(JOB))
     history, stalls = _lost(few, faults_of(JOB, seed))
-    full_history, full = _lost(whole, drawn)
+    full_history, full = _lost(whole, _silent_first(drawn, silent_host_seconds(JOB)))
     assert few.ranks_per_replica == RANKS and whole.ranks_per_replica == 24
     assert len(history.strikes) == len(full_history.strikes) >= 3
     assert stalls.effective == pytest.approx(full.effective, abs=0.002)
     assert stalls.lost == pytest.approx(full.lost, abs=0.5)
     assert history.catch_ups == pytest.approx(full_history.catch_ups, abs=0.5)
+
+
+def test_a_stored_run_is_replayed_with_the_settings_that_it_had(tmp_path):
+    settings = settings_of(JOB, 0)
+    assert RunDir.create(tmp_path / "run", settings).settings().job_config() == settings.job_config()
 
 
 @pytest.mark.parametrize(
