@@ -34,6 +34,7 @@ from ftruntime.step_count import StepCount
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
 from ftruntime.wire import Loop, PeerIdentity
 
+from ._stall_note import StallNote
 from .inquest import Inquest
 from .lost_time import LostTime
 from .orders.earlier_stop import EarlierStop
@@ -154,6 +155,7 @@ class Launcher:
         backoff = Backoff(delay_s, delay_s, longest_s, first_is_free=rest_s is None)
         limits = limits or Limits(tries, max_restarts, hang_seconds(), notice_seconds())
         self.supervisor = Supervisor(replicas, backoff, limits)
+        self._stall_note = StallNote(folder, self.supervisor.stalls)
         self._replicas = {r: _Replica(r, self._lives_before(r), self.supervisor) for r in replicas}
         self._calls = 0
         self.head: Head | None = None
@@ -636,6 +638,7 @@ class Launcher:
                 self._report_progress(replica)
             for number in self.supervisor.see_head(change.head, self._loop.now()):
                 self._state_changed(self._replicas[number])
+            self._stall_note.update()
             if before is not None:
                 self.lost_time.see(before, change.head, self._loop.now())
                 if change.head.end.step > before.end.step:

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from ftruntime.heartbeat import Condition, Vitals
+from ftruntime.launch._stall_note import FILE, StallNote
 from ftruntime.launch.rules.supervisor import Backoff, Ended, LifeEnd, Limits, ProcessState, Supervisor
 from ftruntime.protocol.head import Commit
 from ftruntime.step_count import StepCount
@@ -90,6 +91,20 @@ def test_a_long_wait_that_recurs_costs_one_restart():
     assert replica.ended_after_s() and replica.restarts(lost_steps=2)
     for seconds in [1, 1, 100] + [1] * 9 + [150]:
         replica.train(seconds)
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_later_launch_remembers_a_long_wait(tmp_path, is_damaged):
+    first = OnlyReplica()
+    note = StallNote(tmp_path, first.supervisor.stalls)
+    assert first.ended_after_s() and first.restarts()
+    first.train(100)
+    note.update()
+    if is_damaged:
+        (tmp_path / FILE).write_text((tmp_path / FILE).read_text().replace("100", "900"))
+    later = OnlyReplica()
+    StallNote(tmp_path, later.supervisor.stalls)
+    assert later.ended_after_s() == (60 if is_damaged else 200)
 
 
 def test_a_wait_that_moves_to_another_step_cannot_restart_a_job_for_ever():

@@ -20,7 +20,7 @@ if the next attempt passes, its stall counts as sound work from then on.
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import median_low
 from typing import Final, NamedTuple
 
@@ -45,6 +45,18 @@ class Stuck(NamedTuple):
     reason: str
     can_save: bool
     culprit: Position | None = None
+
+
+@dataclass(frozen=True)
+class SoundStalls:
+    """The longest stalls that have turned out to be sound work. A job keeps them from launch to launch.
+
+    start_s:    up to a life's first commit
+    retried_s:  that a second attempt has got past
+    """
+
+    start_s: float = 0.0
+    retried_s: float = 0.0
 
 
 @dataclass
@@ -74,8 +86,8 @@ class Stalls:
         self._lives: dict[Replica, _Life] = {}
         self._places: dict[Replica, _Place] = {}
         self._per_sample_s = deque[float](maxlen=TIMED_STEPS)  # the stalls of the last steps
-        self._start_s: float | None = None  # the longest stall up to a life's first commit
-        self._sound_s = 0.0  # the longest one that a second attempt has got past
+        self._is_start_measured = False  # in this launch, whose script may compile more than the last one's
+        self.sound = SoundStalls()
 
     def started(self, replica: Replica) -> None:
         self._lives[replica] = _Life()
@@ -96,10 +108,11 @@ class Stalls:
             if life.has_trained:
                 usual.append(life.longest_s / _samples(before))
             else:
-                self._start_s = max(self._start_s or 0.0, life.longest_s)
+                self._is_start_measured = True
+                self.sound = replace(self.sound, start_s=max(self.sound.start_s, life.longest_s))
             place = self._places.get(replica)
             if place is not None and not life.is_told and head.end.step > place.last:
-                self._sound_s = max(self._sound_s, life.longest_s)
+                self.sound = replace(self.sound, retried_s=max(self.sound.retried_s, life.longest_s))
                 del self._places[replica]
             life.has_trained = True
             life.stalled_s = life.longest_s = 0.0
@@ -142,14 +155,15 @@ class Stalls:
             return min(round_s, self._hang_s)
         usual_s = median_low(self._per_sample_s or [0.0]) * _samples(head)
         full_s = full_limit_s(self._hang_s, usual_s)
-        if self._is_second_attempt(replica, head) or (condition is Condition.BUSY and self._start_s is None):
+        may_compile = condition is Condition.BUSY and not self._is_start_measured
+        if may_compile or self._is_second_attempt(replica, head):
             return full_s
         if condition is Condition.BLOCKED or (is_default and self._hang_s > HANG_S):
             if not _is_left_out(replica, head):
                 return full_s
-        limits = [round_s, MARGIN * self._sound_s]
+        limits = [round_s, MARGIN * self.sound.retried_s]
         if not (life.has_trained and self._per_sample_s):
-            limits.append(MARGIN * (self._start_s or 0.0))
+            limits.append(MARGIN * self.sound.start_s)
         if is_default or usual_s > round_s:  # a limit that every step exceeds would allow no training
             limits.append(ROUND_STEPS * usual_s)
         return min(max(limits), full_s)
