@@ -25,6 +25,8 @@ WARM_UP_STEPS: Final = 3
 STEP_SLACK_S: Final = 0.2  # for the all-reduce and the commit
 FTAR_POLLS_S: Final = 0.5  # added to that, because the simulator slows FTAR's polling down
 RECONNECT_S: Final = 3.0  # an outage of the store is over only when all have connected again
+END_S: Final = 5.0  # for a script's export, and the exits of all processes
+SILENT_STALL_S: Final = 20.5  # a commit waits half a second for the silent replica, and the next round 20
 GOODPUT_ERROR: Final = 0.05
 UNCOUNTED_S: Final = 5.0  # what a killed launcher may leave out of the goodput
 
@@ -68,19 +70,23 @@ RELAUNCH: Final = Cost("a later launch on nodes", 5, 15, 15, waits=1)
 KILL: Final = Cost("a rank is killed", 1, 2, 2, Loss.UNSAVED, restarts=True)
 ERROR: Final = Cost("an exception", 1, 3, 3, Loss.NONE_IF_SAVED, restarts=True)
 PREEMPTION: Final = Cost("preemption or drain", 1, 5, 5, Loss.NONE_IF_SAVED, restarts=True, waits=1)
-HANG: Final = Cost("a rank hangs", 20, 90, 90, Loss.NONE_IF_SAVED, restarts=True, is_silent=True)
-FREEZE: Final = Cost("a rank freezes", 20, 90, 90, Loss.UNSAVED, restarts=True, is_silent=True)
+HANG: Final = Cost("a rank hangs", SILENT_STALL_S, 90, 90, Loss.NONE_IF_SAVED, restarts=True, is_silent=True)
+FREEZE: Final = Cost("a rank freezes", SILENT_STALL_S, 90, 90, Loss.UNSAVED, restarts=True, is_silent=True)
 UNTIMED_HANG: Final = Cost(
     "a hang or freeze outside the measured steps",
-    20,
+    SILENT_STALL_S,
     840,
     840,
     Loss.AS_ABOVE,
     restarts=True,
     is_silent=True,
 )
-LOST_HOST: Final = Cost("a host is lost", 20, 35, 135, Loss.UNSAVED, restarts=True, is_silent=True, waits=1)
-CUT_OFF: Final = Cost("one replica loses the network", 20, 15, 15, restarts=True, is_silent=True, waits=2)
+LOST_HOST: Final = Cost(
+    "a host is lost", SILENT_STALL_S, 35, 135, Loss.UNSAVED, restarts=True, is_silent=True, waits=1
+)
+CUT_OFF: Final = Cost(
+    "one replica loses the network", SILENT_STALL_S, 15, 15, restarts=True, is_silent=True, waits=2
+)
 NETWORK_OUTAGE: Final = Cost("a partition or network outage", 15, 15, 15, restarts=True, waits=2, stalls=2)
 DELAY: Final = Cost(f"a slow link, or a silence of under {BRIEF_S:g} s", 1, 1, 1, waits=2, stalls=2)
 STORE_OUTAGE: Final = Cost("the store is down", 5, 5, 5, waits=1, stalls=1)
@@ -128,6 +134,8 @@ NOTES: Final = f"""\
   save, a step and two saves count towards that time. A paused replica may leave at SIGTERM without a save.
 - If other hosts can take over, an outage of over {GRACE_S:g} s may lose the unsaved steps, and so may one of
   {HOST_GRACE_S:g} s at one of the replica's hosts. A shorter freeze of the only replica restarts nothing.
+- A step's all-reduce and commit may take {STEP_SLACK_S:g} s, and {FTAR_POLLS_S:g} s more with simulated FTAR.
+  Clients reconnect to the store within {RECONNECT_S:g} s. A job ends within three saves and {END_S:g} s.
 - The reported goodput is true to {100 * GOODPUT_ERROR:g} points and one step, and to {UNCOUNTED_S:g} s for
   each launcher that was killed. It can be too low after the launcher was frozen."""
 

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from . import costs
 from .account import Account
 from .history import History
-
-END_S: Final = 5.0  # for a script's export, and the exits of all processes
 
 
 class Timekeeper:
@@ -40,7 +38,7 @@ class Timekeeper:
 
     def overdue_s(self, now: float) -> float:
         """Return the time since the job should have committed its next step, or ended."""
-        return now - self._next_commit_s() - 3 * self._history.save_s - END_S
+        return now - self._next_commit_s() - 3 * self._history.save_s - costs.END_S
 
     def _next_commit_s(self) -> float:
         account = self._account
