@@ -1,0 +1,102 @@
+"""Measures the seconds of training that one fault costs under fthsdp, torchft and torchrun.
+
+    python -m benchmarks.comparison.goodput --torchft-python PATH
+
+It needs unshare, nsenter and ip, and an idle machine for half an hour. No packet leaves a job's namespaces.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import date
+from pathlib import Path
+from statistics import median
+
+import psutil
+
+from benchmarks.pages import machine, markdown, versions, write_measured
+
+from . import goodput_trial
+from .goodput_trial import Settings
+
+FAULTS = {
+    "kill": "a rank is killed",
+    "hang": "a rank hangs",
+    "coordinator": "the coordinator is killed",
+    "freeze": "a rank freezes",
+    "host": "a host is lost",
+}
+JOBS = {
+    "fthsdp, 3 replicas": Settings("fthsdp", 3),
+    "torchft": Settings("torchft", 3, timeout_s=30),
+    "torchft, tuned": Settings("torchft", 3, timeout_s=10, quorum_retries=100),
+    "fthsdp, 1 replica": Settings("fthsdp", 1),
+    "torchrun": Settings("torchrun", 1, timeout_s=100),
+}
+STAGGER_S = 25.0  # between the jobs' starts, so that their imports and faults do not coincide
+NAMESPACES = "unshare --user --map-root-user --net --pid --fork --kill-child --mount-proc".split()
+
+
+def run_trial(settings: Settings, number: int, folder: Path) -> dict[str, float]:
+    """Return the seconds of a step and of each fault. The faults hit the job's rank ``number``."""
+    folder.mkdir()
+    (folder / "settings.json").write_text(json.dumps(settings._asdict()))
+    # The shell stays as process 1, which reaps the orphans of killed services.
+    trial = ["bash", "-c", '"$@"; exit', "-", sys.executable, goodput_trial.__file__, str(number)]
+    command = ["setpriv", "--pdeathsig", "KILL", *NAMESPACES, *trial]
+    subprocess.run(command, cwd=folder, env=os.environ | {"TMPDIR": str(folder)}, check=True)
+    seconds: dict[str, float] = json.loads((folder / "seconds.json").read_text())
+    return seconds
+
+
+def table(results: dict[str, list[dict[str, float]]]) -> str:
+    def cell(seconds: list[float], digits: int) -> str:
+        return f"{median(seconds):.{digits}f} ({min(seconds):.{digits}f} to {max(seconds):.{digits}f})"
+
+    rows = []
+    for key, name in {"step": "a step without a fault", **FAULTS}.items():
+        columns = ([trial[key] for trial in trials] for trials in results.values())
+        rows.append([name, *(cell(seconds, 3 if key == "step" else 1) for seconds in columns)])
+    return markdown(["seconds", *results], rows)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--torchft-python", required=True, type=os.path.abspath, help="one that has torchft")
+    parser.add_argument("--trials", type=int, default=3)
+    parser.add_argument("--page", type=Path, default=Path(__file__).with_suffix(".md"))
+    given = parser.parse_args()
+    logs = Path(tempfile.mkdtemp(prefix="goodput-"))
+    print(f"the logs go to {logs}", flush=True)
+
+    def run_job(name: str) -> list[dict[str, float]]:
+        index, settings = list(JOBS).index(name), JOBS[name]._replace(faults=tuple(FAULTS))
+        if settings.system == "torchft":
+            settings = settings._replace(python=given.torchft_python)
+        time.sleep(STAGGER_S * (len(JOBS) - 1 - index))  # the last job takes longest
+        trials = []
+        for number in range(given.trials):
+            trials.append(run_trial(settings, number, logs / f"{index}-{number}"))
+            print(name, *(f"{key} {value:.2f} s" for key, value in trials[-1].items()), sep="; ", flush=True)
+        return trials
+
+    busy_before = psutil.cpu_percent(interval=2)
+    with ThreadPoolExecutor(len(JOBS)) as pool:
+        results = dict(zip(JOBS, pool.map(run_job, JOBS), strict=True))
+    facts = (
+        f"{date.today()}; {machine()}. {versions(given.torchft_python, 'torchft-nightly')}. The cores were "
+        f"{busy_before:.0f} % busy before the run, and {psutil.cpu_percent():.0f} % during it. "
+        f"A cell has the median and the range of {given.trials} trials."
+    )
+    write_measured(given.page, f"{facts}\n\n{table(results)}")
+
+
+if __name__ == "__main__":
+    main()
