@@ -93,6 +93,7 @@ nav:
       - benchmarks/comparison/beside_torchrun.md
       - benchmarks/comparison/real_bytes.md
       - benchmarks/comparison/real_sizes.md
+      - benchmarks/comparison/goodput.md
       - benchmarks/comparison/step_time.md
       - benchmarks/comparison/time_to_return.md
       - benchmarks/comparison/vs_torchft.md
