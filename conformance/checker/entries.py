@@ -29,6 +29,7 @@ class Config(msgspec.Struct, frozen=True):
                   contributor may take to start computing or to vote no
                   (None for either: the run promises no such bound)
     positions, counts: in a folded run, the positions that are run, and how many each stands for
+    loaders: in a dry run, the positions that have a data loader; the others log the samples dealt to them
     origin_step, origin_ledger: the steps and samples that the initial state was already trained on, if any
     on_unreadable: "wait" if the job promises to wait for a checkpoint that nobody can read
     rollback_grace_s: how long a rollback waits for a silent replica, if the log may lack faults
@@ -65,6 +66,7 @@ class Config(msgspec.Struct, frozen=True):
     timed: bool = True
     on_unreadable: str = "skip"
     rollback_grace_s: float | None = None
+    loaders: list[int] | None = None
 
 
 class Closed(msgspec.Struct, frozen=True):

@@ -187,7 +187,10 @@ class ExactlyOnce(Invariant):
             self.checked += len(fed)
             is_complete = len(fed) == self.world.config.ranks_per_replica
             self.is_stream |= any(each.is_stream for each in fed.values())
-            if is_complete and not self.is_stream:
+            if (loaders := self.world.config.loaders) is not None:
+                shares = {fed[position].part: fed[position].runs for position in loaders if position in fed}
+                self.fed_samples += sum(count for runs in shares.values() for _, _, count in runs)
+            elif is_complete and not self.is_stream:
                 self.fed_samples += book.shares()[member]
             if wrong := mismatch(fed, book.ranges[book.index[member]], is_complete):
                 message = f"in round {book.round} at {member[0]}.{member[1]}, {wrong}"

@@ -30,6 +30,7 @@ class Evidence:
     model_positions:  the positions whose digests are known to be those of the script's model
     fed_samples:      committed samples for which all ranks of the replica logged what they were fed
     is_stream:        whether the data is iterable, so that the log has positions in place of rows
+    lacks_loaders:    whether only some ranks had a loader; ``fed_samples`` then counts theirs
     """
 
     ranks: int = 0
@@ -43,6 +44,7 @@ class Evidence:
     samples: int = 0
     fed_samples: int = 0
     is_stream: bool = False
+    lacks_loaders: bool = False
 
 
 def guarantees(counts: Counts, seen: Evidence, is_whole: bool = True) -> dict[str, Guarantee]:
@@ -91,6 +93,10 @@ def _recoveries(counts: Counts, seen: Evidence) -> str:
 
 
 def _samples(seen: Evidence) -> str:
+    if seen.lacks_loaders and seen.fed_samples:
+        what = "positions in a stream" if seen.is_stream else "samples"
+        limit = "; not which rows of the dataset it put there" if seen.is_stream else ""
+        return f"{seen.samples:,} {what} as dealt, {seen.fed_samples:,} of them from a loader{limit}"
     if seen.is_stream:
         return f"{seen.samples:,} positions in a stream; not which rows of the dataset the loader put there"
     if seen.fed_samples == seen.samples:

@@ -252,6 +252,7 @@ class Checker:
             samples=exactly_once.samples,
             fed_samples=exactly_once.fed_samples,
             is_stream=exactly_once.is_stream,
+            lacks_loaders=config.loaders is not None,
         )
 
     def expected(self) -> frozenset[str]:

@@ -135,6 +135,7 @@ def _framed(merged: Merged, meta: dict[str, Any], folding: Folding | None) -> It
         meta |= {"progress_bound_s": math.inf, "convergence_bound_s": math.inf}
     if folding:
         meta |= {"positions": list(folding.positions), "counts": list(folding.counts)}
+        meta["loaders"] = list(folding.launched)
     yield ["meta", 0.0, meta]
     began_s = first_time(merged.entries) if merged.entries else 0.0
     end_s = last_fault_s = 0.0

@@ -58,6 +58,18 @@ def test_exactly_once_is_judged_on_the_fed_samples_also_of_reused_gradients():
     assert check(good_log()).evidence.fed_samples == 0
 
 
+def test_samples_that_were_dealt_to_ranks_without_a_loader_do_not_count_as_fed():
+    def one_and_the_rest(position, ranges):
+        (stream, start, count), *others = ranges
+        return {0: [[stream, start, 1]], 1: [[stream, start + 1, count - 1], *others]}.get(position, [])
+
+    meta, *entries = with_fed(one_and_the_rest)
+    result = check([[*meta[:2], meta[2] | {"loaders": [0]}], *entries])
+    dealt, fed = result.evidence.samples, result.evidence.fed_samples
+    assert result.ok and fed == dealt // meta[2]["samples_per_step"] < dealt
+    assert f"{dealt} samples as dealt, {fed} of" in result.guarantees()["exactly-once data"]["checked_on"]
+
+
 def test_a_replica_that_only_copies_the_state_has_not_recovered():
     result = check(_slow_return(30, level_after=10))
     assert (result.evidence.recoveries, result.evidence.unreturned) == (0, [1])
