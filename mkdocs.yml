@@ -107,6 +107,7 @@ nav:
       - benchmarks/rehearsal/public_programs.md
       - benchmarks/rehearsal/published.md
       - benchmarks/scale/emulator.md
+      - benchmarks/scale/load.md
       - benchmarks/scale/one_run.md
       - benchmarks/scale/phases.md
       - benchmarks/scale/planted_bugs.md

@@ -23,6 +23,8 @@ with needs("torchtitan"):
     else:
         from .adapters.titan_0_3 import FaultTolerantTrainer, parse_arguments
 
+    from .adapters.titan_common import output_of
+
 __all__ = ["FaultTolerantTrainer", "main"]
 
 
@@ -30,7 +32,7 @@ __all__ = ["FaultTolerantTrainer", "main"]
 def main(arguments: list[str]) -> None:
     """Train with torchtitan's command line. Each replica logs to its own folder in the output folder."""
     config = parse_arguments(arguments)
-    output = config.dump_folder
+    output = output_of(config.dump_folder)
     config.dump_folder = os.path.join(output, f"replica-{os.environ.get('FTHSDP_REPLICA', '0')}")
     structured_logger.init_structured_logger(
         source="training", output_dir=config.dump_folder, enable=config.debug.enable_structured_logging

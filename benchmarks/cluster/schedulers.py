@@ -17,6 +17,7 @@ import contextlib
 import itertools
 import os
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 from emulator.rehearsal.hosts import SUFFIX
@@ -46,12 +47,13 @@ SlurmctldPidFile={folder}/slurmctld.pid
 SlurmdPidFile={folder}/%n.pid
 SlurmdTimeout=30
 TopologyPlugin=topology/tree
-NodeName=host[0-4] CPUs=1
+SlurmdParameters=config_overrides
+NodeName=host[0-{last}] CPUs=3
 PartitionName=all Nodes=ALL Default=YES
 """
 # The order of the hosts' names would put every replica under both switches.
-TOPOLOGY_CONF = """SwitchName=even Nodes=host[0,2,4]
-SwitchName=odd Nodes=host[1,3]
+TOPOLOGY_CONF = """SwitchName=even Nodes={even}
+SwitchName=odd Nodes={odd}
 SwitchName=spine Switches=even,odd
 """
 # With this on, Ray's processes look for their address on the route to a public name server. They are told
@@ -93,8 +95,9 @@ def watched(site: Launched, address: str) -> Launched:
 def start_slurm(site: Launched, hosts: list[Host]) -> None:
     """Start Slurm's controller on the first of ``hosts``, and its daemon on each."""
     folder, first = site.folder, hosts[0].enter
-    (folder / "slurm.conf").write_text(SLURM_CONF.format(folder=folder))
-    (folder / "topology.conf").write_text(TOPOLOGY_CONF)
+    (folder / "slurm.conf").write_text(SLURM_CONF.format(folder=folder, last=len(hosts) - 1))
+    even, odd = (",".join(host.name for host in hosts[start::2]) for start in (0, 1))
+    (folder / "topology.conf").write_text(TOPOLOGY_CONF.format(even=even, odd=odd))
     (folder / "munge.key").write_bytes(os.urandom(128))
     files = [f"--{kind}-file={folder}/munge.{kind}" for kind in ("key", "pid", "seed")]
     site.start(*first, "munged", "--foreground", "--force", f"--socket={folder}/munge.socket", *files)
@@ -158,7 +161,8 @@ def kubernetes(site: Launched, hosts: list[Host]) -> Launched:
     return job
 
 
-def ray(site: Launched, hosts: list[Host]) -> Launched:
+def start_ray(site: Launched, hosts: list[Host]) -> tuple[dict[str, str], Callable[..., None]]:
+    """Start Ray, with one CPU on each host. Return a client's variables, and a function that adds a host."""
     # With this file Ray asks no cloud's metadata service.
     (site.folder / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
     (site.folder / "output.txt").touch()
@@ -178,9 +182,15 @@ def ray(site: Launched, hosts: list[Host]) -> Launched:
     start(hosts[0], "--head", "--include-dashboard=false")
     for host in hosts[1:]:
         start(host, f"--address={head}")
+    return variables | {"RAY_ADDRESS": head}, start
+
+
+def ray(site: Launched, hosts: list[Host]) -> Launched:
+    variables, start = start_ray(site, hosts)
+    head = variables["RAY_ADDRESS"]
     shape = ["--replicas=2", "--ranks=2", "--ranks-per-node=1", "--cpu", f"--folder={site.folder}/run"]
     command = [sys.executable, EXAMPLES / "train_ray.py", *shape, "--", *script()]
-    driver = site.start(*hosts[0].enter, *command, RAY_ADDRESS=head, **variables)
+    driver = site.start(*hosts[0].enter, *command, **variables)
     job = watched(site, hosts[0].address)
     start(lose_one(job, hosts), f"--address={head}", watcher=job)  # repaired: Ray runs the lost task there
     lose_one(job, hosts)

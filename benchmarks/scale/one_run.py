@@ -4,7 +4,8 @@
 
 sizes   1,024 and 8,192 ranks on four nodes, through three drawn faults
 seeds   the README's command with 20 seeds
-slurm   the same job under a real Slurm, on five hosts made of network namespaces; needs root
+slurm   the same job under a real Slurm, on three hosts made of network namespaces; needs root
+ray     the same under a real Ray, whose hosts have one CPU each
 """
 
 from __future__ import annotations
@@ -128,42 +129,57 @@ def seeds(options: argparse.Namespace) -> str:
     return f"{passed} of {len(runs)} seeds passed at {ranks:,} ranks, in {times[0]:.0f} to {times[-1]:.0f} s."
 
 
-def slurm(options: argparse.Namespace) -> str:
-    """Submit examples/cluster/train.sbatch with drawn faults, and return the verdict."""
-    from benchmarks.cluster.schedulers import start_slurm
+def on_hosts(options: argparse.Namespace) -> str:
+    """Run an example of examples/cluster with two drawn faults, and return the verdict. One node is a
+    spare. Under Slurm, a large job has three nodes on each host. The summary goes to summary.json."""
+    from benchmarks.cluster.schedulers import start_ray, start_slurm
     from tests.driver.launched import Launched
     from tests.driver.namespace import namespace
-    from tests.driver.schedulers import EXAMPLES, NODES, made_hosts, shrunk
+    from tests.driver.schedulers import EXAMPLES, made_hosts, shrunk
 
     (ranks,) = options.ranks or (2048,)
     folder = options.out
+    on_host = 3 if options.part == "slurm" and ranks > 4096 else 1
+    on_node = ranks // (3 * on_host - 1)
+    job = f"--ranks={ranks // 2} --ranks-per-node={on_node} --random-faults=2 --seed={options.seed}"
+    job += f" --slowdown={options.slowdown} --json={folder}/summary.json"
     edits = {
-        "--nodes=9": f"--nodes={NODES}",
+        "--nodes=9": "--nodes=3",
+        "--ntasks-per-node=1": f"--ntasks-per-node={on_host}",
         "#SBATCH --gpus-per-node=8\n": "",
-        "--ranks=16": f"--ranks={ranks // 2} --random-faults=3 --seed={options.seed} --slowdown=4",
-        "--ranks-per-node=8": f"--ranks-per-node={ranks // 4}",
+        "--ranks=16": "",
+        "--ranks-per-node=8": job,
     }
     (folder / "train.sbatch").write_text(shrunk((EXAMPLES / "train.sbatch").read_text(), **edits))
-    with namespace(), made_hosts(folder) as hosts:
+    with namespace(), made_hosts(folder, 3) as hosts:
         site = Launched(
             folder, "127.0.0.1:9", SLURM_CONF=str(folder / "slurm.conf"), FTHSDP_MOCK_GPU="h100:8"
         )
+        site.patience_s = 600
         with contextlib.closing(site):
-            start_slurm(site, hosts)
-            submit = ["sbatch", "--wait", "--time=30", "--output=job.txt", "train.sbatch", SCRIPT]
-            status = site.start(*hosts[0].enter, *submit).wait()
-    counts = [line for line in (folder / "job.txt").read_text().splitlines() if "ran the script" in line]
+            variables: dict[str, str] = {}
+            if options.part == "ray":
+                variables, _ = start_ray(site, hosts)
+                submit = [sys.executable, str(EXAMPLES / "train_ray.py"), "--replicas=2", *job.split()]
+                submit += [f"--folder={folder}/run", "--"]
+            else:
+                start_slurm(site, hosts)
+                submit = ["sbatch", "--wait", "--time=120", "--output=job.txt", "train.sbatch"]
+            status = site.start(*hosts[0].enter, *submit, SCRIPT, "--steps=6", **variables).wait()
+    report = (folder / "run-rehearsal/report.txt").read_text()
+    counts = [line for line in report.splitlines() if "ran the script" in line]
     kinds = kinds_in(folder / "run-rehearsal")
-    return f"{''.join(counts)}. The faults were {kinds}, and `sbatch` exited with {status}."
+    return f"{''.join(counts)}. The faults were {kinds}, and the exit status was {status}."
 
 
 def main() -> None:
-    parts = {"sizes": sizes, "seeds": seeds, "slurm": slurm}
+    parts = {"sizes": sizes, "seeds": seeds, "slurm": on_hosts, "ray": on_hosts}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("part", choices=parts)
     parser.add_argument("--ranks", type=int, action="append", help="of the whole job")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--seeds", type=int, default=20)
+    parser.add_argument("--slowdown", type=float, default=32, help="on hosts, which share the cores")
     parser.add_argument("--write", action="store_true", help="put the result into one_run.md")
     options = parser.parse_args()
     options.out = Path(tempfile.mkdtemp(prefix=time.strftime("one-run-%H%M-")))

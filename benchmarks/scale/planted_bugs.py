@@ -5,6 +5,7 @@
     python -m benchmarks.scale.planted_bugs --script llama.py --slowdown 4
 
 Each bug gets runs with three drawn faults, with one seed after another, until one fails or the time is over.
+A bug of the section "load" needs no faults.
 The name "unchanged" plants nothing, and shows whether this machine raises false alarms.
 """
 
@@ -40,7 +41,7 @@ def run(copy: Path, job: str, seed: int, script: str) -> tuple[str, str]:
     """Run ``job`` with the source in ``copy``. Return its kinds of faults, and its first problem or ""."""
     name, *arguments = script.split()
     folder = copy / f"seed-{seed}"
-    options = f"--mock-gpu h100:8 {job} --random-faults 3 --seed {seed}".split()
+    options = f"--mock-gpu h100:8 {job} --seed {seed}".split()
     command = [sys.executable, "-m", "fthsdp", "run", *options, f"--folder={folder}"]
     with folder.with_suffix(".txt").open("wb") as log:
         status = subprocess.call(
@@ -52,7 +53,8 @@ def run(copy: Path, job: str, seed: int, script: str) -> tuple[str, str]:
         )
     if not (folder / "rehearsal.json").exists():
         sys.exit(f"the run has ended with status {status} and no verdict: see {folder}.txt")
-    faults = json.loads((folder / "schedule.json").read_text())["faults"]
+    schedule = folder / "schedule.json"
+    faults = json.loads(schedule.read_text())["faults"] if schedule.exists() else []
     problems = json.loads((folder / "rehearsal.json").read_text())["problems"]
     finding = next(iter(problems), f"exit status {status}") if status else ""
     return ", ".join(f"`{fault['kind']}`" for fault in faults), finding
@@ -62,12 +64,14 @@ def hunt(mutant: Mutant, first_seed: int, out: Path, options: argparse.Namespace
     """Return the row of ``mutant``, which describes its last run."""
     plant(mutant, out / mutant.name)
     job = options.job or mutant.job
+    drawn = "" if mutant.section == "load" else "--random-faults 3"
     deadline = time.monotonic() + 60 * options.minutes
     for seed in itertools.count(first_seed):
-        faults, finding = run(out / mutant.name, f"{job} --slowdown {options.slowdown}", seed, options.script)
+        words = f"{job} {drawn} --slowdown {options.slowdown}"
+        faults, finding = run(out / mutant.name, words, seed, options.script)
         if finding or time.monotonic() > deadline:
             break
-    return f"| `{mutant.name}` | `{job}` | {seed} | {faults} | {finding[:120] or 'nothing'} |"
+    return f"| `{mutant.name}` | `{job}` | {seed} | {faults} | {finding[:160] or 'nothing'} |"
 
 
 def main() -> None:

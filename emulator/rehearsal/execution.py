@@ -39,11 +39,12 @@ from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.state.trainee import TorchTrainee
 
 from ..gpu.machine import Machine
+from ._shard_survey import survey
 from ._timed_all_reduce import TimedAllReduce
 from .fed_samples import StreamCheck, data_ranks
 from .light_ranks import Pass
 from .progress import busy_file
-from .report import RealPart, Sizes, Unexamined, report
+from .report import OpenedShards, RealPart, Sizes, Unexamined, read_reports, report
 from .script_driver import RehearsedDriver
 from .settings import Rehearsal
 from .striking import injector_of
@@ -119,7 +120,7 @@ class RehearsedExecution(Execution):
         self._injector.on_doom = self._doom_device
         self._unexamined: set[str] = set()
         self._has_witnesses = bool(self._state.large or self._full_size)
-        # Such a run saves into the script's own folder, where no real job may take the state for its own.
+        # No real job may take the state of such a run for its own.
         if not self.rehearsal.replicas and (self._has_witnesses or self.rehearsal.folded):
             shapes = [(part.name, part.tensor.shape) for part in trainee.content.parts]
             digest = zlib.crc32(repr(gathered(zlib.crc32(repr(shapes).encode()))).encode())
@@ -144,6 +145,18 @@ class RehearsedExecution(Execution):
             machine.warn(f"it reads share {layout.batch_index} of the samples, and its mesh says share {own}")
         if isinstance(feed, IteratedFeed) and self.rehearsal.replicas:
             body.verify_fed = StreamCheck(feed, layout.batch_ranks, machine.warn)
+        if isinstance(feed, IteratedFeed) and self.rehearsal.folded:
+            self._survey_shards(feed)
+
+    def _survey_shards(self, feed: IteratedFeed) -> None:
+        rehearsal = self.rehearsal
+        if feed._stride > 1:  # one loader serves all shards
+            if feed._shares > 1:
+                self.machine.substitute("the data of ranks without the script", "not opened")
+            return
+        index = self.me.replica * len(rehearsal.real_ranks) + rehearsal.real_ranks.index(self.me.position)
+        if not any(isinstance(r, OpenedShards) and r.index == index for r in read_reports(rehearsal.folder)):
+            report(rehearsal.folder, survey(feed, index, rehearsal.processes, self.machine.warn))
 
     def _doom_device(self, kind: str) -> None:
         self.machine.fault = self._injector.fail_device

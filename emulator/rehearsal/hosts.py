@@ -7,8 +7,10 @@ so fake tensor values never enter a real job. This file does not import torch, w
 from __future__ import annotations
 
 import dataclasses
+import math
 import os
 import time
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -19,14 +21,19 @@ from msgspec.structs import replace
 from faultinject import JobShape, Schedule, dump, kind_of
 from faultinject.run_faults import DRAWN_KINDS
 from ftruntime.checkpoints.notes import read_note, write_note
+from ftruntime.launch.command import run_job
 from ftruntime.launch.job import Options
 from ftruntime.protocol.errors import ConfigError
 
-from ..gpu.models import COMPUTE_BYTES, parse_gpus
+from ..gpu.models import COMPUTE_BYTES, MIB, parse_gpus
+from ._attempts import Attempts
 from .faults import SCHEDULE, read_faults
+from .scheduler import keep_job
 from .settings import LIGHT_PER_PROCESS, Rehearsal, faults_and_ranks
 
 FILE: Final = "rehearsed-hosts.json"
+FORMAT: Final = 2  # 1 lacks ``compute_bytes`` and ``unfold``
+KINDS: Final = tuple(kind for kind in DRAWN_KINDS if kind != "notice")  # that are drawn
 SUFFIX: Final = "-rehearsal"  # of the job's folder
 RANK_MIB: Final = 78  # private memory of a small rank (benchmarks/scale/rank_costs.md)
 LIGHT_MIB: Final = 0.2  # of a light rank (benchmarks/scale/one_run.md)
@@ -35,12 +42,13 @@ NODE_MIB: Final = 400  # of a node, with the libraries that its ranks share
 
 
 class Choices(NamedTuple):
-    """The options of ``fthsdp launch --mock-gpu`` that choose faults, and the ranks that run the script."""
+    """The options of ``fthsdp launch --mock-gpu`` that choose faults, and what the ranks run."""
 
     faults: Path | None = None
     random_faults: int | None = None
     seed: int = 0
     unfold: tuple[int, ...] = ()
+    compute_mib: float | None = None
 
 
 class Hosts(msgspec.Struct, frozen=True):
@@ -56,6 +64,9 @@ class Hosts(msgspec.Struct, frozen=True):
     nodes: int = 0
     real_ranks: tuple[int, ...] = ()
     started: tuple[float, float] = (0.0, 0.0)
+    compute_bytes: int = COMPUTE_BYTES
+    unfold: tuple[int, ...] = ()
+    format: int = 1
 
     def rehearsal(self, command: tuple[str, ...], folder: Path) -> Rehearsal:
         """Return the settings for ranks that run ``command`` and report to ``folder``."""
@@ -65,7 +76,7 @@ class Hosts(msgspec.Struct, frozen=True):
             command=command,
             gpus=self.gpus,
             memory_bytes=None,
-            compute_bytes=COMPUTE_BYTES,
+            compute_bytes=self.compute_bytes,
             order_seed=None,
             replicas=self.replicas,
             ranks=self.ranks,
@@ -77,6 +88,7 @@ class Hosts(msgspec.Struct, frozen=True):
             clock_offset_s=self.started[0] - started_s,
             nodes=self.nodes,
             has_nodes=True,
+            unfold=self.unfold,
         )
 
 
@@ -105,42 +117,91 @@ def set_up(
         )
     shape = JobShape(replicas=options.replicas, ranks_per_replica=options.ranks)
     nodes = shape.ranks // options.ranks_per_node if options.ranks_per_node > on_host else 0
-    file, drawn, seed, unfold = choices or Choices()
-    kinds = [kind for kind in DRAWN_KINDS if kind != "notice"]
-    faults, real = faults_and_ranks(shape, nodes, file, drawn or 0, seed, unfold, True, kinds)
+    file, drawn, seed, unfold, compute_mib = choices or Choices()
+    earlier = _read(folder)
+    if earlier and earlier.ranks == options.ranks:  # a restarted launcher knows what the script has asked for
+        unfold = (*unfold, *earlier.unfold)
+    faults, real = faults_and_ranks(shape, nodes, file, drawn or 0, seed, unfold, True, KINDS)
     if "notice" in map(kind_of, faults):
         raise ConfigError("a notice ends the nodes, which the launcher cannot start again: use fthsdp run")
-    load = options.ranks_per_node // LIGHT_PER_PROCESS
-    if nodes:  # the launcher starts only the ranks that run the script
-        options = dataclasses.replace(
-            options, ranks=len(real), ranks_per_node=len(real) * shape.replicas // nodes
-        )
-    factor = slowdown or max(1.0, (load + options.ranks_per_node) / len(os.sched_getaffinity(0)))
-    hosts = Hosts(gpus, shape.replicas, shape.ranks_per_replica, factor, nodes, real if nodes else ())
-    earlier = read_note(folder / FILE, Hosts)
+    rehearsal = Rehearsal(
+        (), gpus, None, int(compute_mib * MIB) if compute_mib else COMPUTE_BYTES, None, shape.replicas,
+        options.ranks, real if nodes else tuple(range(options.ranks)), faults, folder, nodes=nodes,
+        has_nodes=True, seed=seed, unfold=tuple(sorted(set(unfold))), drawn=drawn or 0, drawn_kinds=KINDS,
+    )  # fmt: skip
+    own = dataclasses.replace(options, folder=folder, checkpoints="", begin_with=None, store="", history=True)
+    own, rehearsal = _fitted(own, rehearsal, slowdown)
+    hosts = _hosts_of(rehearsal)
     is_same = (
         earlier
-        and replace(earlier, started=hosts.started) == hosts
+        and replace(earlier, started=hosts.started, unfold=hosts.unfold, format=FORMAT) == hosts
         and earlier.rehearsal((), folder).faults == faults
     )
     if not is_same and folder.exists() and any(folder.iterdir()):
         raise ConfigError(f"{folder} holds something other than this dry run: delete it, or change --folder")
-    hosts = replace(hosts, started=(time.monotonic(), time.time()))
     write_note(folder / FILE, hosts)
     if faults:
         dump(Schedule(job=shape, faults=faults), folder / SCHEDULE)
-    own = dataclasses.replace(options, folder=folder, checkpoints="", begin_with=None, store="", history=True)
-    return own, hosts.rehearsal((), folder)
+    return own, rehearsal
+
+
+def _fitted(options: Options, job: Rehearsal, slowdown: float | None) -> tuple[Options, Rehearsal]:
+    """Fit the launcher's options and the job's timeouts to the ranks that run the script."""
+    load = options.ranks_per_node
+    if job.nodes:  # the launcher starts only those ranks
+        on_node = job.processes // job.nodes
+        options = dataclasses.replace(options, ranks=len(job.real_ranks), ranks_per_node=on_node)
+        load = on_node + job.shape.ranks // job.nodes // LIGHT_PER_PROCESS
+    factor = slowdown or max(1.0, load / len(os.sched_getaffinity(0)))
+    return options, dataclasses.replace(job, slowdown=factor)
+
+
+def _hosts_of(job: Rehearsal) -> Hosts:
+    return Hosts(
+        job.gpus, job.replicas, job.ranks, job.timeout_factor, job.nodes, job.real_ranks if job.nodes else (),
+        (time.monotonic(), time.time()), job.compute_bytes, job.unfold, FORMAT,
+    )  # fmt: skip
+
+
+def _read(folder: Path) -> Hosts | None:
+    hosts = read_note(folder / FILE, Hosts)
+    if hosts is not None and hosts.format > FORMAT:
+        raise ConfigError(f"{folder / FILE} has the newer format {hosts.format}: upgrade fthsdp on this host")
+    return hosts
+
+
+class LaunchOnHosts(Attempts):
+    """Runs the launcher of a dry run whose nodes a scheduler starts. It takes the arguments of ``set_up``."""
+
+    max_processes = math.inf  # each node checks its own memory
+
+    def __init__(self, options: Options, gpus: str, slowdown: float | None, choices: Choices) -> None:
+        self._slowdown = slowdown
+        self._options, rehearsal = set_up(options, gpus, slowdown, choices)
+        super().__init__(rehearsal)
+
+    def _attempt(self) -> int:
+        return keep_job(self.rehearsal, partial(run_job, self._options))
+
+    def _prepare(self, new: Rehearsal) -> Rehearsal:
+        self._options, new = _fitted(self._options, new, self._slowdown)
+        write_note(new.folder / FILE, _hosts_of(new))
+        return new
 
 
 def described(folder: Path, gpus: str) -> Hosts:
     """Read the rehearsal's settings from the job's ``folder``. Raises ConfigError if the job does not use the
     same mock ``gpus`` as this node."""
-    hosts = read_note(folder / FILE, Hosts)
+    hosts = _read(folder)
     if hosts is None or parse_gpus(hosts.gpus) != parse_gpus(gpus):
         theirs = "real GPUs" if hosts is None else f"mock GPUs {hosts.gpus}"
         raise ConfigError(f"this node has mock GPUs {gpus}, and the job has {theirs}: give both the same")
     return hosts
+
+
+def check_machine(shape: JobShape, processes: int, nodes: int) -> None:
+    """Raise ConfigError if a whole job cannot fit into this machine. ``nodes`` is as in ``Rehearsal``."""
+    check_memory(processes, nodes or 1, shape.ranks - processes if nodes else 0, shape.replicas)
 
 
 def check_memory(ranks: int, nodes: int = 1, light: int = 0, replicas: int = 2) -> None:

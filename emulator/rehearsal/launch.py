@@ -7,7 +7,6 @@ import dataclasses
 import math
 import os
 import secrets
-import shutil
 import signal
 import socket
 import subprocess
@@ -15,71 +14,60 @@ import time
 from functools import partial
 from pathlib import Path
 
-from conformance.journals.run_log import FAULTS
-from faultinject import Schedule, dump, kind_of
-from ftruntime.launch.command import STEPS_LOST, run_job, run_node
+from faultinject import kind_of
+from ftruntime.launch.command import run_job, run_node
 from ftruntime.launch.job import Options
 from ftruntime.launch.ranks.meeting import MeetingPoint
 from ftruntime.launch.ranks.processes import Process, ThisMachine, kill_all
 from ftruntime.launch.ranks.warm_ranks import WarmRanks
 from ftruntime.native import NoCompiler
 from ftruntime.observe import echo
-from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores.query import CONNECT
 from ftruntime.wire import Endpoint, Loop
 
 from ..gpu.exchange import REAL_RANKS
 from ..gpu.models import parse_gpus
+from ._attempts import Attempts
 from .children import Children
-from .faults import SCHEDULE, struck_file
-from .hosts import check_memory
-from .light_ranks import CHECKPOINTS, ignore_connections
+from .faults import struck_file
+from .hosts import check_machine
+from .light_ranks import ignore_connections
 from .memory_fit import without_limit
 from .origin import ForkedOrigin
-from .report import Finding, RankFailure, Unfold, own_rank, read_reports, report, take_reports
+from .report import Finding, RankFailure, own_rank, read_reports, report
 from .scheduler import POLL_S, Main, keep_job
-from .settings import MAX_PROCESSES, Rehearsal, unfolded
+from .settings import Rehearsal
 from .step_time import take_recordings
 
 LOOPBACK = "127.0.0.1"
-MAX_STARTS = 4
-JOB_STATE = ("journals", "checkpoints", "lives", "store", "errors", "hosts", CHECKPOINTS)  # folders of a job
 INTERRUPT_S = 5.0
 GRACE_S = 1.0  # after a rank has failed, for the one that caused it to say why
 # Left in a shell, these would make placeholders join a real job.
 JOB_VARIABLES = "REPLICA REPLICAS STORE TOKEN JOURNALS CHECKPOINTS BEGIN_WITH INTERFACE EMULATE".split()
 
 
-class Launch:
-    """Runs a script on mock GPUs. If the script communicates with a folded rank, which has no process, it is
-    run again with a process for that rank.
-
-    ``rehearsal`` holds the settings of the current attempt.
-    """
-
-    def __init__(self, rehearsal: Rehearsal) -> None:
-        self.rehearsal = dataclasses.replace(rehearsal, started_s=time.monotonic())
+class Launch(Attempts):
+    """Runs a script on mock GPUs, with all of its processes on this machine."""
 
     def run(self) -> int:
         """Run the rehearsal and return its exit status. Raises ConfigError or BuildError."""
         for name in JOB_VARIABLES:
             os.environ.pop(f"FTHSDP_{name}", None)
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-        with contextlib.closing(self._children()) as children:
-            for starts_left in reversed(range(MAX_STARTS)):
-                children.describe(self.rehearsal)
-                if self.rehearsal.replicas:
-                    status = _run_replicas(self.rehearsal)
-                    status = 1 if status == STEPS_LOST else status  # here that number means "not tested"
-                else:
-                    status = _forking_ranks(self.rehearsal, partial(_run_once, self.rehearsal))
-                requests = [r for r in read_reports(self.rehearsal.folder) if isinstance(r, Unfold)]
-                if not requests:
-                    break
-                self._unfold([request.ranks for request in requests], starts_left)
-            if status:
-                self._measure_need(children)
+        with contextlib.closing(self._set_up_children()) as self._children:
+            if status := super().run():
+                self._measure_need(self._children)
         return status
+
+    def _attempt(self) -> int:
+        self._children.describe(self.rehearsal)
+        if self.rehearsal.replicas:
+            return _run_replicas(self.rehearsal)
+        return _forking_ranks(self.rehearsal, partial(_run_once, self.rehearsal))
+
+    def _prepare(self, new: Rehearsal) -> Rehearsal:
+        check_machine(new.shape, new.processes, new.nodes)
+        return new
 
     def _measure_need(self, children: Children) -> None:
         """If the program has run out of memory, run it once more without the limit."""
@@ -92,7 +80,7 @@ class Launch:
         children.describe(again)
         _forking_ranks(again, partial(_run_once, again))
 
-    def _children(self) -> Children:
+    def _set_up_children(self) -> Children:
         try:
             return Children()
         except NoCompiler as error:
@@ -101,29 +89,6 @@ class Launch:
             echo(f"dry run: there are no mock GPUs, so the script runs on CPU tensors: {error}")
             self.rehearsal = dataclasses.replace(self.rehearsal, on_cpu=True)
             return Children(has_gpus=False)
-
-    def _unfold(self, groups: list[list[int]], starts_left: int) -> None:
-        old = self.rehearsal
-        ranks = set[int]().union(*groups)
-        new = dataclasses.replace(unfolded(old, groups), started_s=time.monotonic())
-        if new.processes > MAX_PROCESSES or not starts_left:
-            raise ConfigError(
-                f"the program needs the folded rank {max(ranks - {*old.real_ranks})}: name the peers of "
-                "send and recv and the roots of broadcast and scatter with --unfold, for at most "
-                f"{MAX_PROCESSES} processes in all, or run fewer ranks"
-            )
-        if new.nodes:
-            check_memory(new.processes, new.nodes, new.shape.ranks - new.processes, new.replicas)
-        if new.faults:
-            dump(Schedule(job=new.shape, faults=new.faults), new.folder / SCHEDULE)
-        options = " ".join(f"--unfold {rank}" for rank in new.real_ranks[1:])
-        echo(f"dry run: starting again with the ranks that the program needs, as with {options}")
-        for name in JOB_STATE:
-            shutil.rmtree(old.folder / name, ignore_errors=True)
-        (old.folder / FAULTS).unlink(missing_ok=True)
-        take_reports(old.folder)
-        take_recordings(old.folder)
-        self.rehearsal = new
 
 
 def rank_environment(rehearsal: Rehearsal, environment: dict[str, str]) -> dict[str, str]:

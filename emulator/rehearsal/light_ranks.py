@@ -19,6 +19,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import cache
 from multiprocessing.connection import Connection, Pipe
 from typing import Final, NamedTuple
 
@@ -28,21 +29,25 @@ from conformance.journals.run_log import INJECTED
 from faultinject.live.driver import StrikingDriver
 from faultinject.live.effects import CLOCK_KINDS, NETWORK_KINDS
 from ftruntime.data.sampler import batch_starts
-from ftruntime.driver import Driver, Settings, Work
+from ftruntime.driver import Driver, Settings, Work, process
 from ftruntime.driver.handlers import wait_reports
-from ftruntime.driver.peers import link
+from ftruntime.driver.peers import link, links, relay
 from ftruntime.driver.process import AGAIN
 from ftruntime.driver.worker import Fed, Item, Worker, carry_out
 from ftruntime.launch.ranks import traffic
 from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.launch.ranks.processes import raise_file_limit
+from ftruntime.log import clock_names
 from ftruntime.log.rank_files import rank_name, top_folder
 from ftruntime.observe import Observe, say
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.events import Pause
+from ftruntime.stores import client
 from ftruntime.wire import Loop, connection
 from ftruntime.wire.loop import READ
 
+from ._load_meter import LoadMeter
+from ._shared_host import DialQueue, SparePorts
 from .settings import Rehearsal
 from .small_shard import BUCKET_BYTES, SmallShard
 from .striking import RehearsalInjector
@@ -157,6 +162,7 @@ class LoopWorker(Worker):
         work.corpus_digest = done.corpus_digest
         part = done.data_ranks[self._settings.position]
         starts = batch_starts(work.ranges, done.batch, part, done.parts)
+        # The checker counts these as dealt, not as fed. It compares the loaders' samples with them.
         work.fed = Fed(part, [(stream, start, done.batch) for stream, start in starts])
         for bucket, block in enumerate(work.grads):
             block[:] = self.shard.gradient(work, bucket)
@@ -183,6 +189,9 @@ class LightHost:
         vars(wait_reports)["TICK_S"] = rehearsal.heartbeat_s
         # Every rank dials each absent replica twice in this interval, which can take all of the CPU time.
         vars(link)["REST_S"] = rehearsal.heartbeat_s
+        vars(relay)["REPEAT_S"] *= rehearsal.heartbeat_s
+        processes = rehearsal.shape.ranks // len(positions) if rehearsal.nodes else rehearsal.shape.replicas
+        vars(client)["Dial"] = DialQueue(processes).dial
         self._loop = Loop()
         self._rehearsal = rehearsal
         self._node = node
@@ -195,6 +204,9 @@ class LightHost:
             shared = replace(shared, checkpoints=parent.checkpoints or rehearsal.folder / CHECKPOINTS)
         if parent.interface == "127.0.0.1":  # each address has its own range of ports
             shared = replace(shared, interface=str(ipaddress.ip_address("127.64.0.0") + os.getpid()))
+        elif rehearsal.nodes:
+            vars(links)["Listener"] = SparePorts().listener
+        self._meter = LoadMeter(rehearsal, shared, positions) if rehearsal.runs_all_drivers else None
         self._drivers = [self._driver(shared, position) for position in positions]
 
     def _driver(self, shared: Settings, position: int) -> Driver:
@@ -221,6 +233,8 @@ class LightHost:
             driver.arm(injector)
         if settings.positions:
             driver.rank.member.hear_only(self._rehearsal.seating(shared.config.fan_out).family(position))
+        if self._meter is not None:
+            self._meter.follow(driver)
         return driver
 
     def run(self, pipe: Connection) -> None:
@@ -229,6 +243,8 @@ class LightHost:
         for driver in self._drivers:
             driver.store.open(0)
         self._loop.run()
+        if self._meter is not None:
+            self._meter.close()
 
     def _receive(self, pipe: Connection) -> None:
         try:
@@ -263,6 +279,8 @@ def main() -> None:
     # closes healthy connections. The ranks with the script still notice a host that vanishes.
     connection.KEEPALIVE[socket.TCP_KEEPIDLE] = LONGEST_KEEPALIVE_S
     vars(os)["fsync"] = lambda descriptor: None  # each would block all ranks, and no fault cuts the power
+    for module, name in ((process, "own_address"), (clock_names, "clock_name")):  # the same for all ranks
+        vars(module)[name] = cache(vars(module)[name])
     gc.set_threshold(50_000, 50, 100)
     pipe = Connection(0)
     LightHost(*pipe.recv()).run(pipe)

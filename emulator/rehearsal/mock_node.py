@@ -3,45 +3,80 @@
 from __future__ import annotations
 
 import contextlib
-import tempfile
+import os
+import signal
+import time
 from functools import partial
 from pathlib import Path
+from typing import Final
+
+from ftruntime.launch.ranks.forks import Forked
+from ftruntime.launch.ranks.processes import REAL_RANKS
 
 from .children import Children
-from .hosts import Hosts, described
+from .hosts import check_memory, described
 from .launch import rank_environment, report_failure
 from .light_ranks import ignore_connections
 from .origin import ForkedOrigin
-from .scheduler import Main, keep_node
+from .report import Unfold, read_reports
+from .scheduler import POLL_S, Main, keep_node
+from .settings import Rehearsal
+
+NEXT_ATTEMPT_S: Final = 120.0  # for the launcher to decide whether the job starts again
+
+
+class _NodeOrigin(ForkedOrigin):
+    """Reads the dry run's settings from the job's folder, which a node learns from its launcher."""
+
+    rehearsal: Rehearsal | None = None
+
+    def __init__(self, gpus: str, command: tuple[str, ...], children: Children) -> None:
+        self._command = command
+        self._gpus = gpus
+        self._children = children
+        super().__init__(on_error=lambda text: report_failure(_folder_in(dict(os.environ)), text))
+
+    def start(self, command: list[str], variables: dict[str, str], descriptor: int) -> Forked:
+        if self.rehearsal is None:
+            folder = _folder_in(variables)
+            job = described(folder, self._gpus).rehearsal(self._command, folder)
+            if job.nodes:
+                light = job.shape.ranks - job.processes
+                check_memory(job.processes // job.nodes, 1, light // job.nodes, job.replicas)
+                ignore_connections()
+                os.environ[REAL_RANKS] = ",".join(map(str, job.real_ranks))  # for the node's messages
+            self._children.describe(job)
+            self.rehearsal = job
+        return super().start(command, variables, descriptor)
+
+    def adapt(self, environment: dict[str, str]) -> dict[str, str]:
+        folder = _folder_in(environment)  # read again, since another launcher may have taken this node over
+        job = described(folder, self._gpus).rehearsal((), folder)
+        return rank_environment(job, environment) if job.folded else environment
+
+
+def _folder_in(variables: dict[str, str]) -> Path:
+    return Path(variables["FTHSDP_JOURNALS"]).parent
 
 
 def run_mock_node(gpus: str, command: tuple[str, ...], node: Main) -> int:
     """Run ``node`` so that it starts the ranks of ``command`` on mock GPUs, and return its exit status.
+    Raises ConfigError, BuildError and OSError."""
+    with contextlib.closing(Children()) as children:
+        return keep_node(partial(_serve, gpus, command, children, node))
 
-    The mock needs a folder now, but the job's folder is unknown until the launcher has answered. So the mock
-    gets a symbolic link, which is redirected then. Raises ConfigError, BuildError and OSError.
-    """
-    with (
-        tempfile.TemporaryDirectory(prefix="fthsdp-node-") as scratch,
-        contextlib.closing(Children()) as children,
-    ):
-        link = Path(scratch, "job")
-        link.symlink_to(scratch)
-        children.describe(Hosts(gpus, replicas=1, ranks=1, slowdown=1.0).rehearsal(command, link))
 
-        def learn_job(environment: dict[str, str]) -> dict[str, str]:
-            folder = Path(environment["FTHSDP_JOURNALS"]).parent
-            rehearsal = described(folder, gpus).rehearsal(command, folder)
-            if link.readlink() != folder:
-                link.unlink()
-                link.symlink_to(folder)
-                children.describe(rehearsal)
-            if rehearsal.nodes:
-                ignore_connections()
-            return rank_environment(rehearsal, environment) if rehearsal.folded else environment
+def _serve(gpus: str, command: tuple[str, ...], children: Children, node: Main) -> int:
+    with contextlib.closing(_NodeOrigin(gpus, command, children)) as origin:
+        status = node()
+    if origin.rehearsal is not None and _starts_again(origin.rehearsal):
+        os.kill(os.getpid(), signal.SIGKILL)  # ``keep_node`` replaces a killed node
+    return status
 
-        def main() -> int:
-            with contextlib.closing(ForkedOrigin(learn_job, partial(report_failure, link))):
-                return node()
 
-        return keep_node(main)
+def _starts_again(ended: Rehearsal) -> bool:
+    """Return whether the launcher repeats the job, with the script at more ranks."""
+    latest_s = time.monotonic() + NEXT_ATTEMPT_S
+    while any(isinstance(r, Unfold) for r in read_reports(ended.folder)) and time.monotonic() < latest_s:
+        time.sleep(10 * POLL_S)
+    return described(ended.folder, ended.gpus).unfold != ended.unfold

@@ -25,17 +25,17 @@ from ftruntime.observe import echo
 
 from ..gpu import install, installed
 from ..gpu.compilers import note_uncompiled
-from ..gpu.cuda_module import refused, replace
 from ..gpu.installation import install_process_groups
 from ..gpu.machine import Machine
 from ..gpu.models import VISIBLE_DEVICES
 from ..gpu.own_errors import own_error
+from ._saves import SkippedSaves, confine_trainer
 from .deepspeed_adam import adapt_deepspeed
 from .hugging_face import adapt_hugging_face
 from .hugging_face_peaks import TrainerPeaks
 from .program import is_python
 from .report import Finding, RankFailure, Substitute, Unfold, Usage, own_rank, report
-from .settings import SETTINGS_VARIABLE, Rehearsal
+from .settings import SCRATCH, SETTINGS_VARIABLE, Rehearsal
 from .step_time import save_recording
 
 _peaks_of = cache(TrainerPeaks)
@@ -58,8 +58,6 @@ def enter(is_fork: bool) -> None:
     assert machine is not None
     if not rehearsal.on_cpu:
         atexit.register(_report_usage, rehearsal, machine)
-    if rehearsal.folded:
-        _refuse_distributed_saves()
     if not is_fork:
         sys.excepthook = partial(_report_error, rehearsal, sys.excepthook)
         return
@@ -72,8 +70,6 @@ def enter(is_fork: bool) -> None:
         injector.watch_disk()
     if not is_python(rehearsal.command):
         _become(rehearsal.command)
-    if "ftruntime.train.job" in sys.modules:
-        _adapt_trainer(machine)  # a node learns the job's settings after its warm process has started
     if machine.user_pid:  # a library that was imported early has used CUDA
         machine.user_pid = os.getpid()
     torch.set_num_threads(1)  # renews the pool after the fork, before the threads of autograd race to do it
@@ -146,6 +142,7 @@ def _install(rehearsal: Rehearsal) -> Machine:
     if rehearsal.steps:
         when_imported("transformers.trainer", peaks.adapt)
     machine.memory_errors = rehearsal.memory_errors
+    SkippedSaves(machine)
     adapt_deepspeed(machine)
     adapt_hugging_face(machine)
     machine.recorder.on_step = stepped
@@ -156,21 +153,17 @@ def _install(rehearsal: Rehearsal) -> Machine:
     return machine
 
 
-def _refuse_distributed_saves() -> None:
-    save = refused("torch.distributed.checkpoint, which lacks the shards of ranks without the program,")
-    replace(import_module("torch.distributed.checkpoint.state_dict_saver"), _save_state_dict=save)
-
-
 def _adapt_trainer(machine: Machine) -> None:
     from ftruntime.train.job import Job
 
     from .execution import RehearsedExecution
 
-    RehearsedExecution.rehearsal = _settings()
+    RehearsedExecution.rehearsal = rehearsal = _settings()
     RehearsedExecution.machine = machine
-    RehearsedExecution.scratch = RehearsedExecution.rehearsal.folder.absolute() / "adapter-output"
+    RehearsedExecution.scratch = scratch = rehearsal.folder.absolute() / SCRATCH
     Job.execution = RehearsedExecution
-    if RehearsedExecution.rehearsal.replicas:  # here, so that the ranks of a warm process share it
+    confine_trainer((rehearsal.folder if rehearsal.replicas else scratch) / "checkpoints")
+    if rehearsal.replicas:  # here, so that the ranks of a warm process share it
         with contextlib.suppress(ImportError):  # they then use another all-reduce
             import_module(".mock_ftar", __package__)
 

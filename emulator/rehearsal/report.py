@@ -10,6 +10,7 @@ from typing import TypeAlias
 import msgspec
 
 FILE = "reports"
+SURVEY_S = 30.0  # for each process, to open the data shards of ranks without the script
 
 
 class Finding(msgspec.Struct, tag=True):
@@ -100,9 +101,18 @@ class Unfold(msgspec.Struct, tag=True):
     ranks: list[int]
 
 
+class OpenedShards(msgspec.Struct, tag=True):
+    """Has a hash of the first batch of each shard that process ``index`` has opened, of ``shards`` in all."""
+
+    index: int
+    shards: int
+    firsts: dict[int, str]
+
+
 Report: TypeAlias = (
     Finding | RankFailure | Stall | Stopped | Usage | Sizes | RealPart | Substitute | Unfold | Unexamined
-)
+    | OpenedShards
+)  # fmt: skip
 
 
 def own_rank() -> str:

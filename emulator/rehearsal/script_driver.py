@@ -9,6 +9,7 @@ from ftruntime.driver.handlers import wait_reports
 from ftruntime.protocol import events as e
 from ftruntime.protocol.effects import Note
 
+from ._load_meter import LoadMeter
 from .light_ranks import LightProcesses, Pass
 from .pacing import Pacing
 from .striking import RehearsalInjector
@@ -18,6 +19,7 @@ class RehearsedDriver(StrikingDriver):
     """Injects faults, and starts the light ranks of its node. A leader also paces the job."""
 
     _light: LightProcesses | None = None
+    _meter: LoadMeter | None = None
     _pacing: Pacing | None = None
 
     def join(self, injector: RehearsalInjector) -> None:
@@ -33,6 +35,9 @@ class RehearsedDriver(StrikingDriver):
             self._light = LightProcesses(self.rehearsal, self.settings, positions, self.injector.parent)
         if self.rehearsal.replicas and self.rank.leader is not None:
             self._pacing = Pacing(self.rehearsal, self, self.rank.leader.session, until)
+        if self.rehearsal.runs_all_drivers:
+            self._meter = LoadMeter(self.rehearsal, self.settings, [self.address[1]])
+            self._meter.follow(self)
         super().start(until)
 
     def tell_light_ranks(self, message: Pass | e.Pause) -> None:
@@ -62,3 +67,5 @@ class RehearsedDriver(StrikingDriver):
         if self._light is not None:
             self._light.wait()
         super().stop(seconds)
+        if self._meter is not None:
+            self._meter.close()

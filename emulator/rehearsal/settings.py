@@ -18,7 +18,9 @@ from ..shortcuts.position_classes import Seating, classes, combined
 from .faults import GPU_KINDS, check_faults, draw_faults, is_shared, read_faults, victims
 
 MAX_PROCESSES = 256
+ALL_WITH_SCRIPT = 32  # by default, a job of more ranks has light ranks
 LIGHT_PER_PROCESS = 512  # so many light ranks load a core as one rank with the script does
+SCRATCH = "adapter-output"  # in the job's folder, for what would otherwise lie among the user's checkpoints
 SETTINGS_VARIABLE = "FTHSDP_REHEARSAL"  # holds the path of the pickled ``Rehearsal``
 
 
@@ -34,7 +36,7 @@ class Rehearsal:
     clock_offset_s:  by how much the launcher's monotonic clock is ahead of this host's
     on_cpu:        whether the program gets no GPUs, because the mock cannot be compiled
     unfold:        the ranks that the user or the program has asked to run the program
-    drawn:         so many of the last ``faults`` are random
+    drawn:         so many of the last ``faults`` are random, and these are of the ``drawn_kinds``
     """
 
     command: tuple[str, ...]
@@ -61,6 +63,7 @@ class Rehearsal:
     on_cpu: bool = False
     unfold: tuple[int, ...] = ()
     drawn: int = 0
+    drawn_kinds: Sequence[str] = DRAWN_KINDS
 
     @property
     def shape(self) -> JobShape:
@@ -69,6 +72,11 @@ class Rehearsal:
     @property
     def folded(self) -> bool:
         return len(self.real_ranks) < self.ranks
+
+    @property
+    def runs_all_drivers(self) -> bool:
+        """Whether this is a launched job in which no rank is folded, so that its load can be counted."""
+        return bool(self.replicas and (self.nodes or not self.folded))
 
     @property
     def targets(self) -> set[int]:
@@ -173,7 +181,7 @@ def unfolded(old: Rehearsal, groups: Iterable[Sequence[int]]) -> Rehearsal:
         of_leader = {rank - min(group) for rank in group}
         asked.update(of_leader if needed.isdisjoint(group) and not of_leader <= needed else group)
     real = script_ranks(old.shape, old.nodes, old.seed, asked)
-    faults = given + draw_faults(old.drawn, old.seed, old.shape, real)
+    faults = given + draw_faults(old.drawn, old.seed, old.shape, real, old.drawn_kinds)
     return replace(old, real_ranks=real, unfold=tuple(sorted(asked)), faults=faults)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -35,7 +36,7 @@ class Timing(NamedTuple):
 
 
 def save_recording(folder: Path, recording: Recording) -> None:
-    write_recordings(folder / f"{_PART}{os.getpid()}", [recording])
+    write_recordings(folder / f"{_PART}{socket.gethostname()}-{os.getpid()}", [recording])
 
 
 def take_recordings(folder: Path) -> list[Recording]:

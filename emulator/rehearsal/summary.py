@@ -23,7 +23,9 @@ from .memory_fit import Fit, judge, mock_error, needed_bytes, usages_in
 from .progress import OUTPUT
 from .report import (
     EXTENDED,
+    SURVEY_S,
     Finding,
+    OpenedShards,
     RankFailure,
     RealPart,
     Report,
@@ -43,7 +45,17 @@ FILE = "rehearsal.json"
 FORMAT = 1
 LAUNCHER_ERROR = re.compile(r" ERROR \[fthsdp launcher\] (.*)")
 LIGHT_MODEL = "the model at ranks without the script"
-MAIN_SUBSTITUTES = ("GPUs", "CUDA kernels", "NCCL", "FTAR", "RDMA", "gradients", "folded ranks", LIGHT_MODEL)
+MAIN_SUBSTITUTES = (
+    "GPUs",
+    "CUDA kernels",
+    "NCCL",
+    "FTAR",
+    "RDMA",
+    "gradients",
+    "dcp.save",
+    "folded ranks",
+    LIGHT_MODEL,
+)
 
 
 def fit(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
@@ -78,6 +90,23 @@ def ranks_line(rehearsal: Rehearsal) -> str:
         f"{rehearsal.shape.ranks:,} ranks{nodes}: {script:,} ran the script{where}, "
         f"{driver:,} only the driver, and {nothing:,} nothing"
     )
+
+
+def shard_lines(reports: Sequence[Report]) -> Iterator[str]:
+    """Yield a line on the data shards that were opened, if the script has ``Sharded`` data."""
+    surveys = [report for report in reports if isinstance(report, OpenedShards)]
+    if not surveys:
+        return
+    firsts = {shard: first for each in surveys for shard, first in each.firsts.items()}
+    line = f"data: the first batch of {len(firsts):,} of {surveys[0].shards:,} shards was read"
+    if len(firsts) < surveys[0].shards:
+        line += f", since each process stops at an error or after {SURVEY_S:g} s"
+    lowest: dict[str, int] = {}
+    for shard, first in sorted(firsts.items()):
+        if first and lowest.setdefault(first, shard) != shard:
+            line += f"; WARNING: shards {lowest[first]} and {shard} begin alike, so they may share their rows"
+            break
+    yield line
 
 
 def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
@@ -145,6 +174,8 @@ def substitutes(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[Substit
         found.append(Substitute(LIGHT_MODEL, instead))
     if rehearsal.folded and not rehearsal.nodes:
         found.append(Substitute("folded ranks", "taken to need the memory and time of those that ran"))
+    if rehearsal.nodes:
+        found.append(Substitute("the rush to the store at a start", "light ranks dialled it a few at a time"))
     if rehearsal.replicas and rehearsal.timeout_factor != 1:
         found.append(Substitute("timeouts", f"multiplied by {rehearsal.timeout_factor:g}"))
     if not costs_of(model_name(rehearsal.gpus)).checked:
@@ -178,6 +209,7 @@ def as_json(
     step: Prediction | None,
     memory_fit: Fit,
     check: object = None,
+    load: object = None,
 ) -> bytes:
     """Return the summary as a JSON document. ``found`` are the problems, and ``status`` is the exit code."""
     usages = usages_in(reports)
@@ -202,6 +234,7 @@ def as_json(
         "problems": found,
         "ranks": rank_counts(rehearsal),
         "check": check,
+        "load": load,
         "memory": memory,
         "step": step,
         "operations": {

@@ -11,6 +11,7 @@ import torch
 
 from ftruntime.train import (
     ConfigError,
+    Job,
     Trainer,
     Update,
     final_refusals,
@@ -85,6 +86,11 @@ def check_export(checkpointer: Any) -> None:
             refuse("torchtitan", f"{type(checkpointer).__name__}.{name}")
 
 
+def output_of(folder: str) -> str:
+    """Return the user's output ``folder``, or in a dry run the folder that takes its place."""
+    return str(Job.execution.scratch or folder)
+
+
 def export(job: Trainer, checkpointer: Any, output_folder: str) -> None:
     """In the main replica, save the model as torchtitan does after its last step.
 
@@ -92,6 +98,8 @@ def export(job: Trainer, checkpointer: Any, output_folder: str) -> None:
     would try to resume from it.
     """
     if job.in_main_replica:
-        checkpointer.folder = os.path.join(output_folder, "final")
+        checkpointer.folder = os.path.join(output_of(output_folder), "final")
+        if Job.execution.scratch is not None:  # a dry run writes no files that could be consolidated
+            checkpointer.last_save_in_hf = False
         checkpointer.last_save_model_only = True  # torchtitan's own loader has not moved
         checkpointer.save(job.step, last_step=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -15,7 +16,7 @@ from ftruntime.launch.job import Options
 from ftruntime.native import BuildError
 from ftruntime.protocol.errors import ConfigError
 
-from ..cli import OK, WRONG, UserError
+from ..cli import UserError
 
 MOCK_GPU = click.Option(
     ["--mock-gpu"],
@@ -44,6 +45,17 @@ CHOICES = (
         metavar="RANK",
         help="With --mock-gpu: run the script at this rank too.",
     ),
+    click.Option(
+        ["--compute-mib"],
+        type=click.FloatRange(0, 1e6, min_open=True),
+        help="With --mock-gpu: larger tensors have no values, as in fthsdp run.",
+    ),
+)
+JSON = click.Option(
+    ["--json", "json_file"],
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="With --mock-gpu: write the summary there too, as JSON.",
 )
 
 
@@ -69,29 +81,27 @@ def _extended(command: click.Command, rehearse: Callable[..., int], *options: cl
     return extended
 
 
-def _launch_rehearsal(gpus: str, slowdown: float | None, **given: Any) -> int:
-    from emulator.rehearsal import summary
-    from emulator.rehearsal.hosts import Choices, set_up
-    from emulator.rehearsal.report import take_reports
-    from emulator.rehearsal.scheduler import keep_job
+def _launch_rehearsal(gpus: str, slowdown: float | None, json_file: Path | None, **given: Any) -> int:
+    from emulator.gpu.models import model_name, parse_gpus
+    from emulator.rehearsal.hosts import Choices, LaunchOnHosts
+    from emulator.rehearsal.step_time import Timing
+    from emulator.timing.costs import costs_of
     from faultinject import ScheduleError
 
-    from .run_verdict import check_job, conclude
+    from .run_verdict import carry_out, check_writable
 
     choices = Choices(*map(given.pop, Choices._fields))
+    check_writable("--json", json_file)
+    for option, number in (("--compute-mib", choices.compute_mib), ("--slowdown", slowdown)):
+        if math.isnan(number or 0):
+            raise ConfigError(f"{option} is nan: give a number")
     try:
-        options, rehearsal = set_up(Options(**given), gpus, slowdown, choices)
+        launch = LaunchOnHosts(Options(**given), gpus, slowdown, choices)
     except ScheduleError as error:
         raise UserError(str(error)) from None
-    click.echo(f"dry run: the job has its own store and checkpoints, in {options.folder}", err=True)
-    status = keep_job(rehearsal, partial(real.run_job, options))
-    checked = check_job(rehearsal, status)
-    reports = take_reports(options.folder)
-    problems = list(summary.problems(rehearsal, reports, failed=status != OK))
-    fit = summary.fit(rehearsal, reports, failed=status != OK, trained=True)
-    details = [*summary.figures(rehearsal, reports), *summary.parts(rehearsal, reports)]
-    conclude(rehearsal, reports, checked, status, problems=problems, answer=[fit.line], details=details)
-    return status or (WRONG if problems or checked.problems else OK)
+    click.echo(f"dry run: the job has its own store and checkpoints, in {launch.rehearsal.folder}", err=True)
+    timing = Timing(costs_of(model_name(gpus)), parse_gpus(gpus)[0].peak_flops, None, None)
+    return carry_out(launch, timing, json_file, keep=True)
 
 
 def _node_rehearsal(
@@ -109,5 +119,5 @@ def _node_rehearsal(
     return run_mock_node(gpus, command, partial(real.run_node, at, token, job, interface, command, **site))
 
 
-launch = _extended(real.launch, _launch_rehearsal, MOCK_GPU, SLOWDOWN, *CHOICES)
+launch = _extended(real.launch, _launch_rehearsal, MOCK_GPU, SLOWDOWN, *CHOICES, JSON)
 node = _extended(real.node, _node_rehearsal, MOCK_GPU)

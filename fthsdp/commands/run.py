@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import math
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -19,13 +20,9 @@ import msgspec
 from emulator.gpu.models import COMPUTE_BYTES, EXPERT_SKEW, GIB, MIB, MODELS, model_name, parse_gpus
 from emulator.rehearsal import search, step_time, summary
 from emulator.rehearsal.faults import SCHEDULE
-from emulator.rehearsal.full_scale import write_emulation
-from emulator.rehearsal.hosts import check_memory
-from emulator.rehearsal.memory_fit import mock_error
-from emulator.rehearsal.planning import write_planning
+from emulator.rehearsal.hosts import check_machine
 from emulator.rehearsal.program import check_command, is_python
-from emulator.rehearsal.report import Stopped, report, take_reports
-from emulator.rehearsal.settings import MAX_PROCESSES, Rehearsal, faults_and_ranks
+from emulator.rehearsal.settings import ALL_WITH_SCRIPT, MAX_PROCESSES, SCRATCH, Rehearsal, faults_and_ranks
 from emulator.timing.calibration import calibrated
 from emulator.timing.costs import costs_of
 from emulator.timing.prediction import Prediction
@@ -34,11 +31,11 @@ from ftruntime.native import BuildError
 from ftruntime.protocol.errors import ConfigError
 
 from ..cli import OK, WRONG, UserError, one_line
-from .run_verdict import Checked, check_job, conclude
+from .run_verdict import NOT_TESTED as NOT_TESTED
+from .run_verdict import carry_out, check_writable
 
 PATH, COUNT = click.Path(path_type=Path), click.IntRange(1)
 AMOUNT = click.FloatRange(0, 1e6, min_open=True)
-NOT_TESTED = 3  # an exit status
 SEARCH_STEPS = 3
 VARIED = ("mock_gpu", "ranks", "tokens")  # These options may have placeholders, as the command may.
 SHOWN_LINES = 20  # of the output of a search's first rehearsal that fails
@@ -60,7 +57,7 @@ def _count_or_placeholder(context: click.Context, option: click.Parameter, text:
 @click.option(
     "--nodes", type=COUNT,
     help="Run on N nodes, where a few ranks run the program and all others the driver.  "
-    f"[default above {MAX_PROCESSES} ranks: two for each replica]",
+    f"[default above {ALL_WITH_SCRIPT} ranks: two for each replica]",
 )  # fmt: skip
 @click.option("--fold", is_flag=True, help="Run the program only at the ranks that need it.")
 @click.option(
@@ -117,7 +114,7 @@ def _count_or_placeholder(context: click.Context, option: click.Parameter, text:
 def run(**options: Any) -> int:
     """Run an unchanged CUDA training program without a GPU, and report its mistakes, memory and step time.
 
-    The program writes its own files as usual, with placeholders: keep it away from real checkpoints.
+    Adapters and dcp.save write no weights. Other writes, as by torch.save, store placeholders as usual.
 
     Exit status: 0 nothing was found; 1 the program failed, or something was found; 2 bad input; 3 not
     tested, because the mock failed or lacks a feature.
@@ -136,7 +133,11 @@ def run(**options: Any) -> int:
         if options["vary"]:
             return _search(options)
         with _rehearsal(options, keep) as rehearsal:
-            return _carry_out(rehearsal, _timing(options, rehearsal), options["json_file"], keep)
+            timing = _timing(options, rehearsal)
+            click.echo(f"loading mock GPUs ({rehearsal.gpus}); the first use compiles them", err=True)
+            from emulator.rehearsal.launch import Launch  # imports torch
+
+            return carry_out(Launch(rehearsal), timing, options["json_file"], keep)
     except (ConfigError, ScheduleError, BuildError, OSError) as error:
         raise UserError(str(error)) from None
 
@@ -160,9 +161,8 @@ def _rehearsal(o: dict[str, Any], keep: bool) -> Iterator[Rehearsal]:
                 f"{o['command'][0]} out and name the Python script"
             )
         on_host = 1
-    for option, file in (("--json", o["json_file"]), ("--trace", o["trace"])):
-        if file and (file.is_dir() or not file.absolute().parent.is_dir()):
-            raise ConfigError(f"{option} {file} cannot be written: name a file in a folder that exists")
+    check_writable("--json", o["json_file"])
+    check_writable("--trace", o["trace"])
     for name in ("faults", "random_faults", "slowdown", "nodes"):
         if o[name] and not o["replicas"]:
             raise ConfigError(f"--{name.replace('_', '-')} is for a fault-tolerant job: give --replicas too")
@@ -212,7 +212,8 @@ def _nodes(o: dict[str, Any], shape: JobShape) -> int:
             f"--nodes {nodes} cannot share {shape.replicas} replicas of {shape.ranks_per_replica} ranks: "
             f"give a multiple of {shape.replicas} that divides {shape.ranks}"
         )
-    if not nodes and o["replicas"] and not o["fold"] and shape.ranks > MAX_PROCESSES:
+    is_large = shape.ranks > ALL_WITH_SCRIPT and shape.ranks_per_replica > 2  # two of each run the script
+    if not nodes and o["replicas"] and not o["fold"] and is_large:
         return shape.replicas * math.gcd(2, shape.ranks_per_replica)
     return nodes
 
@@ -225,8 +226,7 @@ def _real_ranks(o: dict[str, Any], shape: JobShape, nodes: int, needed: tuple[in
     if (processes := shape.replicas * len(real)) > MAX_PROCESSES:
         remedy = "use fewer replicas, or let faults hit fewer positions" if are_few else "give --fold"
         raise ConfigError(f"{processes:,} processes are too many, at most {MAX_PROCESSES} run: {remedy}")
-    if nodes:
-        check_memory(processes, nodes, shape.ranks - processes, shape.replicas)
+    check_machine(shape, processes, nodes)
     return tuple(real)
 
 
@@ -241,56 +241,10 @@ def _folder(given: Path | None, keep: bool) -> Iterator[Path]:
     try:
         yield folder
     finally:
+        if not keep:
+            shutil.rmtree(folder / SCRATCH, ignore_errors=True)
         if not any(folder.iterdir()):
             folder.rmdir()
-
-
-def _carry_out(rehearsal: Rehearsal, timing: step_time.Timing, json_file: Path | None, keep: bool) -> int:
-    for file in filter(None, (json_file, timing.trace_file)):
-        file.unlink(missing_ok=True)  # an earlier result must not pass for this one
-    click.echo(f"loading mock GPUs ({rehearsal.gpus}); the first use compiles them", err=True)
-    from emulator.rehearsal.launch import Launch  # imports torch
-
-    status = WRONG
-    checked = Checked()
-    launch = Launch(rehearsal)
-    try:
-        status = launch.run()
-        if rehearsal.replicas:
-            checked = check_job(launch.rehearsal, status)
-    except KeyboardInterrupt:
-        report(rehearsal.folder, Stopped())
-        raise
-    finally:  # after Ctrl-C too
-        rehearsal = launch.rehearsal
-        reports = take_reports(rehearsal.folder)
-        problems = list(summary.problems(rehearsal, reports, failed=status != OK))
-        step = step_time.predict_step(rehearsal.folder, timing, keep)
-        fit = summary.fit(rehearsal, reports, failed=status != OK, trained=step is not None)
-        is_cut_short = step is None and status != OK and (rehearsal.replicas or Stopped() in reports)
-        answer = [fit.line, *([] if is_cut_short else [step_time.headline(step)])]
-        figures = [*summary.figures(rehearsal, reports), *(step_time.details(step, timing) if step else ())]
-        details = [*figures, *summary.parts(rehearsal, reports)]
-        if rehearsal.replicas and any(rehearsal.folder.iterdir()):
-            write_planning(rehearsal, reports, passed=status == OK and not problems, step=step)
-            if rehearsal.folded and checked.result and (sizes := summary.largest_sizes(reports)):
-                settings = write_emulation(rehearsal, sizes)
-                details.append(f"for stalls in virtual time: fthsdp emulate --config {settings}")
-            answer += summary.memory_figures(reports) if fit.fits is False else ()
-            if checked.result or status != OK:  # or else the check was refused or interrupted
-                conclude(
-                    rehearsal, reports, checked, status, problems=problems, answer=answer, details=details
-                )
-        else:
-            for line in (*answer, *problems, *details) if reports else problems:
-                click.echo(f"dry run: {one_line(line)}", err=True)
-    if status and mock_error(reports):
-        status = NOT_TESTED
-    problems += checked.problems
-    status = status or (WRONG if problems else OK)
-    for file in filter(None, (json_file, rehearsal.folder / summary.FILE if keep else None)):
-        file.write_bytes(summary.as_json(rehearsal, reports, problems, status, step, fit, checked.result))
-    return status
 
 
 def _search(o: dict[str, Any]) -> int:

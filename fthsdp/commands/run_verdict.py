@@ -1,4 +1,4 @@
-"""Judges a fault-tolerant job that has run on mock GPUs, for ``fthsdp run`` and ``fthsdp launch``."""
+"""Carries a dry run out and judges it, for ``fthsdp run`` and ``fthsdp launch``."""
 
 from __future__ import annotations
 
@@ -9,24 +9,40 @@ import sys
 import textwrap
 from collections import deque
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import click
 
 from conformance.checker.guarantees import HELD, NOT_EXERCISED
-from emulator.rehearsal import summary
+from emulator.rehearsal import step_time, summary
+from emulator.rehearsal._attempts import Attempts
+from emulator.rehearsal._load_bounds import measured_load
 from emulator.rehearsal.faults import has_struck, missed_occasions, victims
+from emulator.rehearsal.full_scale import write_emulation
+from emulator.rehearsal.memory_fit import mock_error
+from emulator.rehearsal.planning import write_planning
 from emulator.rehearsal.progress import OUTPUT, PROGRESS
-from emulator.rehearsal.report import Report, Sizes, Stall, Unexamined, read_reports
+from emulator.rehearsal.report import (
+    Report,
+    Sizes,
+    Stall,
+    Stopped,
+    Unexamined,
+    read_reports,
+    report,
+    take_reports,
+)
 from emulator.rehearsal.settings import Rehearsal
 from faultinject import kind_of
 from faultinject.run_faults import SAVE_POINTS
 from ftruntime.protocol.description import some
 from ftruntime.protocol.errors import ConfigError
 
-from ..cli import OK, one_line
+from ..cli import OK, WRONG, one_line
 from .check import CONVERGENCE, judge, limit_convergence
 
+NOT_TESTED: Final = 3  # an exit status
 REPORT: Final = "report.txt"  # in the job's folder
 SHOWN_LINES: Final = 20  # of the output of a job that has failed
 NOISE: Final = re.compile(r"\S+ \S+ INFO |frame #\d+: |Exception raised from |\[[WI]\d+ |\s*$")
@@ -38,6 +54,64 @@ class Checked(NamedTuple):
     result: dict[str, Any] | None = None
     problems: Sequence[str] = ()
     violations: Sequence[str] = ()
+
+
+def check_writable(option: str, file: Path | None) -> None:
+    if file and (file.is_dir() or not file.absolute().parent.is_dir()):
+        raise ConfigError(f"{option} {file} cannot be written: name a file in a folder that exists")
+
+
+def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None, keep: bool) -> int:
+    """Run ``launch``, print its verdict, and return the exit status. With ``keep``, its folder stays."""
+    for file in filter(None, (json_file, timing.trace_file)):
+        file.unlink(missing_ok=True)  # an earlier result must not pass for this one
+    status = WRONG
+    checked = Checked()
+    rehearsal = launch.rehearsal
+    try:
+        status = launch.run()
+        if rehearsal.replicas:
+            checked = check_job(launch.rehearsal, status)
+    except KeyboardInterrupt:
+        report(rehearsal.folder, Stopped())
+        raise
+    finally:  # after Ctrl-C too
+        rehearsal = launch.rehearsal
+        reports = take_reports(rehearsal.folder)
+        problems = list(summary.problems(rehearsal, reports, failed=status != OK))
+        step = step_time.predict_step(rehearsal.folder, timing, keep)
+        fit = summary.fit(rehearsal, reports, failed=status != OK, trained=step is not None)
+        is_cut_short = step is None and status != OK and (rehearsal.replicas or Stopped() in reports)
+        answer = [fit.line, *([] if is_cut_short else [step_time.headline(step)])]
+        figures = [*summary.figures(rehearsal, reports), *(step_time.details(step, timing) if step else ())]
+        answer += summary.shard_lines(reports)
+        if load := measured_load(rehearsal):
+            answer.append(load.headline())
+            problems += load.problems()
+            figures += load.lines()
+        details = [*figures, *summary.parts(rehearsal, reports)]
+        if rehearsal.replicas and any(rehearsal.folder.iterdir()):
+            write_planning(rehearsal, reports, passed=status == OK and not problems, step=step)
+            if rehearsal.folded and checked.result and (sizes := summary.largest_sizes(reports)):
+                settings = write_emulation(rehearsal, sizes)
+                details.append(f"for stalls in virtual time: fthsdp emulate --config {settings}")
+            answer += summary.memory_figures(reports) if fit.fits is False else ()
+            if checked.result or status != OK:  # or else the check was refused or interrupted
+                conclude(
+                    rehearsal, reports, checked, status, problems=problems, answer=answer, details=details
+                )
+        else:
+            for line in (*answer, *problems, *details) if reports else problems:
+                click.echo(f"dry run: {one_line(line)}", err=True)
+    if status and mock_error(reports):
+        status = NOT_TESTED
+    problems += checked.problems
+    status = status or (WRONG if problems else OK)
+    for file in filter(None, (json_file, rehearsal.folder / summary.FILE if keep else None)):
+        file.write_bytes(
+            summary.as_json(rehearsal, reports, problems, status, step, fit, checked.result, load)
+        )
+    return status
 
 
 def check_job(rehearsal: Rehearsal, status: int) -> Checked:

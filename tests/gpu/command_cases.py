@@ -380,6 +380,17 @@ def case_a_model_that_is_larger_than_the_disk_is_saved():
         rehearse(f"--replicas 1 {options} -- {script} --width 4096 --steps 1", 0, "step 1 is saved")
 
 
+def case_saves_leave_the_users_checkpoints_alone():
+    for options in ("--ranks 8 --fold", "--replicas 1"):
+        folder = Path(tempfile.mkdtemp(dir=root))
+        trained = folder / "step-9/.metadata"
+        trained.parent.mkdir()
+        trained.write_text("trained")
+        rehearse(f"{options} -- {HERE / 'saving_program.py'} {folder}", 0, "substituted: dcp.save")
+        assert sorted(folder.rglob("*")) == [trained.parent, trained] and trained.read_text() == "trained"
+        assert not list(Path().glob("checkpoints*")) and Path("b/config.json").exists()
+
+
 def case_a_trainer_runs_folded_without_a_launcher():
     rehearse(f"--fold -- {EXAMPLE} --width 8 --length 4 --steps 1", 0, "no launcher", "1 of 2 had a process")
 

@@ -137,6 +137,51 @@ def test_a_stream_is_checked_by_the_content_of_its_batches():
     assert "batch 5 of shard 1" in found[0]
 
 
+@pytest.mark.parametrize(
+    ("make", "refusal", "line"),
+    [
+        (lambda shard: [[shard]], "", "320 of 320 shards was read"),
+        (lambda shard: [[min(shard, 99)]], "", "shards 99 and 100 begin alike"),
+        (lambda shard: [[shard % 300]], "shard 300", "stops at an error"),
+        (lambda shard: [[1 / (shard - 200)]], "shard 200", "stops at an error"),
+    ],
+)
+def test_every_shard_is_opened_by_one_of_the_ranks_with_the_script(make, refusal, line):
+    from emulator.rehearsal._shard_survey import survey
+    from emulator.rehearsal.summary import shard_lines
+    from ftruntime.train.feeds.iterated import IteratedFeed
+    from ftruntime.train.feeds.shards import Sharded
+
+    feed = IteratedFeed(Sharded(lambda shard, shards: make(shard), 1))
+    feed.configure(JobConfig(replicas=2, ranks_per_replica=160, samples_per_step=160), 160)
+    found = []
+    assert line in next(shard_lines([survey(feed, index, 4, found.append) for index in range(4)]))
+    assert refusal in "".join(found) and len(found) == bool(refusal)
+
+
+@pytest.mark.parametrize(("ranks", "processes"), [(16, 32), (17, 4), (24, 4), (128, 4), (256, 4)])
+def test_beyond_a_few_dozen_ranks_only_a_few_run_the_script(ranks, processes):
+    from fthsdp.commands.run import _rehearsal, run
+
+    words = f"--mock-gpu h100:8 --replicas 2 --ranks {ranks} -- {EXAMPLE}".split()
+    with _rehearsal(run.make_context("run", words).params, keep=False) as rehearsal:
+        assert rehearsal.processes == processes
+
+
+def test_memory_is_checked_for_a_job_without_light_ranks(monkeypatch):
+    monkeypatch.setattr("emulator.rehearsal.hosts.RANK_MIB", 1e9)
+    answer = CliRunner().invoke(main, ["run", "--mock-gpu", "h100:8", "--", str(EXAMPLE)])
+    assert answer.exit_code == 2 and "GiB are free" in answer.output
+
+
+@pytest.mark.slow
+def test_ranks_with_the_script_that_write_a_file_in_each_step_fail_the_run(dry_run, tmp_path):
+    writes = "    open(f'{job.me.journals}/step-{step.number}-{job.me.position}', 'w').close()\n"
+    (tmp_path / "train.py").write_text(EXAMPLE.read_text() + writes)
+    with pytest.raises(AssertionError, match="a step takes 1 files opened by ranks other than leaders"):
+        dry_run([tmp_path / "train.py", "--steps=4"], replicas=1, ranks=40, nodes=1)
+
+
 def test_the_fixture_passes_the_commands_options_on(tmp_path):
     class Parses(DryRun):
         def _run(self, schedule, words):
@@ -188,6 +233,7 @@ def test_without_a_compiler_a_killed_job_restores_and_a_late_loss_adds_steps(dry
     faults = JobKilled(step=5, point="store.commit"), NodeLost(rank=(1, 40), step=7, point="apply.begin")
     summary = dry_run([EXAMPLE], Schedule(job=SHAPE, faults=faults))
     assert summary["ranks"] == {"script": 4, "driver": 92, "nothing": 0}
+    assert summary["load"]["figures"]["start"]["store_connections"]["count"] == 96
     assert not {"convergence", "equality", "exactly_once"} & set(summary["check"]["not_exercised"])
     assert {"GPUs", "the last step"} <= {each["part"] for each in summary["substituted"]}
 

@@ -1,0 +1,268 @@
+"""Counts the messages, connections and files of the ranks in one process of a dry run.
+
+Messages are counted at the sockets, so whatever a rank sends shows, whichever code has sent it. A rank's
+counts are cut at each of its optimizer steps. What timers send, such as heartbeats, is counted apart, because
+a slow machine has more of it in a step. ``_load.py`` adds the counts up.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import sys
+import time
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from ftruntime.driver import Driver, Settings
+from ftruntime.driver.peers.links import RangeOffer
+from ftruntime.driver.peers.relay import Answer, Inquiry
+from ftruntime.protocol import events as e
+from ftruntime.protocol import messages as m
+from ftruntime.protocol import store as s
+from ftruntime.protocol.ids import Address
+from ftruntime.stores.messages import Announce, Publish, RankEndpoints, StoreReply, StoreRequest, Subscribe
+from ftruntime.wire import Connection, Frame, PeerIdentity, ends
+from ftruntime.wire.connection import Decode
+from ftruntime.wire.frames import HEADER, Buffer
+from ftruntime.wire.handshake import Failed, Handshake, Met
+
+from ._load import FOLDER, LAST, Window
+from .report import FILE as REPORTS
+from .report import append_line
+from .settings import SCRATCH, Rehearsal
+
+
+def _tags(*kinds: type[msgspec.Struct]) -> frozenset[object]:
+    return frozenset(kind.__struct_config__.tag for kind in kinds)
+
+
+HEARTBEATS: Final = _tags(Inquiry, Answer, m.Probe, m.Waiting)
+POLLS: Final = _tags(s.Read, s.View, s.Renew, s.Renewed, Publish)
+CALLS: Final = _tags(StoreRequest, StoreReply)
+ENDPOINTS: Final = _tags(RankEndpoints)
+SUBSCRIPTIONS: Final = _tags(Subscribe)
+ANNOUNCEMENTS: Final = _tags(Announce)
+# The number of these follows the size of a rank's shard, and not that of the job.
+STATE: Final = _tags(m.RangeRequest, m.RangeData, m.NotHere, RangeOffer)
+GRADIENTS: Final = _tags(m.Chunk, m.Ack, m.Tap, m.TapAck, m.Checksums)
+FILE_EVENTS: Final = frozenset({"open", "os.listdir", "os.scandir"})
+CHECKPOINT: Final = re.compile(r"checkpoints/[^/]+/(step-\d+-[0-9a-f]+|initial)")
+OWN_FILES: Final = (f"{FOLDER}/", "lives/", REPORTS, "faults", ".operations-", SCRATCH)  # of the dry run
+CHECKPOINTS: Final = ("checkpoints", "light-checkpoints")
+SCRIPT_FILES: Final = ("checkpoints", "errors")  # bookmarks, the indexes of a save, and notes of a hang
+MAX_FILES: Final = 1 << 20  # noted in one step, which is far beyond any bound
+
+
+class RankCounts:
+    """Counts what one rank has sent and received since its last optimizer step."""
+
+    def __init__(self, address: Address, left_out: frozenset[object]) -> None:
+        self.address = address
+        self.counts = defaultdict[str, int](int)
+        self.sockets = 0
+        self.is_starting = True
+        self._left_out = left_out
+        self._has_announced = False
+
+    def peer_message(self, body: Buffer) -> None:
+        fields = _fields(body)
+        if fields[0] in self._left_out:
+            return
+        counts = self.counts
+        if fields[0] in HEARTBEATS:
+            counts["heartbeats"] += 1
+            counts["heartbeat_bytes"] += len(body)
+        else:  # timing decides how many endpoints share a frame, so each counts as a message
+            counts["messages"] += len(fields[1]) if fields[0] in ENDPOINTS else 1
+            counts["message_bytes"] += len(body)
+
+    def store_message(self, connection: MeteredConnection, body: Buffer, is_sent: bool) -> None:
+        fields = _fields(body)
+        tag = fields[2][0] if fields[0] in CALLS else fields[0]
+        counts, is_leader = self.counts, self.address[1] == 0
+        if tag in SUBSCRIPTIONS:
+            # A starting rank publishes its endpoint again and again, until its parent has connected.
+            is_lookup = self.is_starting and fields[1:3] == [False, list(self.address)]
+            connection.is_repeat = is_lookup and self._has_announced
+            self._has_announced |= is_lookup
+            counts["store_connections"] += not connection.is_repeat
+        elif is_sent and tag not in ANNOUNCEMENTS:
+            connection.is_repeat = False
+        if connection.is_repeat or (is_leader and tag in POLLS):
+            counts["polls"] += is_sent
+            return
+        counts["store_requests"] += is_sent
+        counts["follower_requests"] += is_sent and not is_leader
+        counts["store_bytes"] += len(body)
+
+
+def _fields(body: Buffer) -> list[Any]:
+    """Return the tag of an encoded message, and its fields."""
+    decoded = msgspec.msgpack.decode(body)
+    return decoded if isinstance(decoded, list) else [""]
+
+
+class MeteredConnection(Connection):
+    """A connection that tells its ``owner`` of each message after the handshake."""
+
+    owner: RankCounts | None = None
+    is_to_store = False
+    is_repeat = False
+
+    @property
+    def decode(self) -> Decode:
+        return self._decode if self.owner is None else self._count_and_decode
+
+    @decode.setter
+    def decode(self, decode: Decode) -> None:
+        self._decode = decode
+
+    def _count_and_decode(self, body: Buffer) -> Any:
+        message = self._decode(body)
+        self._count(body, is_sent=False)
+        return message
+
+    def send(self, frame: Frame) -> None:
+        if self.owner is not None:
+            self._count(frame.views[0][HEADER.size :], is_sent=True)
+        super().send(frame)
+
+    def _count(self, body: Buffer, is_sent: bool) -> None:
+        assert self.owner is not None
+        if self.is_to_store:
+            self.owner.store_message(self, body, is_sent)
+        else:
+            self.owner.peer_message(body)
+
+    def close(self) -> None:
+        if self.owner is not None:
+            self.owner.sockets -= 1
+            self.owner = None
+        super().close()
+
+
+class LoadMeter:
+    """Measures the ranks at ``positions``, which are all that this process runs of the life in ``settings``.
+    Create it before they connect.
+
+    A process with the script also has the script's own descriptors and files. So there only the driver's
+    connections count, and the files in the job's folder.
+    """
+
+    def __init__(self, rehearsal: Rehearsal, settings: Settings, positions: Sequence[int]) -> None:
+        self._rehearsal = rehearsal
+        self._settings = settings
+        self._has_script = positions[0] in rehearsal.real_ranks
+        left_out = STATE | GRADIENTS if self._has_script else STATE
+        self._ranks = {position: RankCounts((settings.replica, position), left_out) for position in positions}
+        self._windows: dict[int, Window] = {}  # by round, until all ranks have applied it
+        self._began_s = self._now()
+        self._opened = deque[tuple[str, str]](maxlen=MAX_FILES)  # paths and their uses, from any thread
+        self._to_store: set[MeteredConnection] = set()
+        self._folder = f"{rehearsal.folder}/"
+        self._file = rehearsal.folder / FOLDER / f"{settings.replica}-{positions[0]}-{settings.life}.jsonl"
+        self._file.parent.mkdir(exist_ok=True)
+        self._earlier_descriptors = _descriptors()
+        vars(ends).update(Connection=MeteredConnection, Handshake=self._handshake)
+        sys.addaudithook(self._audit)
+
+    def follow(self, driver: Driver) -> None:
+        """Cut the counts of ``driver`` at each of its optimizer steps."""
+        vars(driver)["handle"] = partial(self._handle, driver.handle, self._ranks[driver.address[1]])
+
+    def close(self) -> None:
+        """Write what was counted after the last step, which includes the last save."""
+        for rank in self._ranks.values():
+            self._cut(rank, LAST)
+
+    def _now(self) -> float:
+        return time.monotonic() + self._rehearsal.clock_offset_s
+
+    def _handshake(
+        self, connection: Connection, token: bytes, who: PeerIdentity, decode: Decode, met: Met, fail: Failed
+    ) -> Handshake:
+        return Handshake(connection, token, who, decode, partial(self._met, who, met), fail)
+
+    def _met(self, me: PeerIdentity, met: Met, connection: Connection, peer: PeerIdentity) -> None:
+        rank = self._ranks.get(me.position) if me.kind in ("rank", "tree") else None
+        if rank is not None and isinstance(connection, MeteredConnection):
+            connection.owner = rank
+            rank.sockets += 1
+            if peer.kind == "store":
+                connection.is_to_store = True
+                self._to_store.add(connection)
+            else:
+                rank.counts["new_connections"] += peer.kind in ("rank", "tree")
+        met(connection, peer)
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event not in FILE_EVENTS or isinstance(arguments[0], int):
+            return
+        path = str(arguments[0])
+        writes = event == "open" and bool(arguments[2] & (os.O_WRONLY | os.O_RDWR))
+        if path.startswith(self._folder):
+            counts = not path.startswith(OWN_FILES, len(self._folder))
+        else:
+            counts = writes and not self._has_script and "__pycache__" not in path
+        if counts:
+            self._opened.append((path, "write" if writes else "read" if event == "open" else "list"))
+
+    def _handle(self, handle: Callable[[e.Event], None], rank: RankCounts, event: e.Event) -> None:
+        if type(event) is e.Applied and event.round >= 0:
+            self._cut(rank, event.round)
+        handle(event)
+
+    def _cut(self, rank: RankCounts, round: int) -> None:
+        if round not in self._windows:
+            self._windows[round] = Window(self._settings.replica, self._settings.life, round)
+        window = self._windows[round]
+        counts, rank.counts = rank.counts, defaultdict(int)
+        counts["descriptors"] = rank.sockets
+        rank.is_starting = False
+        window.ranks += 1
+        for name, count in counts.items():
+            window.totals[name] = window.totals.get(name, 0) + count
+            window.highest[name] = max(window.highest.get(name, 0), count)
+        if window.ranks == len(self._ranks):
+            self._write(self._windows.pop(round))
+
+    def _write(self, window: Window) -> None:
+        window.began_s, window.ended_s = self._began_s, self._now()
+        self._began_s = window.ended_s
+        window.highest["description_bytes"] = len(self._settings.description)
+        if self._has_script:  # its cards and proofs grow with the host and the model
+            window.totals.pop("message_bytes", None)
+        else:  # listeners, journals, and whatever has leaked
+            others = _descriptors() - self._earlier_descriptors - sum(r.sockets for r in self._ranks.values())
+            window.totals["descriptors"] += others
+            window.highest["descriptors"] += others // window.ranks
+        self._to_store = {connection for connection in list(self._to_store) if connection.open}
+        window.totals["kept_connections"] = len(self._to_store)
+        self._add_files(window)
+        with contextlib.suppress(OSError):  # the verdict then lacks this step
+            append_line(self._file, window)
+
+    def _add_files(self, window: Window) -> None:
+        saved, files = Counter[str](), Counter[str]()
+        for _ in range(len(self._opened)):
+            path, use = self._opened.popleft()
+            checkpoint = CHECKPOINT.search(path)
+            if checkpoint and use == "write":
+                saved[checkpoint[1]] += 1
+            elif 0 in self._ranks:
+                files["leader_files"] += use == "write"
+            elif not (self._has_script and path.startswith(SCRIPT_FILES, len(self._folder))):
+                is_stored = use == "read" and path.startswith(CHECKPOINTS, len(self._folder))
+                files["checkpoint_reads" if is_stored else "follower_files"] += 1
+        window.saved = dict(saved)
+        window.totals.update(files)
+
+
+def _descriptors() -> int:
+    return len(os.listdir("/proc/self/fd"))

@@ -1,0 +1,109 @@
+"""Keeps the placeholders of a dry run out of the user's checkpoints.
+
+The script's ``dcp.save`` writes nothing, and a Trainer saves only into the dry run's folder.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+
+from ftruntime.after_import import when_imported
+
+from ..gpu.cuda_module import replace
+from ..gpu.machine import Machine
+
+DCP: Final = "torch.distributed.checkpoint"
+CHECKPOINTS: Final = "FTHSDP_CHECKPOINTS"
+FOLDER_EVENTS: Final = frozenset({"os.rename", "os.listdir", "os.scandir"})
+
+
+class SkippedSaves:
+    """Stands in for ``dcp.save`` and ``dcp.async_save``, and for a later ``dcp.load`` of what they skipped.
+
+    Even an empty folder would count as the newest checkpoint, and make a script delete an older one. So the
+    folder appears only when the script itself writes into it, lists it or renames it.
+    """
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._skipped: set[str] = set()
+        when_imported(DCP, self._adapt)
+
+    def _adapt(self) -> None:
+        saver, loader = sys.modules[f"{DCP}.state_dict_saver"], sys.modules[f"{DCP}.state_dict_loader"]
+        replace(saver, _save_state_dict=partial(self._save, saver._save_state_dict))
+        replace(loader, _load_state_dict=partial(self._load, loader._load_state_dict))
+
+    def _save(
+        self, save: Callable[..., Any], state_dict: Any, storage_writer: Any, *args: Any, **options: Any
+    ) -> Any:
+        if type(storage_writer).__module__.startswith("ftruntime."):
+            return save(state_dict, storage_writer, *args, **options)
+        self._machine.substitute("dcp.save", "the script's checkpoints and exports were not written")
+        if not self._skipped:
+            self._watch_files()
+        self._skipped.add(_path_of(storage_writer))
+        options.update(zip(("process_group", "coordinator_rank", "no_dist"), args, strict=False))
+        if dist.is_initialized() and not options.get("no_dist"):  # a save that a rank misses still hangs
+            dist.barrier(options.get("process_group"))
+        return sys.modules[DCP].Metadata({})
+
+    def _load(
+        self, load: Callable[..., None], state_dict: Any, storage_reader: Any, *args: Any, **options: Any
+    ) -> None:
+        if _path_of(storage_reader) in self._skipped:
+            self._machine.substitute("dcp.load of a skipped save", "the state stayed as it was")
+        else:
+            load(state_dict, storage_reader, *args, **options)
+
+    def _watch_files(self) -> None:
+        open_archive = torch.serialization._open_zipfile_writer
+
+        def open_in_folder(file: Any) -> Any:  # ``torch.save`` opens files without an audit event
+            self._make_folder_of(file)
+            return open_archive(file)
+
+        def audit(event: str, arguments: tuple[Any, ...]) -> None:
+            if event in FOLDER_EVENTS or (event == "open" and arguments[2] & os.O_CREAT):
+                self._make_folder_of(arguments[0])
+
+        replace(torch.serialization, _open_zipfile_writer=open_in_folder)
+        sys.addaudithook(audit)
+
+    def _make_folder_of(self, file: object) -> None:
+        """Make the folder that is or holds ``file``, if a skipped save would have made it."""
+        if not isinstance(file, str | Path):
+            return
+        path = os.path.abspath(file)
+        for folder in (path, os.path.dirname(path)):
+            if any(f"{skipped}/".startswith(f"{folder}/") for skipped in list(self._skipped)):
+                os.makedirs(folder, exist_ok=True)
+
+
+def _path_of(storage: object) -> str:
+    path = str(getattr(storage, "path", None) or getattr(storage, "checkpoint_id", ""))
+    return os.path.abspath(path) if path and "://" not in path else path
+
+
+def confine_trainer(checkpoints: Path) -> None:
+    """Let each Trainer use only ``checkpoints``, even if the script sets FTHSDP_CHECKPOINTS itself."""
+    from ftruntime.train.job import Job
+    from ftruntime.train.membership.restarts import Restarts
+
+    begin = Job._begin
+
+    def begin_confined(job: Job, given: Any) -> None:
+        if os.environ.get(CHECKPOINTS):
+            os.environ[CHECKPOINTS] = str(checkpoints)
+        begin(job, given)
+
+    replace(Job, _begin=begin_confined)
+    replace(Restarts, _own_place=lambda restarts: str(checkpoints), _places=lambda restarts: [checkpoints])

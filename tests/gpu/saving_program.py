@@ -1,0 +1,29 @@
+"""Saves in several ways into the folder that its argument names, which holds a trained ``step-9``."""
+
+import os
+import sys
+from pathlib import Path
+
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed.fsdp import fully_shard
+
+from fthsdp import Sharded, Trainer, replica_mesh
+
+folder = Path(sys.argv[1])
+os.environ["FTHSDP_CHECKPOINTS"] = str(folder)
+torch.distributed.init_process_group("cpu:gloo,cuda:nccl")
+mesh = replica_mesh()
+model = fully_shard(torch.nn.Linear(8, 8).cuda(), mesh=mesh)
+data = Sharded(lambda shard, shards: [torch.full((2, 8), shard + n / 10) for n in range(9)], 2)
+job = Trainer(model, torch.optim.SGD(model.parameters()), data, save_every=1)
+for step in job.steps(until=2):
+    for x in step:
+        step.backward(model(x).mean())
+dcp.save(model.state_dict(), checkpoint_id=folder / "step-9")
+dcp.async_save(model.state_dict(), storage_writer=dcp.FileSystemWriter(folder / "step-10")).result()
+dcp.load(model.state_dict(), checkpoint_id=folder / "step-10")
+for name in ("a", "b"):
+    dcp.save(model.state_dict(), checkpoint_id=f"{name}/model")
+torch.save({}, "a/model/scheduler.pt")
+Path("b/config.json").write_text("{}")
