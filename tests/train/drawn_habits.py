@@ -36,6 +36,7 @@ STEADY = (
 # These begin at step SURPRISE, for only some samples, after a bucket has left.
 SURPRISES = ["late_pass", "late_own_pass", "late_reentry", "late_write"]
 HABITS = [*STEADY, *SURPRISES, "collective", "write"]
+# These are only given by name: bfloat16, inner_branches, late_collective, late_nan, layer_drop.
 
 
 class Synchronized(torch.autograd.Function):
@@ -61,6 +62,8 @@ class Model(nn.Module):
         self.experts = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(3 * ("branches" in habits)))
         if "unused" in habits:
             self.unused = nn.Linear(WIDTH, WIDTH)
+        if "late_nan" in habits:
+            self.gate = nn.Parameter(torch.ones(WIDTH))
         if "tied" in habits:
             self.layers[3].weight = self.layers[0].weight
         if "hook" in habits:
@@ -75,6 +78,8 @@ class Model(nn.Module):
         x = self.activation(first, x)
         if "write" in habits or ("late_write" in habits and number >= SURPRISE):
             x.register_hook(lambda grad: self._mask(last.weight))
+        if "late_nan" in habits and number >= SURPRISE:
+            x.register_hook(lambda grad: self._remove_nans(self.gate))
         is_reentered = "late_reentry" in habits and number >= SURPRISE and draw.random() < 0.7
         if "reentrant" in habits or "late_reentry" in habits:
             for layer in (second, last if is_reentered else second):
@@ -87,19 +92,29 @@ class Model(nn.Module):
                 x = x + 0 * nn.SyncBatchNorm(WIDTH, affine=False, device=x.device)(x)
             x = Synchronized.apply(x)
         x = self.activation(third, x)
-        if "branches" not in habits or draw.random() < 0.6:
+        if "late_collective" in habits and number >= SURPRISE and not self.is_plain:
+            x.register_hook(lambda grad: Synchronized.backward(None, grad))
+        if "inner_branches" in habits:
+            x = x + checkpoint(fourth if draw.random() < 0.6 else torch.tanh, x, use_reentrant=True)
+        elif {"branches", "layer_drop"}.isdisjoint(habits) or draw.random() < 0.6:
             x = x + fourth(x)
+        if "late_nan" in habits:
+            x = x + (self.gate * (number < SURPRISE)).sqrt()
         return last(x)
 
     @staticmethod
     def _mask(param):
         param.grad.data[0].zero_()
 
+    @staticmethod
+    def _remove_nans(param):
+        param.grad.data.nan_to_num_()
+
     def losses(self, number, sample):
         """Yield each mean loss of a microbatch, its weight, and whether the script runs its backward."""
         habits, draw = self.habits, random.Random(f"{number} {sample}")
         x = torch.randn(2, WIDTH, generator=torch.Generator().manual_seed(sample))
-        x = x.to(self.layers[0].weight.device)
+        x = x.to(self.layers[0].weight)
         for chunk in x.split(1 if "chunks" in habits else 2):
             weight = draw.randint(1, 9) if "weights" in habits else 3
             yield (self(chunk, number, draw) - chunk).square().mean(), weight, "own_backward" in habits
@@ -131,6 +146,9 @@ def plain_loop(habits, batch, norms):
 def train(habits, loader, accumulation, name, norms):
     device = replica_mesh().device_type
     model, counts = Model(habits, is_plain=False).to(device), Counter()
+    model.to(torch.bfloat16 if "bfloat16" in habits else torch.float32)
+    torch.empty(1 << 20, device=device)  # the peak of memory, which activations make in a larger model
+    seen = []
     job = Trainer(
         model,
         optimizer_of(model),
@@ -161,8 +179,12 @@ def train(habits, loader, accumulation, name, norms):
                     step.record(loss * weight, weight)
                 else:
                     step.backward(loss, weight)
+        if step.number > SURPRISE:
+            seen += [
+                param.grad.to("cpu", copy=True) for param in model.parameters() if param.grad is not None
+            ]
     counts["withdrawals"] = getattr(gradients, "_withdrawals", 0)
-    return [param.cpu() for param in model.parameters()], counts
+    return [param.cpu() for param in model.parameters()], seen, counts
 
 
 def main(name):
@@ -172,13 +194,18 @@ def main(name):
     bucket_groups.PLAIN_BYTES = draw.choice([4, 160, 180])
     loader = DataLoader(range(1000))
     size, norms = job_size(loader, accumulation), {}
-    weights, counts = train(habits, loader, accumulation, "job" if size.replicas > 1 else f"a{name}", norms)
-    expected = plain_loop(habits, size.global_batch, norms)
-    torch.testing.assert_close(weights, expected, rtol=1e-5, atol=1e-6, msg=lambda text: f"{habits}: {text}")
+    job = "job" if size.replicas > 1 else f"a{name}"
+    weights, seen, counts = train(habits, loader, accumulation, job, norms)
+    if "bfloat16" not in habits:
+        expected = plain_loop(habits, size.global_batch, norms)
+        torch.testing.assert_close(
+            weights, expected, rtol=1e-5, atol=1e-6, msg=lambda text: f"{habits}: {text}"
+        )
     if "--twice" in sys.argv:
         with patch.object(OverlappedGradients, "suits", return_value=False):
-            without_overlap, _ = train(habits, loader, accumulation, f"b{name}", {})
+            without_overlap, own, _ = train(habits, loader, accumulation, f"b{name}", {})
         assert all(map(torch.equal, weights, without_overlap)), habits
+        assert len(seen) == len(own) and all(map(torch.equal, seen, own)), habits
     with open("counts.jsonl", "a") as file:
         print(json.dumps({"name": name, **counts}), file=file)
 

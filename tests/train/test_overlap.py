@@ -31,7 +31,7 @@ def test_overlap_changes_no_bit_and_only_a_surprise_repeats_an_all_reduce(tmp_pa
         "unused+tied+branches+collective+weights+hook+reentrant",
         "reversed+checkpoint+chunks+own_backward",
     ]
-    surprises = [f"weights+{habit}" for habit in SURPRISES]
+    surprises = [f"weights+{habit}" for habit in (*SURPRISES, "late_nan")]
     counts = counts_of(tmp_path, *TORCHRUN, SCRIPT, "--twice", *steady, *surprises, "write")
     assert {row["bodies"] for row in counts.values()} == {STEPS}
     assert [(counts[name]["early"], counts[name]["withdrawals"]) for name in steady] == [(STEPS, 0)] * 2
@@ -55,14 +55,21 @@ def test_drawn_models_train_like_the_plain_loop_through_a_kill(tmp_path, monkeyp
     assert any(row["withdrawals"] for row in rows)
 
 
-def test_a_replica_of_gpus_overlaps_unless_its_backward_pass_has_collectives(tmp_path):
-    late = ["branches+weights+late_reentry", "unused+branches+late_own_pass", "weights+late_write"]
-    counts = counts_of(tmp_path, *MOCK, "--", SCRIPT, *late, "branches+collective+late_own_pass")
-    assert [bool(row["early"] and row["withdrawals"]) for row in counts.values()] == [True] * 3 + [False]
+def test_overlap_in_a_replica_of_gpus_changes_no_bit_of_a_weight_or_of_the_own_gradients(tmp_path):
+    steady = ["collective+weights+reentrant", "bfloat16+weights+tied"]
+    late = ["unused+late_pass", "weights+late_write"]
+    counts = counts_of(tmp_path, *MOCK, "--", SCRIPT, "--twice", *steady, *late)
+    assert [(counts[name]["early"], counts[name]["withdrawals"]) for name in steady] == [(STEPS, 0)] * 2
+    assert all(counts[name]["withdrawals"] for name in late)
 
 
-def test_replicas_of_one_gpu_withdraw_buckets_from_ftar(tmp_path):
-    name = "branches+weights+chunks+late_reentry+late_pass"
+def test_a_late_collective_meets_no_bucket_of_a_gpu_with_other_branches(tmp_path):
+    names = ["layer_drop+late_collective", "inner_branches+late_collective", "late_reentry+late_own_pass"]
+    assert all(row["early"] for row in counts_of(tmp_path, *MOCK, "--", SCRIPT, *names).values())
+
+
+@pytest.mark.parametrize("name", ["branches+weights+chunks+late_reentry+late_pass", "unused+late_reentry"])
+def test_replicas_of_one_gpu_withdraw_buckets_from_ftar(tmp_path, name):
     assert counts_of(tmp_path, *MOCK, "--replicas=2", "--ranks=1", "--", SCRIPT, name)[name]["withdrawals"]
 
 

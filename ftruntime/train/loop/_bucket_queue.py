@@ -11,14 +11,28 @@ checkpointing runs further passes that the graph does not show. Those are known 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
+from torch.autograd.function import BackwardCFunction
 
 from ftruntime.train.model.bucket_groups import Group
 
 from .loss_graphs import nodes_of
+
+
+def graph_uses(root: Any, numbers: Mapping[Tensor, int]) -> list[int]:
+    """Return the ``numbers`` of the parameters in the order of all their uses in the graph of ``root``, with
+    -1 for each custom function. Other operators may differ with the input, as attention does with a mask."""
+    uses = []
+    for node in sorted(nodes_of(root), key=lambda node: node._sequence_nr()):
+        if isinstance(node, BackwardCFunction):
+            uses.append(-1)
+        for child, _ in node.next_functions:
+            if type(child).__name__ == "AccumulateGrad" and child.variable in numbers:
+                uses.append(numbers[child.variable])
+    return uses
 
 
 class BucketQueue:

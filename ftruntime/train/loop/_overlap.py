@@ -17,6 +17,7 @@ in the process's first one, which takes nothing early.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -65,7 +66,6 @@ class OverlappedGradients(Gradients):
         self._most_passes = 0  # that any rank has run for the last microbatch of a step
         self._withdrawals = 0
         self._is_off = False
-        self._is_unsafe = False  # what this rank knows; ``_is_off`` follows at all ranks
         self._in_pass = self._is_watching = self._is_taking = False
         self._is_last_microbatch = self._is_first_loss = False
 
@@ -154,8 +154,8 @@ class OverlappedGradients(Gradients):
 
     @contextmanager
     def _watched_pass(self, root: Any, takes: bool) -> Iterator[None]:
-        """Wrap a pass that may be the last. If it ``takes`` buckets, it has taken all when it ends. A new
-        operator may do anything, so its first pass is only observed."""
+        """Wrap a pass that may be the last. If it ``takes`` buckets, all ranks have taken the same when it
+        ends. A new operator may do anything, so its first pass is only observed."""
         is_known = self._queue.begin_pass(root)
         self._is_watching = True
         self._is_taking = takes and is_known
@@ -165,8 +165,7 @@ class OverlappedGradients(Gradients):
         if takes:
             if not is_known:
                 self._compare_checksums()
-            for bucket in self._queue.order[len(self._early) :]:
-                self._take_early(bucket)
+            self._take_rest_early()
 
     def arrived(self, param: Tensor) -> None:
         """Take the buckets that this gradient completes, or note that it comes too late."""
@@ -177,13 +176,16 @@ class OverlappedGradients(Gradients):
         self._queue.arrived(param)
         if is_late:
             self._checksums.pop(param, None)
-        elif self._is_taking:
+        elif not self._is_taking:
+            self._note_checksums([param])
+        self._advance()
+
+    def _advance(self) -> None:
+        if self._is_taking:
             order = self._queue.order
             while len(self._early) < len(order) and self._can_take(bucket := order[len(self._early)]):
                 self._take_early(bucket)
             self._send_reduced(wait=False)
-        else:
-            self._note_checksums([param])
 
     # -- buckets -------------------------------------------------------------------------------
 
@@ -191,12 +193,17 @@ class OverlappedGradients(Gradients):
         return self._queue.is_full(bucket)
 
     def _take_early(self, bucket: int) -> None:
-        self._early.add(bucket)
         self._copy(bucket, self._to_final, self._final_unit)
+        self._early.add(bucket)
         self._note_checksums(piece.param for piece in self._groups[bucket].pieces)
 
-    def _take_after_body(self, bucket: int) -> None:
-        self._copy(bucket, 1.0, self._unit)
+    def _take_rest_early(self) -> None:
+        for bucket in self._queue.order[len(self._early) :]:
+            self._take_early(bucket)
+
+    def _take_after_body(self, buckets: Iterable[int]) -> None:
+        for bucket in buckets:
+            self._copy(bucket, 1.0, self._unit)
 
     @torch.no_grad()
     def _copy(self, bucket: int, first: Number, second: Number) -> None:
@@ -206,12 +213,11 @@ class OverlappedGradients(Gradients):
         def scaled(grad: Tensor | None) -> Tensor | None:
             if grad is None:
                 return None
-            return (grad if is_one(first) else grad * first).to_dense().reshape(-1)
+            return (grad if is_one(first) else grad * first).to_dense()
 
         assert self._work is not None
         gradients = [(piece, scaled(piece.param.grad)) for piece in self._groups[bucket].pieces]
-        self._lacking[bucket] = len(gradients)
-        self._hand_in(self._work, bucket, gradients, second)
+        self._hand_in(self._work, bucket, gradients, self._factor(self._work, bucket, second))
 
     def _filled(self, work: Work, bucket: int) -> None:
         if not self._overlaps:
@@ -239,12 +245,12 @@ class OverlappedGradients(Gradients):
     def _send_rest(self, work: Work) -> None:
         self._compare_checksums()
         if self._overlaps:
-            for bucket in self._queue.order[len(self._early) :]:
-                self._take_after_body(bucket)
+            self._take_after_body(self._queue.order[len(self._early) :])
         else:
             super()._send_rest(work)
-        if (self._overlaps or self._first_step) and not self._is_off and self._agree():
+        if self._must_agree and self._agree():
             self._withdraw(work)
+            self._take_after_body(self._queue.order)
         self._send_reduced(wait=True)
 
     def _withdraw(self, work: Work) -> None:
@@ -255,19 +261,25 @@ class OverlappedGradients(Gradients):
         self.is_stale = True
         work.withdraw()
         self._sent = set()
-        for bucket in self._queue.order:
-            self._take_after_body(bucket)
+        self._lacking = [len(group.pieces) for group in self._groups]
+
+    @property
+    def _must_agree(self) -> bool:
+        return (self._overlaps or self._first_step) and not self._is_off
+
+    def _largest(self, own: list[int]) -> list[int]:
+        if self._layout.ranks == 1:
+            return own
+        largest = torch.tensor(own, device=self._device)
+        dist.all_reduce(largest, dist.ReduceOp.MAX)
+        return largest.tolist()
 
     def _agree(self) -> bool:
         """Learn from this step with all ranks, and return whether any has taken a bucket too early."""
         is_written = any(map(bool, self._writes))
         is_stale = self.is_stale or (is_written and bool(self._early))
-        facts = [int(is_stale), int(is_written or self._is_unsafe), self._passes, *self._queue.finished_at]
-        if self._layout.ranks > 1:
-            largest = torch.tensor(facts, device=self._device)
-            dist.all_reduce(largest, dist.ReduceOp.MAX)
-            facts = largest.tolist()
-        stale, unsafe, passes, *finished_at = facts
+        facts = [int(is_stale), int(is_written), self._passes, *self._queue.finished_at]
+        stale, unsafe, passes, *finished_at = self._largest(facts)
         self._queue.reorder(finished_at)
         self._most_passes = max(self._most_passes, passes)
         self._withdrawals += stale
@@ -288,7 +300,7 @@ class OverlappedGradients(Gradients):
         if any((before is None) != (now is None) for before, now in pairs):
             self._writes.append(torch.tensor(True, device="cpu"))
         elif both := [checksum for pair in pairs for checksum in pair if checksum is not None]:
-            sums = torch.stack(both).nan_to_num()
+            sums = torch.stack(both).nan_to_num(math.pi)  # not 0, by which a hook may replace all NaNs
             self._writes.append((sums[::2] != sums[1::2]).any())
 
     def _rescale(self, factor: Number) -> None:

@@ -1,17 +1,23 @@
-"""Takes buckets during the backward pass on a GPU, without more memory (``_overlap``).
+"""Takes buckets during the backward pass on a GPU (``_overlap``), as far as they fit below its peak memory.
 
-A taken ``param.grad`` becomes a view of its bucket, as under FSDP. The all-reduce then leaves the replica's
-mean there, as under DDP. A late gradient is added to that mean, so reducing the bucket again is right.
-
+Note [The order of collectives]
 A second NCCL communicator would take memory, and needs one order of launches at all ranks just as well. So
-the buckets use the replica's group, and only in a pass that all ranks run and that has no other collective.
+the buckets use the replica's group, as may any hook or operator of the script, in any step. All ranks must
+therefore take each bucket at the same place in their passes:
+
+1. Only a pass that all ranks are known to run takes buckets, and only if they have the same ``graph_uses``.
+2. A *tick* is the arrival of a gradient of that graph, or the end of a nested pass. Buckets leave at ticks.
+3. What only one rank knows, its memory and the gradients of its nested passes, decides nothing at once. It
+   goes into the first tick of each bucket, on which the ranks agree after a step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from functools import cached_property
+import zlib
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import takewhile
 from typing import Any, Final
 
 import torch
@@ -19,49 +25,59 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from ftruntime.driver import Work
+from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.train.model.bucket_groups import Group
 from ftruntime.train.model.layout import ReplicaLayout
-from ftruntime.train.model.unused import UNUSED_BITS
-from ftruntime.train.torch_internals import tree_map
 
+from ._bucket_queue import graph_uses
 from ._overlap import OverlappedGradients
-from .gradients import elements_of
-from .loss_scale import Number, is_one, ratio
+from ._pass_memory import NEVER, PassMemory
+from .gradients import Gradients
 
-MAX_UNUSED_ELEMENTS: Final = 1 << 20  # a bucket has room for missing gradients, which frees nothing
+FIRST_MEASURED_STEPS: Final = 3  # the first ones compile, tune and evaluate
+MEASURE_EVERY_STEPS: Final = 101  # a prime, so that it seldom meets a periodic evaluation
 
 
-class _TakenGradient(Tensor):
-    """Stands in ``param.grad`` until the pass ends, so that no hook of the script can race with the bucket's
-    all-reduce (!). Any use calls ``reclaim``, and gets the tensor that it returns."""
+class _Comparison:
+    """Compares the ranks' digests in the background. A digest of None differs from all."""
 
-    reclaim: Callable[[], Tensor]
+    def __init__(self, digest: int | None, device: torch.device) -> None:
+        extremes = torch.full((2,), 1 + (digest or 0), dtype=torch.int64, device=device)
+        if digest is not None:
+            extremes[1:].neg_()
+        dist.all_reduce(extremes, dist.ReduceOp.MAX)
+        self._extremes = extremes.to("cpu", non_blocking=True)
+        self._copied = torch.accelerator.current_stream(device).record_event()
 
-    @classmethod
-    def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        given = (args, kwargs or {})
-        args, kwargs = tree_map(lambda one: one.reclaim() if isinstance(one, cls) else one, given)
-        return function(*args, **kwargs)
+    def are_equal(self) -> bool:
+        """Wait until the device has finished the forward pass. It has a bucket's kernels queued by then."""
+        self._copied.synchronize()
+        return not sum(self._extremes.tolist())
 
 
 class OverlappedOnDevice(OverlappedGradients):
-    """Takes buckets early on a GPU. The host waits for the device only after the loop's body."""
+    """Takes buckets early on a GPU. ``param.grad`` and all results stay bitwise those of ``Gradients``."""
 
-    _peak_bytes = 0
-
-    @classmethod
-    def suits(cls, model: nn.Module, groups: Sequence[Group], layout: ReplicaLayout) -> bool:
-        params: list[Any] = [piece.param for group in groups for piece in group.pieces]
-        can_be_views = all(param.dtype == param.grad_dtype == torch.float32 for param in params)
-        return can_be_views and super().suits(model, groups, layout)
-
-    @cached_property
-    def _side(self) -> torch.Stream:
-        return torch.Stream(self._device)
+    def __init__(
+        self, model: nn.Module, groups: Sequence[Group], place: ComputeMemory, layout: ReplicaLayout
+    ) -> None:
+        super().__init__(model, groups, place, layout)
+        self._side = torch.Stream(self._device)
+        self._memory = PassMemory(self._device)
+        self._numbers: dict[Tensor, int] = {param: number for number, param in enumerate(self._plain)}
+        self._first_ticks: dict[int, int] = {}  # of the buckets that fit, in their order
+        self._planned: dict[int, int] = {}  # the same, or nothing if the present pass must not take any
+        self._nested_ticks = [0] * len(groups)  # by which nested passes have finished each bucket
+        self._steps = 0
+        self._depth = 0  # of nested passes
 
     @property
     def _current(self) -> torch.Stream:
         return torch.accelerator.current_stream(self._device)
+
+    @property
+    def _is_measured(self) -> bool:
+        return self._steps < FIRST_MEASURED_STEPS or self._steps % MEASURE_EVERY_STEPS == 0
 
     def _group_for_buckets(self) -> Any:
         return None
@@ -69,10 +85,7 @@ class OverlappedOnDevice(OverlappedGradients):
     def _allows_overlap(self, work: Work) -> bool:
         return super()._allows_overlap(work) and self._scales_of(work) is not None
 
-    def begin(self, work: Work) -> None:
-        super().begin(work)
-        self._unused: set[Tensor] = set()  # the parameters that were taken without a gradient
-        self._unused_elements = 0
+    # -- backward passes -----------------------------------------------------------------------
 
     def _is_last_pass(self) -> bool:
         if self._layout.ranks > 1:  # ranks may have different numbers of further passes
@@ -80,126 +93,96 @@ class OverlappedOnDevice(OverlappedGradients):
         return super()._is_last_pass()
 
     @contextmanager
+    def own_backward(self, root: Any) -> Iterator[None]:
+        is_nested = torch._C._current_graph_task_id() >= 0
+        self._depth += is_nested
+        try:
+            with super().own_backward(root):
+                yield
+        finally:
+            self._depth -= is_nested
+        if is_nested and self._is_watching:
+            self._advance()
+
+    @contextmanager
     def _watched_pass(self, root: Any, takes: bool) -> Iterator[None]:
         self._stream = self._current
         self._is_on_one_stream = True
-        self._rescaled: set[Tensor] = set()  # whose gradients have the final unit already
-        collectives = _count_collectives() if self._layout.ranks > 1 else 0
+        self._tick = self._copied_bytes = 0
+        self._comparison: _Comparison | None = None
+        self._awaited = Counter[int]()  # the gradients of the graph itself, by bucket
         try:
-            with ExitStack() as self._until_end_of_pass, super()._watched_pass(root, takes):
+            with super()._watched_pass(root, takes):
+                self._planned = self._first_ticks if self._is_taking else {}
+                if takes and self._first_ticks and self._layout.ranks > 1:
+                    self._compare_graphs(root)
+                if self._is_measured:
+                    self._memory.begin_pass()
                 yield
         except Exception:
-            for param in self._plain:  # the script may go on
-                self._reclaim(param)
+            self._take_rest_early()  # the script may go on, with a collective
             raise
-        if takes:
+        if self._early:
             assert self._work is not None
             self._work.note_wait()
             self._current.wait_stream(self._side)
             self._work.note_wait()
-            self._to_final_unit([param for param in self._plain if param not in self._rescaled])
-            self._unit = self._final_unit
-            self._rescaled = set()
-        if self._layout.ranks > 1:
-            self._is_unsafe |= collectives is None or _count_collectives() != collectives + len(self._early)
-            # One hook is the guards'. Another may need this rank's own gradient, as a clamp does.
-            self._is_unsafe |= any(len(param._post_accumulate_grad_hooks or ()) > 1 for param in self._plain)
+
+    def _compare_graphs(self, root: Any) -> None:
+        uses = graph_uses(root, self._numbers)
+        self._awaited.update(self._queue.bucket_of[self._plain[use]] for use in set(uses) if use >= 0)
+        digest = zlib.crc32(repr(uses).encode()) if self._is_taking else None
+        self._comparison = _Comparison(digest, self._device)
 
     def arrived(self, param: Tensor) -> None:
         if self._is_watching:
             self._is_on_one_stream &= self._current == self._stream
-            self._is_unsafe |= param.grad is not None and param.grad.is_sparse
+            bucket = self._queue.bucket_of[param]
+            if self._depth:
+                self._nested_ticks[bucket] = max(self._nested_ticks[bucket], self._tick + 1)
+            else:
+                self._awaited[bucket] -= 1
         super().arrived(param)
 
+    def _advance(self) -> None:
+        if self._depth:
+            return
+        self._tick += 1
+        self._memory.end_stretch()
+        super()._advance()
+        if self._is_measured:
+            self._memory.begin_stretch(self._copied_bytes)
+
+    # -- buckets -------------------------------------------------------------------------------
+
     def _can_take(self, bucket: int) -> bool:
-        """Return whether ``bucket`` is full, and fits beside its gradients below the peak of memory."""
-        if not (super()._can_take(bucket) and self._is_on_one_stream):
-            return False
-        group = self._groups[bucket]
-        unused = sum(piece.numel for piece in group.pieces if piece.param.grad is None)
-        if self._unused_elements + unused > MAX_UNUSED_ELEMENTS:
-            return False
-        return torch.accelerator.memory_allocated(self._device) + 4 * group.elements <= self._peak_bytes
+        """See Note [The order of collectives]."""
+        is_full = self._awaited[bucket] <= 0 if self._layout.ranks > 1 else super()._can_take(bucket)
+        return is_full and self._is_on_one_stream and self._is_due(bucket)
+
+    def _is_due(self, bucket: int) -> bool:
+        return self._tick >= self._planned.get(bucket, NEVER) and self._are_graphs_equal()
+
+    def _are_graphs_equal(self) -> bool:
+        if self._comparison is not None and not self._comparison.are_equal():
+            self._planned = {}
+        self._comparison = None
+        return bool(self._planned)
+
+    def _take_rest_early(self) -> None:
+        if self._are_graphs_equal():
+            for bucket in list(self._planned)[len(self._early) :]:
+                self._take_early(bucket)
 
     def _take_early(self, bucket: int) -> None:
-        assert self._work is not None
-        pieces = self._groups[bucket].pieces
-        params = [piece.param for piece in pieces]
-        self._early.add(bucket)
-        self._to_final_unit(params)
-        self._average(bucket, self._final_unit, self._final_unit)
-        flat = self._floats(self._work, bucket)
-        for param, start, numel in pieces:
-            if param.grad is None:
-                self._unused.add(param)
-                self._unused_elements += numel
-            else:
-                param.grad = flat[start : start + numel].view_as(param).data  # with its own version counter
-                self.on_moved(param)
-        with self._side:
-            self._note_checksums(params)
-        for param in params:
-            self._protect(param)
+        self._copied_bytes += 4 * self._groups[bucket].elements
+        super()._take_early(bucket)
 
-    def _protect(self, param: Any) -> None:
-        """Reclaim a taken gradient before autograd or the script uses it in this pass."""
-        view = param.grad
-
-        def restore() -> None:
-            if isinstance(param.grad, _TakenGradient):
-                param.grad = view
-
-        def for_autograd(late: Tensor) -> None:
-            restore()
-            self._reclaim(param)
-
-        def for_script() -> Any:
-            self._is_unsafe = True
-            restore()
-            self._reclaim(param)
-            return view
-
-        if view is not None:
-            taken = param.grad = view.as_subclass(_TakenGradient)
-            taken.reclaim = for_script
-            self._until_end_of_pass.callback(restore)
-        if param.requires_grad:
-            self._until_end_of_pass.enter_context(param.register_hook(for_autograd))
-
-    def _to_final_unit(self, params: Sequence[Tensor]) -> None:
-        self._rescaled.update(params)
-        held = [elements_of(param.grad).data for param in params if param.grad is not None]
-        if held and not is_one(self._to_final):
-            torch._foreach_mul_(held, self._to_final)
-
-    def _reclaim(self, param: Tensor) -> None:
-        """Wait for the all-reduce of a taken gradient, and give it the unit of the running pass again."""
-        if param in self._rescaled:
-            self._rescaled.remove(param)
-            self.is_stale = True
-            self._current.wait_stream(self._side)
-            if param.grad is not None:
-                param.grad.data.div_(self._to_final)
-
-    def _take_after_body(self, bucket: int) -> None:
-        assert self._work is not None
-        pieces = self._groups[bucket].pieces
-        for param, start, numel in pieces:
-            if param in self._unused:  # the bucket may hold the mean of other ranks' gradients
-                mean = self._floats(self._work, bucket)[start : start + numel]
-                if mean[:1].view(torch.int32).tolist() != [UNUSED_BITS]:
-                    mean = mean.view_as(param) * ratio(self._final_unit, self._unit)
-                    param.grad = mean if param.grad is None else mean.add_(param.grad)
-        self._average(bucket, self._unit, self._common_unit)
-        if not self._early:  # or a withdrawal may need them again
-            for piece in pieces:
-                piece.param.grad = None  # makes room for the next bucket
-
-    def _average(self, bucket: int, unit: Number, common_unit: Number) -> None:
-        """Fill ``bucket`` from gradients in ``unit``, so that it is reduced to a mean in ``common_unit``."""
-        assert self._work is not None and self._work.scales is not None
-        self._work.scales[bucket] = common_unit * self._layout.ranks
-        self._copy(bucket, 1.0, ratio(unit, common_unit) / self._layout.ranks)
+    def _filled(self, work: Work, bucket: int) -> None:
+        if self._in_pass:
+            super()._filled(work, bucket)
+        else:
+            Gradients._filled(self, work, bucket)
 
     def _send_reduced(self, wait: bool) -> None:
         if self._reducing:  # only the side stream waits, and the totals follow the last bucket
@@ -208,17 +191,24 @@ class OverlappedOnDevice(OverlappedGradients):
                 super()._send_reduced(wait=True)
 
     def _send_rest(self, work: Work) -> None:
-        super()._send_rest(work)
+        """Agree first, so that each gradient can be freed when its bucket is known to be right."""
+        self._memory.end_stretch()
         self._current.wait_stream(self._side)
-        for param in self._plain:
-            param.grad = None
-        self._peak_bytes = max(self._peak_bytes, torch.accelerator.max_memory_allocated(self._device))
+        self._compare_checksums()
+        if self._must_agree and self._agree():
+            self._withdraw(work)
+        for bucket in self._sent:
+            for piece in self._groups[bucket].pieces:
+                piece.param.grad = None
+        Gradients._send_rest(self, work)
 
-
-def _count_collectives() -> int | None:
-    """Return how many collectives this process has begun, or None if a back end does not count them."""
-    groups: Any = dist.distributed_c10d._world.pg_map
-    try:
-        return sum(int(group._get_sequence_number_for_group()) for group in groups)
-    except RuntimeError:
-        return None
+    def _agree(self) -> bool:
+        before = self._queue.order
+        is_stale = super()._agree()
+        order = self._queue.order
+        if is_stale or self._is_measured or order != before:
+            fitting = self._memory.first_ticks(4 * self._groups[bucket].elements for bucket in order)
+            ticks = self._largest(list(map(max, fitting, (self._nested_ticks[bucket] for bucket in order))))
+            self._first_ticks = dict(zip(order, takewhile(lambda tick: tick < NEVER, ticks), strict=False))
+        self._steps += 1
+        return is_stale

@@ -159,8 +159,10 @@ class Gradients(SubmittedGradients):
             self._change_unit(1.0)
         elif first or self._sharded or self._layout.data_ranks == 1:
             mean = mean_weight(weight, self._layout, self._device)
-            self._change_unit(mean * accumulation)
-            self._weight = self._weight + mean
+            # With one microbatch both are the same tensor, which spares a rescaling (``ratio``).
+            self._change_unit(mean if accumulation == 1 else mean * accumulation)
+            has_weight = isinstance(self._weight, Tensor) or self._weight
+            self._weight = self._weight + mean if has_weight else mean
         self._run(loss, weight, retain_graph)
         if last and self._layout.stages == 1:
             self._change_unit(self._weight)
@@ -336,17 +338,23 @@ class Gradients(SubmittedGradients):
     def _send_rest(self, work: Work) -> None:
         for bucket in range(self.buckets):
             group = self._groups[bucket % len(self._groups)]
-            factor = self._unit
-            if self.has_one_scale and self.losses is None and (scales := self._scales_of(work)) is not None:
-                factor = self._unit / self._scale(scales, bucket, self._common_unit)
+            factor = self._factor(work, bucket, self._unit)
+            if bucket in self._sent:
+                continue
             if group.module is None and self.losses is None:
                 self._hand_in(work, bucket, self._taken(group), factor)
             elif group.module is None:
                 self._filled(work, bucket)
-            elif bucket not in self._sent:
+            else:
                 if bucket not in self._being_read and self.losses is None:
                     self._clear(group, self._floats(work, bucket))
                 self._send(work, bucket)
+
+    def _factor(self, work: Work, bucket: int, unit: Number) -> Number:
+        """Return the factor with which gradients in ``unit`` enter ``bucket``."""
+        if self.has_one_scale and self.losses is None and (scales := self._scales_of(work)) is not None:
+            return ratio(unit, self._scale(scales, bucket, self._common_unit))
+        return unit
 
     def _highest_gradient(self) -> Tensor | None:
         """Return the gradient with the highest address in the heap, to be held during the next step.
