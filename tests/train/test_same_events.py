@@ -21,7 +21,7 @@ ONLY_REAL = {
     "SelfTested": "emulated ranks have no script; tests/train/test_admission.py has real ones",
     "StepTimed": "an emulation fits its timeouts to its steps beforehand; the simulator has long steps",
     "TrainingStopped": "emulated ranks have no script; the explorer sends it",
-    "Withdrawn": "emulated ranks have no script; tests/train/test_overlap.py has real ones",
+    "Withdrawn": "emulated ranks have no script; the explorer sends it",
 }
 SCRIPT = """
 import torch

@@ -24,7 +24,8 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     lost_answers:  requests that the store carries out without an answer arriving
     timers:        timers that fire while other events are still possible, causing spurious time-outs or early
                    closes. A timer that fires when nothing else can happen is not counted
-    closes:        times that a round is closed early without any failure, in addition to ``timers``
+    closes:        times that a round is closed early without any failure, in addition to ``timers``. With
+                   several buckets, a rank may instead withdraw those that it has sent
     lapses:        times that a live replica's lease ends, as when it is cut off from the store for too long;
                    it may take its lease again at any time
     partitions:    times that two replicas lose all connections to each other; nothing passes between them

@@ -80,6 +80,7 @@ class Carrier(UnderWay):
             "shrink": self._shrink,
             "repair": self._repair,
             "stop": self._stop,
+            "withdraw": self._withdraw,
             "adopt": self._adopt,
         }
 
@@ -101,6 +102,10 @@ class Carrier(UnderWay):
 
     def _device(self, row: Row, new: list[int], i: int, free: bool) -> Wrong:
         return self._step(new, i, ("device",))
+
+    def _withdraw(self, row: Row, new: list[int], i: int, free: bool) -> Wrong:
+        new[self.budget + CLOSES] -= 1
+        return self._step(new, i, ("withdraw",))
 
     def _timer(self, row: Row, new: list[int], i: int, name: str, tag: int, free: bool) -> Wrong:
         seat = i // self.width

@@ -38,7 +38,7 @@ HELP = {
     "restarts": "Dead replicas that are started again.",
     "lost_answers": "Requests carried out whose answer is lost.",
     "timers": "Timers that fire too early.",
-    "closes": "Rounds that are closed too early, beside --timers.",
+    "closes": "Rounds that are closed too early, beside --timers, or with --buckets 2 withdrawn.",
     "lapses": "Leases of living members that end.",
     "partitions": "Partitions between two replicas, each of any duration.",
     "zombies": "Replicas that are started again while the old process runs on.",

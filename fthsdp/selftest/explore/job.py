@@ -126,6 +126,7 @@ class ExploredJob(Carrier):
         confirm (seat): the operator confirms the rebuild of a lost store
         shrink, repair (replica): it loses a GPU, and gets it back
         stop (rank): it trains no more; adopt (index): a starting process offers that unlisted checkpoint
+        withdraw (rank): it takes back the buckets that it has sent, and reports all again
         """
         found = self.progress(row)
         at_rest = not found
@@ -229,6 +230,9 @@ class ExploredJob(Carrier):
                 found.append(("restart", r))
             if left[ZOMBIES] and alive and not row[(r + self.replicas) * self.width]:
                 found.append(("succeed", r))
+        if left[CLOSES]:
+            nodes = self.nodes.table
+            found += [("withdraw", i) for i in range(self.size) if row[i] and nodes[row[i]].device.half_sent]
         if left[SHRINKS] and self._may_shrink(row):
             found.append(("shrink", self.replicas - 1))
         if left[PARTITIONS]:

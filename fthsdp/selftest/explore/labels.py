@@ -22,6 +22,8 @@ def label(job: ExploredJob, row: Row, move: Move) -> str:
             return f"device of {places[i]} finishes: {gist(nodes.table[row[i]].device.pending[0])}"
         case ("timer", int(i), name, tag):
             return f"timer {name} {tag} fires at {places[i]}"
+        case ("withdraw", int(i)):
+            return f"{places[i]} withdraws its buckets"
         case ("reset", int(i)):
             replica, life = job.first(row, job.resets + i)
             return f"{places[i]} learns that the connection to {replica}.{life} is reset"

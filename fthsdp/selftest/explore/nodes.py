@@ -125,7 +125,7 @@ class Nodes:
         """Apply ``event`` to the rank state ``number``. An event is a tuple of its kind and these arguments:
 
         message (source, message)   answer (call, answer)   watch (change,)   device ()
-        timer (name, tag)           reset (replica, incarnation)  confirm ()  grow ()  stop ()
+        timer (name, tag)           reset (replica, incarnation)  confirm ()  grow ()  stop ()  withdraw ()
         Messages, answers and changes are given by their table numbers.
         """
         found = self._steps.get((number, event))
@@ -182,6 +182,8 @@ class Nodes:
                 world.tell(at, e.Confirmed())
             case ("stop",):
                 world.tell(at, e.TrainingStopped())
+            case ("withdraw",):
+                world.tell(at, world.devices[at].withdraw())
             case ("grow",):
                 world.tell(at, e.Grow())
             case _:

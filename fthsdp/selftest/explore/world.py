@@ -237,7 +237,8 @@ class World:
 
     def tell(self, at: Address, event: e.Event) -> None:
         """Give the rank ``at`` an event and carry out what it asks for."""
-        rank, ftar = self.ranks[at], self.devices[at].ftar
+        rank, device = self.ranks[at], self.devices[at]
+        ftar = None if device.is_hidden_from_ftar(event) else device.ftar
         for effect in rank.step(event, self.now) if ftar is None else ftar.step(rank, event, self.now):
             if at not in self.ranks:
                 return  # an earlier effect ended the process

@@ -26,10 +26,11 @@ Sum = tuple[Share, ...]
 class RoundBuffer:
     """Holds one rank's all-reduce buffers for one round: receive slots, send slots and reduced chunks."""
 
-    __slots__ = ("plan", "reduced", "slots", "task", "taken")
+    __slots__ = ("is_withdrawn", "plan", "reduced", "slots", "task", "taken")
 
     def __init__(self, plan: Plan, task: Task) -> None:
         self.plan, self.task = plan, task
+        self.is_withdrawn = False
         self.slots: dict[int, Sum] = {}
         self.taken: dict[int, Sum] = {}
         self.reduced: list[Sum] = []  # finished chunks in the order of finishing
@@ -102,6 +103,29 @@ class WorldDevice:
             buffer.reduced = [(share,)] * self._shape(effect.task).finished_total
 
     @property
+    def half_sent(self) -> Round:
+        """The round of which the device has reported some buckets and reports another next, or 0."""
+        event = self.pending[0] if self.pending else None
+        return event.round if isinstance(event, e.BucketReady) and event.bucket else 0
+
+    def withdraw(self) -> e.Withdrawn:
+        """Report the buckets of ``half_sent`` again. They do not fit those that its ring has already got."""
+        following = self.pending[0]
+        assert isinstance(following, e.BucketReady)
+        buffer = self.buffers[following.round]
+        buffer.is_withdrawn = True
+        if buffer.task.members == 1:
+            buffer.reduced = [self._own(buffer)] * len(buffer.reduced)
+        again = (e.BucketReady(following.round, bucket) for bucket in range(following.bucket))
+        self.pending = (*again, *self.pending)
+        return e.Withdrawn(following.round)
+
+    def is_hidden_from_ftar(self, event: e.Event) -> bool:
+        """Whether ``event`` reports a bucket of a withdrawn round, which a driver tells only the protocol."""
+        buffer = self.buffers.get(event.round) if isinstance(event, e.BucketReady) else None
+        return buffer is not None and buffer.is_withdrawn
+
+    @property
     def sums(self) -> bytes:
         """Return a checksum of the device's state, which changes if a bit flip was injected."""
         digest = hashlib.blake2b(self.state[1].encode(), digest_size=8).digest()
@@ -135,8 +159,13 @@ class WorldDevice:
             buffer.reduced.append(buffer.taken[effect.take % self._config.ftar.slots])
         return buffer.slots[effect.give] if effect.send else None
 
+    def _own(self, buffer: RoundBuffer) -> Sum:
+        if buffer.is_withdrawn:
+            return ((self._replica, "withdrawn", ()),)
+        return (self.gradient,) if buffer.task.part is Part.CONTRIBUTE and self.gradient else ()
+
     def _produce(self, buffer: RoundBuffer, take: int) -> Sum:
-        own = (self.gradient,) if buffer.task.part is Part.CONTRIBUTE and self.gradient else ()
+        own = self._own(buffer)
         if take < 0:
             return own
         step = self._shape(buffer.task).locate(take).step

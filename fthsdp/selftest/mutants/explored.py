@@ -41,6 +41,7 @@ def small_jobs(states: int) -> Iterator[tuple[Bounds, bool]]:
     yield job(1, crashes=1, **on_gpus), False
     yield job(1, crashes=1, timers=1, **on_gpus), True
     yield job(3, crashes=1, partitions=1, start="returning", replicas=3, **on_gpus), True
+    yield job(1, closes=1, buckets=2, pace="quickest-first"), False
 
 
 def caught_by_exploring(most: int, only: int | None = None) -> tuple[int, str, int]:
