@@ -160,8 +160,10 @@ class MockGroup(_Group):  # type: ignore[misc]
                 if gpu and torch.autograd._profiler_enabled():
                     kind = name if timed is None else "send" if inputs else "recv"
                     torch.ops.mock_gpu.note_collective(f"nccl:{kind}", inputs or outputs)
+                written = self._gathered_parts(inputs, outputs) if name == "all_gather" else outputs
+                touched = accesses[: len(inputs)] + [machine.access(t, True) for t in written]
                 machine.enqueue(
-                    name, stream_key(stream), accesses, timed or self._timed(name, inputs, outputs)
+                    name, stream_key(stream), touched, timed or self._timed(name, inputs, outputs)
                 )
                 if gpu and self._size > 1:
                     machine.communicators.add(self._name)
@@ -172,6 +174,21 @@ class MockGroup(_Group):  # type: ignore[misc]
         own, results = views[: len(inputs)], views[len(inputs) :]
         collective = Collective(self.exchange, self._own, call, program_place(), own, results, gpu)
         return collective, Work(stream, outputs)
+
+    def _gathered_parts(self, inputs: Tensors, outputs: Tensors) -> Tensors:
+        """Return what an all-gather changes. In place, that excludes this rank's part, which another stream
+        may read meanwhile, as a save does with Megatron's master weights in float32."""
+        sizes = {own.data_ptr(): own.numel() for own in inputs}
+        parts = []
+        for output in outputs:
+            size = output.numel() // self._size
+            start = self._own * size
+            if output.is_contiguous() and sizes.get(output.data_ptr() + start * output.itemsize) == size:
+                flat = output.detach().view(-1)
+                parts += [flat[:start], flat[start + size :]]
+            elif sizes.get(output.data_ptr()) != output.numel():
+                parts.append(output)
+        return parts
 
     def _timed(self, name: str, inputs: Tensors, outputs: Tensors) -> timing.Work:
         """Describe a collective for the prediction of its time."""

@@ -49,6 +49,16 @@ def asynchronous_collectives_leave_the_host_free():
     assert [value.item() for value in values] == [2, 4]
 
 
+def the_own_part_may_be_read_during_an_all_gather_in_place():
+    whole, side = cuda(0.0, 0.0) + rank, torch.cuda.Stream()
+    side.wait_stream(torch.cuda.current_stream())
+    work = dist.all_gather_single(whole, whole[rank : rank + 1], async_op=True)
+    with torch.cuda.stream(side):
+        assert whole[rank].item() == rank
+    work.wait()
+    assert whole.tolist() == [0, 1]
+
+
 def data_parallel():
     torch.manual_seed(0)
     host, data = nn.Sequential(nn.Linear(4, 5), nn.Linear(5, 3)), torch.randn(2, 6, 4)
@@ -107,6 +117,7 @@ if __name__ == "__main__":
     assert dist.get_backend() == "nccl"
     collectives()
     asynchronous_collectives_leave_the_host_free()
+    the_own_part_may_be_read_during_an_all_gather_in_place()
     data_parallel()
     batch_norm()
     mistakes()
