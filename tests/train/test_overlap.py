@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -55,12 +56,14 @@ def test_drawn_models_train_like_the_plain_loop_through_a_kill(tmp_path, monkeyp
     assert any(row["withdrawals"] for row in rows)
 
 
-def test_overlap_in_a_replica_of_gpus_changes_no_bit_of_a_weight_or_of_the_own_gradients(tmp_path):
-    steady = ["collective+weights+reentrant", "bfloat16+weights+tied"]
-    late = ["unused+late_pass", "weights+late_write"]
-    counts = counts_of(tmp_path, *MOCK, "--", SCRIPT, "--twice", *steady, *late)
-    assert [(counts[name]["early"], counts[name]["withdrawals"]) for name in steady] == [(STEPS, 0)] * 2
-    assert all(counts[name]["withdrawals"] for name in late)
+@pytest.mark.parametrize(
+    ("steady", "late"),
+    [("collective+weights+reentrant", "unused+late_pass"), ("bfloat16+weights+tied", "weights+late_write")],
+)
+def test_overlap_on_gpus_changes_no_bit_of_a_weight_or_of_a_ranks_own_gradient(tmp_path, steady, late):
+    counts = counts_of(tmp_path, *MOCK, "--", SCRIPT, "--twice", steady, late)
+    assert (counts[steady]["early"], counts[steady]["withdrawals"]) == (STEPS, 0)
+    assert counts[late]["withdrawals"]
 
 
 def test_a_late_collective_meets_no_bucket_of_a_gpu_with_other_branches(tmp_path):
@@ -71,6 +74,14 @@ def test_a_late_collective_meets_no_bucket_of_a_gpu_with_other_branches(tmp_path
 @pytest.mark.parametrize("name", ["branches+weights+chunks+late_reentry+late_pass", "unused+late_reentry"])
 def test_replicas_of_one_gpu_withdraw_buckets_from_ftar(tmp_path, name):
     assert counts_of(tmp_path, *MOCK, "--replicas=2", "--ranks=1", "--", SCRIPT, name)[name]["withdrawals"]
+
+
+def test_early_buckets_leave_the_peak_of_memory_as_it_is(tmp_path):
+    counts = counts_of(tmp_path, *MOCK, "--", Path(SCRIPT).with_name("overlap_memory.py"))
+    assert all(row["growth"] < 1 << 16 for row in counts.values()), counts  # checksums take a few blocks
+    early = {name: row["early"] for name, row in counts.items()}
+    assert early["large batch"] == early["bfloat16"] == 6 > early["medium batch"] > 0, early
+    assert early["small batch"] == early["full GPU"] == 0, early
 
 
 WIDE_MODEL = """

@@ -66,7 +66,6 @@ class OverlappedOnDevice(OverlappedGradients):
         self._memory = PassMemory(self._device)
         self._numbers: dict[Tensor, int] = {param: number for number, param in enumerate(self._plain)}
         self._first_ticks: dict[int, int] = {}  # of the buckets that fit, in their order
-        self._planned: dict[int, int] = {}  # the same, or nothing if the present pass must not take any
         self._nested_ticks = [0] * len(groups)  # by which nested passes have finished each bucket
         self._steps = 0
         self._depth = 0  # of nested passes
@@ -109,6 +108,7 @@ class OverlappedOnDevice(OverlappedGradients):
         self._stream = self._current
         self._is_on_one_stream = True
         self._tick = self._copied_bytes = 0
+        self._planned: dict[int, int] = {}  # ``_first_ticks``, unless this pass must take nothing
         self._comparison: _Comparison | None = None
         self._awaited = Counter[int]()  # the gradients of the graph itself, by bucket
         try:
@@ -120,7 +120,8 @@ class OverlappedOnDevice(OverlappedGradients):
                     self._memory.begin_pass()
                 yield
         except Exception:
-            self._take_rest_early()  # the script may go on, with a collective
+            if self._layout.ranks > 1:  # the script may go on, with a collective
+                self._take_rest_early()
             raise
         if self._early:
             assert self._work is not None
