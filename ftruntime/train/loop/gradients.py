@@ -407,10 +407,11 @@ class Gradients(SubmittedGradients):
             raise ConfigError("no parameter has a gradient: a step's body must call backward on its loss")
 
     def _taken(self, group: Group) -> Iterator[tuple[Piece, Tensor | None]]:
-        """Yield (span in the bucket, flat gradient or None) for each parameter of a non-FSDP bucket. On a
+        """Yield (span in the bucket, dense gradient or None) for each parameter of a non-FSDP bucket. On a
         GPU, each ``param.grad`` is freed after it was yielded."""
         for piece in group.pieces:
-            yield piece, None if piece.param.grad is None else _flat_gradient(piece.param)
+            grad = piece.param.grad
+            yield piece, grad if grad is None or _is_plain(grad) else _flat_gradient(piece.param)
             if not self._place.on_cpu:
                 piece.param.grad = None  # makes room for the next bucket
 
@@ -434,6 +435,15 @@ def _changed_between_passes(index: int) -> ConfigError:
     return ConfigError(
         "gradients were changed between the backward passes of a step: remove zero_grad() from the loop, "
         "replace clipping by max_norm=, and do the rest in before_update="
+    )
+
+
+def _is_plain(grad: Tensor) -> bool:
+    return (
+        type(grad) is Tensor
+        and grad.layout == torch.strided
+        and grad.is_contiguous()
+        and not grad.requires_grad
     )
 
 

@@ -16,7 +16,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.bucket_groups import Group, Piece
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.shards import Shards
-from ftruntime.train.model.unused import UNUSED
+from ftruntime.train.model.unused import UNUSED, mark_used
 from ftruntime.train.state.named_losses import NamedLosses
 
 from .loss_scale import Number, copy_scaled, is_one
@@ -120,7 +120,7 @@ class SubmittedGradients:
         flat = self._floats(work, bucket)
         targets = []
         sources = []
-        firsts = []
+        starts = []
         for (param, start, numel), gradient in gradients:
             target = flat[start : start + numel]
             if gradient is None:
@@ -128,18 +128,21 @@ class SubmittedGradients:
             else:
                 targets.append(target if gradient.ndim == 1 else target.view(gradient.shape))
                 sources.append(gradient)
-                firsts.append(target[:1])
+                if numel:
+                    starts.append(start)
             self._lacking[bucket] -= 1
         if targets:
             factor = scale.reshape(()) if isinstance(scale, Tensor) else scale
             if flat.is_cpu and all(source.is_cpu for source in sources):  # one pass instead of two
+                if not is_one(factor):  # or each call would convert it
+                    factor = torch.as_tensor(factor, dtype=flat.dtype, device=flat.device)
                 for target, source in zip(targets, sources, strict=True):
                     copy_scaled(target, source, factor)
             else:
                 torch._foreach_copy_(targets, sources)
                 if not is_one(factor):
                     torch._foreach_mul_(targets, factor)
-            torch._foreach_add_(firsts, 0.0)  # or negative zeros would mark a parameter as unused
+            mark_used(flat, starts)
         if not self._lacking[bucket]:
             flat[sum(piece.numel for piece in self._groups[bucket].pieces) :].zero_()
             self._filled(work, bucket)

@@ -31,6 +31,14 @@ def markable(groups: Sequence[Group], names: dict[Tensor, str]) -> set[Tensor]:
     return {piece.param for piece in pieces if names[piece.param] not in empty}
 
 
+def mark_used(flat: Tensor, starts: list[int]) -> None:
+    """Remove any negative zero from the first elements, at ``starts``, of the gradients in ``flat``."""
+    if flat.is_cpu:
+        flat.numpy()[starts] += 0.0
+    elif starts:
+        torch._foreach_add_([flat[start : start + 1] for start in starts], 0.0)
+
+
 class UnusedParameters:
     """Finds the parameters that no replica has used, by the negative zeros in the summed buckets."""
 

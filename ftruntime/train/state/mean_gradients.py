@@ -32,9 +32,11 @@ def set_gradients(group: Group, sums: Tensor, divisor: float, clip: float, in_pl
             param.grad = sums[start : start + numel].view_as(param)
         return
     if sums.is_cpu:  # where a pass over the memory costs more than a call
+        converted = sums.new_tensor(divisor)  # once, and not by each call
         for param, start, numel in group.pieces:
             shard = local(_gradient_of(param))
-            torch.div(sums[start : start + numel].view_as(shard), divisor, out=shard)
+            part = sums[start : start + numel]
+            torch.div(part if shard.ndim == 1 else part.view_as(shard), converted, out=shard)
             if clip != 1.0:
                 shard.mul_(clip)
         return
