@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -18,16 +19,7 @@ class Call(NamedTuple):
 
     def on(self, device: str, convert: Callable[[Tensor], Tensor]) -> Call:
         """Return this call for another device, with converted tensors and without a generator."""
-
-        def moved(value: Any) -> Any:
-            if isinstance(value, Tensor):
-                return convert(value)
-            if type(value) is list:
-                return [moved(item) for item in value]
-            if type(value) is torch.device:
-                return torch.device(device)
-            return None if type(value) is torch.Generator else value
-
+        moved = partial(_moved, device, convert)
         return Call(tuple(map(moved, self.args)), {k: moved(v) for k, v in self.kwargs.items()})
 
     def apply(self, function: Callable[..., Any]) -> Any:
@@ -46,6 +38,17 @@ class Call(NamedTuple):
 
         values = map(described, (*self.args, *self.kwargs.values()))
         return *values, *self.kwargs, torch.get_default_dtype()
+
+
+def _moved(device: str, convert: Callable[[Tensor], Tensor], value: Any) -> Any:
+    """Convert one argument. As a recursive closure, this would keep tensors until a garbage collection."""
+    if isinstance(value, Tensor):
+        return convert(value)
+    if type(value) is list:
+        return [_moved(device, convert, item) for item in value]
+    if type(value) is torch.device:
+        return torch.device(device)
+    return None if type(value) is torch.Generator else value
 
 
 def operator_named(namespace: str, name: str) -> Any:
