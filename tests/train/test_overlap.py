@@ -78,7 +78,7 @@ def test_replicas_of_one_gpu_withdraw_buckets_from_ftar(tmp_path, name):
 
 def test_early_buckets_leave_the_peak_of_memory_as_it_is(tmp_path):
     counts = counts_of(tmp_path, *MOCK, "--", Path(SCRIPT).with_name("overlap_memory.py"))
-    assert all(row["growth"] < 1 << 16 for row in counts.values()), counts  # checksums take a few blocks
+    assert all(row["growth"] < 1 << 20 for row in counts.values()), counts  # a bucket has 64 MiB
     early = {name: row["early"] for name, row in counts.items()}
     assert early["large batch"] == early["bfloat16"] == 6 > early["medium batch"] > 0, early
     assert early["small batch"] == early["full GPU"] == 0, early
