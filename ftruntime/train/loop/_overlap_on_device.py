@@ -93,6 +93,7 @@ class OverlappedOnDevice(OverlappedGradients):
 
     @contextmanager
     def own_backward(self, root: Any) -> Iterator[None]:
+        """Wrap any backward pass. The end of a nested one is a tick."""
         is_nested = torch._C._current_graph_task_id() >= 0
         self._depth += is_nested
         try:
@@ -136,6 +137,7 @@ class OverlappedOnDevice(OverlappedGradients):
         self._comparison = _Comparison(digest, self._device)
 
     def arrived(self, param: Tensor) -> None:
+        """Count a gradient of the graph itself, or note by which tick a nested pass has added one."""
         if self._is_watching:
             self._is_on_one_stream &= self._current == self._stream
             bucket = self._queue.bucket_of[param]
