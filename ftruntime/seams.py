@@ -200,8 +200,8 @@ class Failure(Exception):
 class AllReduce(Protocol):
     """One rank's all-reduce across replicas (design 3.4). All calls come from one thread.
 
-    notices:  whether it detects a member's death by itself. The caller signals each death that it knows
-              of through ``Summing.given_up``
+    notices:  has no effect. A death can be silent, so the caller signals each one that it knows of through
+              ``Summing.given_up``
     """
 
     notices: bool

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -36,10 +37,11 @@ from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import AllReduce
 
 from .remote import RemoteMember
-from .ring import BOUND_S, STALE, Join, Outcomes, Ring, RoundFailed, total
+from .ring import BOUND_S, PROGRESS, STALE, Join, Outcomes, Ring, RoundFailed, total
 
 LENGTHS: Final = ((1,), (0, 3), (7, 64, 1), (1000,), (333, 2))
 DELAY_S: Final = 0.2  # long enough to expose a back end that does not wait
+PROMPT_S: Final = 1.0  # within which a round ends once it is given up
 LONGER: Final = (1, 3, 9)  # multiples of ``timeout_s`` with which a test of failures is tried
 FATAL: Final = (ErrorClass.LOCAL_FATAL, ErrorClass.JOB_FATAL)
 GRADIENT: Final = 6  # the guarantee
@@ -321,15 +323,55 @@ class AllReduceConformance(Conformance):
             time.sleep(DELAY_S)
             ring.note(f"{victim} is killed")
             process.kill()
-            if not ring.all[ring.ids[1]].notices:
-                lost.set()
-            wait(started.values(), BOUND_S, FIRST_COMPLETED)
-            lost.set()  # a job gives the round up when one member reports a failure
+            lost.set()
             ring.finish(dying)
             _all_failed(ring.finish(started))
         ring.check(self._everyone[1:], (1000, 7))
         ring.restart(0)
         ring.check(self._everyone, (1000, 7))
+
+    @pytest.mark.parametrize("moment", ["before its first round", "between rounds", "in a round"])
+    def test_g10_the_news_of_a_silent_death_ends_the_round(
+        self, join: Join, other_processes: Pool, moment: str
+    ) -> None:
+        """A dead host or queue pair sends no reset, so only ``Summing.given_up`` tells of it. The first
+        member's process is stopped. If no other process can load the back end, it only stays away."""
+        for tries_left in reversed(range(len(LONGER))):  # a busy machine can delay a correct back end
+            with closing(self._ring(join)) as ring, ExitStack() as stack:
+                silence: Callable[[], object] = bool
+                if self.sums:
+                    (process,) = stack.enter_context(other_processes.some(1, [__name__]))
+                    stack.callback(process.kill)
+                    ring.restart(0, partial(RemoteMember, process, ring.join))
+                    silence = partial(process.send_signal, signal.SIGSTOP)
+                try:
+                    return self._died_silently(ring, moment, silence)
+                except RoundFailed:
+                    if not tries_left:
+                        raise
+
+    def _died_silently(self, ring: Ring, moment: str, silence: Callable[[], object]) -> None:
+        victim, lost = ring.ids[0], threading.Event()
+        if moment != "before its first round":
+            ring.check(self._everyone, (1000, 7))
+        requests = ring.requests(ring.whole(self._everyone, (1000, 7)), given_up=lost.is_set)
+        unfinished = requests.pop(victim)._replace(events=[None])
+        if moment == "in a round":
+            ring.start({victim: unfinished})
+            started = ring.start(requests)
+            time.sleep(DELAY_S)
+            silence()
+        else:
+            silence()
+            started = ring.start(requests)
+        ring.note(f"{victim} dies {moment}, and its connections stay open")
+        time.sleep(DELAY_S)
+        lost.set()
+        if wait(started.values(), PROMPT_S).not_done:
+            promised = f"a round ends within {PROMPT_S:g} s once Summing.given_up returns True"
+            raise RoundFailed(promised, "a member waits on", ring.history(), PROGRESS)
+        _all_failed(ring.finish(started))
+        ring.check(self._everyone[1:], (1000, 7))
 
     def test_g12_rounds_leave_no_descriptors(self, ring: Ring) -> None:
         def rounds(count: int) -> int:

@@ -75,7 +75,7 @@ class Communicator:
     Only one thread may call it. Raises WireError if ``loop`` cannot register the slots.
     """
 
-    notices = True
+    notices = False
 
     def __init__(
         self,

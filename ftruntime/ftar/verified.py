@@ -112,15 +112,12 @@ class Verified:
             self._choose(wanted)
         if self.path in self._broken:
             self.path = self._first_usable()
-        self.notices = self._back_ends[self.path].notices
         try:
             self._sum(self.path, wanted, NUMBERS - 1)
         except Failure as error:
             if error.report.error_class is ErrorClass.PEER_LOST and not error.report.accused:
                 self._update(failed=(wanted.round, wanted.members))  # or a broken link would fail all rounds
             raise
-        finally:
-            self.notices = False
 
     def close(self) -> None:
         for back_end in self._back_ends.values():

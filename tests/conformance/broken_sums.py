@@ -261,6 +261,15 @@ class TestWaitsOutItsTimeoutForADeadPeer(Base):
             super().all_reduce(wanted._replace(given_up=bool))
 
 
+class TestAsksOnlyBeforeItBlocks(Base):
+    fails = frozenset({"test_g10_the_news_of_a_silent_death_ends_the_round"})
+
+    class made(Sums):
+        def exchange(self, wanted, topic, content):
+            check_given_up(wanted.given_up)
+            return super().exchange(wanted._replace(given_up=bool), topic, content)
+
+
 class TestKnowsPeersByReplicaOnly(Base):
     fails = frozenset({"test_g7_a_member_is_reached_in_its_next_life"})
 

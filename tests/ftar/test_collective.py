@@ -5,6 +5,8 @@ import signal
 import threading
 import types
 import weakref
+from concurrent.futures import wait
+from contextlib import closing
 
 import pytest
 import torch
@@ -13,7 +15,7 @@ from conformance.allreduce import Ring
 from conformance.allreduce.ring import total
 from ftruntime.ftar.library.collective import Collective, Gloo, Nccl
 from ftruntime.ftar.waiting import Failure
-from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.errors import ConfigError, ErrorClass, ErrorReport
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing
 
@@ -185,7 +187,9 @@ def test_an_abandoned_round_does_not_write_into_a_later_rounds_sums():
         with pytest.raises(Failure, match="given up"):
             ring.all[me].all_reduce(Summing(1, ring.ids, (64,), [grads.view(torch.uint8)], [into], given_up))
 
-    late = threading.Thread(target=reduce, args=(other, sums.clone(), lambda: len(slow.works) == 2))
+    late = threading.Thread(
+        target=reduce, args=(other, sums.clone(), lambda: any(work.is_completed() for work in slow.works))
+    )
     late.start()
     reduce(one, sums, lambda: bool(quick.works))
     ring.all[one].all_reduce(Summing(2, (one,), (64,), [grads.view(torch.uint8)], [sums]))
@@ -194,3 +198,55 @@ def test_an_abandoned_round_does_not_write_into_a_later_rounds_sums():
     quick.works[0].wait()
     assert torch.equal(sums.view(torch.float32), grads)
     ring.close()
+
+
+class Aborting:
+    """As in NCCL, one member's abort completes the others' collectives, which have then summed nothing."""
+
+    aborts = True
+
+    def __init__(self):
+        self.aborted = threading.Event()
+
+    def group(self, store, rank, size, seconds):
+        work = types.SimpleNamespace(is_completed=self.aborted.is_set, wait=bool)
+        return types.SimpleNamespace(allreduce=lambda tensors: work)
+
+    def end(self, group, busy):
+        self.aborted.set()
+
+
+@pytest.mark.parametrize("aborter", [0, 2])
+def test_collectives_that_an_abort_has_completed_are_no_success(aborter):
+    library, news = Aborting(), threading.Event()
+    with closing(Ring(lambda me, dtype: Collective(me, library, host=HOST), 3, "float32")) as ring:
+        requests = ring.requests(ring.whole((0, 1, 2), (64,)), given_up=news.is_set)
+        me = ring.ids[aborter]
+        requests[me] = requests[me]._replace(given_up=lambda: ring.all[me].made)
+        started = ring.start(requests)
+        assert library.aborted.wait(PATIENCE_S)
+        wait(started.values(), 0.1)
+        news.set()
+        assert all(isinstance(outcome, ErrorReport) for outcome in ring.finish(started).values())
+
+
+@pytest.mark.parametrize("victim", [0, 2])
+def test_the_survivors_go_on_while_their_connection_to_a_dead_member_is_pending(victim):
+    """The pending calls hold their connections to the store, which may be a survivor's."""
+    died, ended, revived = threading.Event(), [], threading.Event()
+
+    class Dying(Gloo):
+        def group(self, store, rank, size, seconds):
+            if (rank, size) == (victim, 3):
+                died.set()
+                revived.wait(PATIENCE_S)
+            made = super().group(store, rank, size, seconds)
+            ended.append(size)
+            return made
+
+    with closing(Ring(lambda me, dtype: Collective(me, Dying(), host=HOST), 3, "float32")) as ring:
+        reports = ring.reduce(ring.whole((0, 1, 2), (64,)), given_up=died.is_set)
+        assert {report.error_class for report in reports.values()} == {ErrorClass.TRANSIENT}
+        ring.check(sorted({0, 1, 2} - {victim}), (64,))
+        assert ended == [2, 2]
+        revived.set()

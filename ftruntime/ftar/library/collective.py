@@ -4,16 +4,17 @@ A collective cannot identify a member that stalls, and a process group has fixed
 with a rendezvous, which identifies absent members and costs a few round trips. The group is aborted and
 rebuilt whenever a round fails at any member or the members change.
 
-Each round ends with a one-element collective as a barrier, so it succeeds only when every member has the full
-result (!). One crash after a commit therefore cannot lose the step.
+A round succeeds only when every member has confirmed its sums in the store (!). An aborted kernel of NCCL
+skips its copies but advances its counters, so it can complete the collectives of the others with wrong sums.
+It could complete a barrier in the same way. Since all have the result, no crash loses a committed step.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
+import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -21,12 +22,13 @@ import torch
 import torch.distributed as dist
 
 from ftruntime.ftar.device.cuda_driver import await_driver, ignore_graph_captures
-from ftruntime.ftar.device.stream import synchronize_stream
+from ftruntime.ftar.device.stream import synchronize_stream, thread_setup
 from ftruntime.ftar.waiting import Failure, as_they_come, check_given_up, failure, one_line, rest
 from ftruntime.protocol.errors import ConfigError, ErrorClass
 from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.seams import Summing
 
+from ._blocking_calls import Abandoned, BlockingCalls
 from .rendezvous import GROUPS, Rendezvous
 
 Group: TypeAlias = Any  # a process group of torch
@@ -65,9 +67,13 @@ class Nccl:
 
     def __init__(self) -> None:
         ignore_graph_captures()  # on the thread that will query events and collectives
+        self._without_watchdog = _TemporaryVariable("TORCH_NCCL_BLOCKING_WAIT", "1")
+        # With a dump, an abort would set the same flag as the watchdog.
+        self._without_dump = _TemporaryVariable("TORCH_NCCL_EXTRA_DUMP_ON_EXEC", "0")
 
     def group(self, store: dist.Store, rank: int, size: int, seconds: float) -> Group:
-        """Create a group, and begin to connect it on the current GPU."""
+        """Create a group, and connect it on the current GPU."""
+        torch.cuda.empty_cache()  # it may have grown into the last group's memory, and NCCL cannot use it
         options = _c10d.ProcessGroupNCCL.Options()
         options.config.blocking = False  # or a communicator that is being made could not be aborted
         options._timeout = timedelta(seconds=seconds)
@@ -77,18 +83,21 @@ class Nccl:
         # The implementation of torch 2.16 would otherwise connect on the GPU whose number is ``rank`` (!).
         binds_device = getattr(_c10d.ProcessGroupNCCL, "__name__", "") == "ProcessGroupNCCL2"
         bound = {"device_id": device} if binds_device else {}
-        with _temporary_variable("TORCH_NCCL_BLOCKING_WAIT", "1"):  # such a group starts no watchdog
+        with self._without_watchdog:
             group = _c10d.ProcessGroupNCCL(store, rank, size, options, **bound)
         # The members have just met. By the first collective, one of them may be a whole step behind.
-        group.eager_connect_single_device(device)
+        try:
+            group.eager_connect_single_device(device)
+        except RuntimeError:
+            self.end(group, busy=False)  # or each attempt would keep its memory
+            raise
         return group
 
     def set_timeout(self, group: Group, seconds: float) -> None:
         _set_timeout(group, seconds)
 
     def end(self, group: Group, busy: bool) -> None:
-        # With this setting an abort would set the same flag as the watchdog.
-        with _temporary_variable("TORCH_NCCL_EXTRA_DUMP_ON_EXEC", "0"):
+        with self._without_dump:
             group.abort()
 
 
@@ -154,6 +163,7 @@ class Collective:
         self._overlaps = overlaps
         self._step_s = step_s
         self._rendezvous = Rendezvous(me, host)
+        self._calls = BlockingCalls()
         self._group: Group = None
         self._timeout_s = patience  # the timeout of the group's collectives
         self._busy = False
@@ -195,8 +205,7 @@ class Collective:
             synchronize_stream(device)
             whole = True
             if not alone:
-                barrier = torch.ones(1, device=device if self._library.aborts else "cpu")
-                self._wait_for([self._sum(barrier)], wanted.given_up)  # (!)
+                self._rendezvous.confirm(wanted.round, wanted.members, self._timeout_s, wanted.given_up)
         except Failure as error:
             error.whole = whole
             self._end_group()
@@ -220,7 +229,7 @@ class Collective:
                 target.copy_(wanted.grads[bucket])
             self._targets.append(target)
             if not alone:
-                works.append(self._sum(target.view(self._dtype)))
+                works.append(self._sum(target.view(self._dtype), wanted.given_up))
         return works
 
     def _join(self, wanted: Summing, timeout_s: float) -> None:
@@ -234,34 +243,64 @@ class Collective:
         if kept:
             return
         self._end_group()
-        store = dist.PrefixStore(f"{GROUPS}{round}", self._rendezvous.store(members[0]))
-        try:
-            self._group = self._library.group(store, members.index(self.me), len(members), self._patience)
-        except RuntimeError as error:
-            self._rendezvous.forget(members[0])  # a late reply may still arrive on this connection
-            raise failure(ErrorClass.PEER_LOST, f"no group of {len(members)}: {one_line(error)}") from None
+        self._group = self._connect(round, members, wanted.sums[0].device, wanted.given_up)
         self._made = round
         self._timeout_s = self._patience
         self.made += 1
 
-    def _sum(self, tensor: torch.Tensor) -> Any:
-        """Start an asynchronous all-reduce of ``tensor``, and return its work handle."""
-        self._busy = True
+    def _connect(
+        self, round: Round, members: tuple[MemberId, ...], device: torch.device, given_up: Callable[[], bool]
+    ) -> Group:
+        """Create the group of a round. While it connects, torch holds the lock that an abort needs."""
+        store = dist.PrefixStore(f"{GROUPS}{round}", self._rendezvous.store(members[0], given_up))
+        set_up = thread_setup(device)
+
+        def connect() -> Group:
+            set_up()
+            return self._library.group(store, members.index(self.me), len(members), self._patience)
+
+        def release(group: Group) -> None:
+            if self._library.aborts:
+                self._library.end(group, False)
+
         try:
-            return self._group.allreduce([tensor])
+            return self._calls.run(connect, given_up, release)
+        except Abandoned:
+            self._rendezvous.forget(members[0])
+            raise
+        except RuntimeError as error:
+            self._rendezvous.forget(members[0])  # a late reply may still arrive on this connection
+            raise failure(ErrorClass.PEER_LOST, f"no group of {len(members)}: {one_line(error)}") from None
+
+    def _sum(self, tensor: torch.Tensor, given_up: Callable[[], bool]) -> Any:
+        """Start an asynchronous all-reduce of ``tensor``, and return its work handle.
+
+        NCCL connects each algorithm at its first use, for which torch waits in this call. It holds no lock
+        then, so the abort at the round's end keeps an abandoned call from writing to ``tensor`` (!).
+        """
+        self._busy = True
+        group = self._group
+        set_up = thread_setup(tensor.device)
+
+        def start() -> Any:
+            set_up()
+            return group.allreduce([tensor])
+
+        try:
+            return self._calls.run(start, given_up) if self._library.aborts else start()
         except RuntimeError as error:
             raise failure(ErrorClass.PEER_LOST, f"all-reduce: {one_line(error)}") from None
 
     def _wait_for_sums(self, wanted: Summing, works: list[Any]) -> None:
         """Wait for the round's collectives. If they time out, the Failure accuses members that are late."""
-        self._rendezvous.submitted(wanted.round, wanted.members)
+        self._rendezvous.submitted(wanted.round, wanted.members, wanted.given_up)
         submitted_s = time.monotonic()
         try:
             self._wait_for(works, wanted.given_up)
         except Failure:
             # A dead member fails the round at once, and a healthy one may well be computing then.
             if time.monotonic() - submitted_s > self._timeout_s / 2 and not wanted.given_up():
-                self._rendezvous.accuse_late(wanted.round, wanted.members)
+                self._rendezvous.accuse_late(wanted.round, wanted.members, wanted.given_up)
             raise
 
     def _wait_for(self, works: list[Any], given_up: Callable[[], bool]) -> None:
@@ -295,6 +334,7 @@ class Collective:
         """Release all resources."""
         self._end_group()
         self._rendezvous.close()
+        self._calls.close()
 
 
 def _set_timeout(group: Group, seconds: float) -> None:
@@ -302,15 +342,30 @@ def _set_timeout(group: Group, seconds: float) -> None:
     setter(timedelta(seconds=seconds))
 
 
-@contextlib.contextmanager
-def _temporary_variable(name: str, value: str) -> Iterator[None]:
-    """Set an environment variable only inside the block, so that other process groups do not read it (!)."""
-    before = os.environ.get(name)
-    os.environ[name] = value
-    try:
-        yield
-    finally:
-        if before is None:
-            del os.environ[name]
-        else:
-            os.environ[name] = before
+class _TemporaryVariable:
+    """Sets an environment variable only inside ``with`` blocks, so that other process groups do not read it
+    (!). The block of an abandoned call may overlap with later ones."""
+
+    def __init__(self, name: str, value: str) -> None:
+        self._name = name
+        self._value = value
+        self._lock = threading.Lock()
+        self._users = 0
+        self._before: str | None = None
+
+    def __enter__(self) -> None:
+        with self._lock:
+            if not self._users:
+                self._before = os.environ.get(self._name)
+                os.environ[self._name] = self._value
+            self._users += 1
+
+    def __exit__(self, *error: object) -> None:
+        with self._lock:
+            self._users -= 1
+            if self._users:
+                return
+            if self._before is None:
+                os.environ.pop(self._name, None)
+            else:
+                os.environ[self._name] = self._before

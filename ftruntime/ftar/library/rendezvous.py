@@ -6,20 +6,22 @@ round in which its process group was created, or 0 if it has no group. All read 
 the same decision: keep the common group, or create one. A missing key identifies an absent member.
 
 Each member writes a second key once it has given all its gradients to the library. When a collective times
-out, a missing second key identifies a member whose training hangs.
+out, a missing second key identifies a member whose training hangs. A third key says that the member has
+all sums.
 """
 
 from __future__ import annotations
 
-import contextlib
 import re
 import secrets
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from functools import partial
+from typing import TypeVar
 
 from torch.distributed import Store
 
-from ftruntime.ftar.waiting import check_given_up, failure, first_line, rest
+from ftruntime.ftar.waiting import Failure, check_given_up, failure, first_line, rest
 from ftruntime.protocol.errors import ErrorClass
 from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.stores.tcp.guarded import GuardedStore
@@ -27,9 +29,13 @@ from ftruntime.stores.tcp.line import DIAL_S, dial
 from ftruntime.wire import Endpoint
 from ftruntime.wire.gate import Sponsor
 
+from ._blocking_calls import Abandoned, BlockingCalls
+
 REACH_S = 5.0  # timeout of a request to a member's store
 GROUPS = "group/"  # prefix of the keys that a library writes for a round's group
 WORDS = re.compile(rf"({GROUPS})?(\d+)/")  # keys of a round, or of its group
+
+T = TypeVar("T")
 
 
 class Rendezvous:
@@ -44,8 +50,10 @@ class Rendezvous:
         self._own = self._server.serve(DIAL_S)
         self._sponsors: dict[MemberId, Sponsor] = {}
         self._stores: dict[MemberId, Store] = {me: self._own}
+        self._calls = BlockingCalls()
         self._last: Round = 0  # the newest round that met here
         self.card = f"{host} {self._own.port} {secret}".encode()
+        self.know(me, self.card)
 
     def know(self, peer: MemberId, card: bytes) -> None:
         for before in [other for other in self._cards if other.replica == peer.replica and other < peer]:
@@ -53,34 +61,30 @@ class Rendezvous:
             self.forget(before)  # or each life leaves a connection behind
         self._cards[peer] = card.decode()
 
-    def store(self, first: MemberId) -> Store:
+    def store(self, first: MemberId, given_up: Callable[[], bool] = bool) -> Store:
         """Return a connection to the store of a round's ``first`` member. If that member cannot be reached,
         raises a Failure that accuses it."""
         if first not in self._stores:
-            host, port, secret = self._cards[first].split(" ")
             try:
-                sponsor = Sponsor(Endpoint(host, int(port)), secret.encode(), descendants=False, redial=False)
-                self._sponsors[first] = sponsor  # kept, because NCCL opens further connections
-                sponsor.wait(REACH_S)
-                self._stores[first] = dial(host, int(port), REACH_S)
+                connection = self._calls.run(
+                    partial(_connect, self._cards[first]), given_up, release=lambda late: late[0].close()
+                )
             except (OSError, RuntimeError) as error:
-                self.forget(first)
-                raise failure(
-                    ErrorClass.PEER_LOST, f"{first}: {first_line(error)}", (first.replica,)
-                ) from None
+                raise _unreachable(first, error) from None
+            self._sponsors[first], self._stores[first] = connection
         return self._stores[first]
 
-    def forget(self, peer: MemberId) -> None:
-        """Drop the connection to the store of ``peer``, which is gone or no longer answers."""
-        if peer != self._me:
-            self._stores.pop(peer, None)
-        if peer in self._sponsors:
-            self._sponsors.pop(peer).close()
+    def forget(self, member: MemberId) -> None:
+        """Drop the connection to the store of ``member``, which is broken or held by an abandoned call."""
+        self._stores.pop(member, None)
+        if member in self._sponsors:
+            self._sponsors.pop(member).close()
 
     def close(self) -> None:
         for peer in list(self._sponsors):
             self.forget(peer)
         self._server.close()
+        self._calls.close()
 
     def come(
         self,
@@ -95,61 +99,98 @@ class Rendezvous:
         requires that every member still has it."""
         if members[0] == self._me:
             self._delete_old_keys(round, group)
-        keys = [f"{round}/{member}" for member in members]
-        with self._asking(members[0]) as store:
-            store.set(f"{round}/{self._me}", str(group))
-            self._wait(store, keys, members, patience, given_up)
-            said = store.multi_get(keys)
+        keys = {member: f"{round}/{member}" for member in members}
+
+        def meet(store: Store) -> list[bytes]:
+            store.set(keys[self._me], str(group))
+            _wait(store, keys, patience, given_up, "never joined")
+            return store.multi_get(list(keys.values()))
+
+        said = self._ask(members[0], meet, given_up)
         return group > 0 and all(word == said[0] for word in said)
 
-    def submitted(self, round: Round, members: tuple[MemberId, ...]) -> None:
+    def submitted(
+        self, round: Round, members: tuple[MemberId, ...], given_up: Callable[[], bool] = bool
+    ) -> None:
         """Record that this member has given all its gradients of ``round`` to the library."""
-        with self._asking(members[0]) as store:
-            store.set(f"{round}/submitted/{self._me}", "")
+        self._ask(members[0], lambda store: store.set(f"{round}/submitted/{self._me}", ""), given_up)
 
-    def accuse_late(self, round: Round, members: tuple[MemberId, ...]) -> None:
+    def accuse_late(
+        self, round: Round, members: tuple[MemberId, ...], given_up: Callable[[], bool] = bool
+    ) -> None:
         """Raise a Failure that blames the members that have not issued all their all-reduces, if any."""
-        with self._asking(members[0]) as store:
-            late = [member for member in members if not store.check([f"{round}/submitted/{member}"])]
-        if late:
-            reason = f"{', '.join(map(str, late))} did not finish computing gradients"
-            raise failure(ErrorClass.PEER_LOST, reason, tuple(member.replica for member in late))
+        keys = {member: f"{round}/submitted/{member}" for member in members}
+        self._ask(
+            members[0],
+            lambda store: _accuse_absent(store, keys, "did not finish computing gradients"),
+            given_up,
+        )
 
-    @contextlib.contextmanager
-    def _asking(self, first: MemberId) -> Iterator[Store]:
-        """Yield the store of member ``first``, and turn store errors into a Failure that accuses it."""
-        store = self.store(first)
+    def confirm(
+        self, round: Round, members: tuple[MemberId, ...], patience: float, given_up: Callable[[], bool]
+    ) -> None:
+        """Say that this member's collectives have ended without an abort, and wait until all say so."""
+        keys = {member: f"{round}/summed/{member}" for member in members}
+
+        def meet(store: Store) -> None:
+            store.set(keys[self._me], "")
+            _wait(store, keys, patience, given_up, "did not finish the all-reduce")
+
+        self._ask(members[0], meet, given_up)
+
+    def _ask(self, first: MemberId, request: Callable[[Store], T], given_up: Callable[[], bool]) -> T:
+        """Make ``request`` to the store of member ``first``. Its errors become a Failure that accuses it."""
+        store = self.store(first, given_up)
         try:
-            yield store
+            return request(store) if first == self._me else self._calls.run(partial(request, store), given_up)
+        except Abandoned:
+            self.forget(first)
+            raise
         except RuntimeError as error:
             self.forget(first)
-            raise failure(ErrorClass.PEER_LOST, f"{first}: {first_line(error)}", (first.replica,)) from None
-
-    def _wait(
-        self,
-        store: Store,
-        keys: list[str],
-        members: tuple[MemberId, ...],
-        patience: float,
-        given_up: Callable[[], bool],
-    ) -> None:
-        until = time.monotonic() + patience
-        idle = 0
-        while not store.check(keys):
-            check_given_up(given_up)
-            if time.monotonic() > until:
-                absent = [member for member, key in zip(members, keys, strict=True) if not store.check([key])]
-                names = ", ".join(str(member) for member in absent)
-                accused = tuple(member.replica for member in absent)
-                raise failure(ErrorClass.PEER_LOST, f"{names} never joined", accused)
-            idle = rest(idle)
+            raise _unreachable(first, error) from None
 
     def _delete_old_keys(self, round: Round, group: Round) -> None:
         """Delete the rendezvous keys of old rounds from this member's store. The previous round's keys stay,
         even if it failed (!), because a late member may still read them. So do those of the process group
         created in round ``group``, which NCCL or gloo may read for as long as that group exists."""
-        for key in self._own.list_keys():
+        own = self.store(self._me)
+        for key in own.list_keys():
             said = WORDS.match(key)
             if said is not None and int(said[2]) < (group if said[1] and group else self._last):
-                self._own.delete_key(key)
+                own.delete_key(key)
         self._last = round
+
+
+def _connect(card: str) -> tuple[Sponsor, Store]:
+    """Connect to a member's store. The sponsor must be kept, because NCCL opens further connections."""
+    host, port, secret = card.split(" ")
+    sponsor = Sponsor(Endpoint(host, int(port)), secret.encode(), descendants=False, redial=False)
+    try:
+        sponsor.wait(REACH_S)
+        return sponsor, dial(host, int(port), REACH_S)
+    except (OSError, RuntimeError):
+        sponsor.close()
+        raise
+
+
+def _unreachable(member: MemberId, error: Exception) -> Failure:
+    return failure(ErrorClass.PEER_LOST, f"{member}: {first_line(error)}", (member.replica,))
+
+
+def _wait(
+    store: Store, keys: dict[MemberId, str], patience: float, given_up: Callable[[], bool], fault: str
+) -> None:
+    until = time.monotonic() + patience
+    idle = 0
+    while not store.check(list(keys.values())):
+        check_given_up(given_up)
+        if time.monotonic() > until:
+            _accuse_absent(store, keys, fault)
+        idle = rest(idle)
+
+
+def _accuse_absent(store: Store, keys: dict[MemberId, str], fault: str) -> None:
+    if absent := [member for member, key in keys.items() if not store.check([key])]:
+        reason = f"{', '.join(map(str, absent))} {fault}"
+        raise failure(ErrorClass.PEER_LOST, reason, tuple(member.replica for member in absent))
