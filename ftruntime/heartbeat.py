@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 VARIABLE: Final = "FTHSDP_HEARTBEAT"
-_BEAT: Final = struct.Struct("qqqd")  # its number, then the condition, advances and round_s of ``Vitals``
+_BEAT: Final = struct.Struct("qqqdq")  # its number, then the fields of ``Vitals`` except the position
 _SLOT_BYTES: Final = _BEAT.size + 8  # the byte after a beat tells the rank to stop
 
 
@@ -40,17 +40,21 @@ class Vitals(NamedTuple):
     advances:  changes whenever a busy rank or one of its children gets further
     round_s:   the ranks' ``timeouts.round``; 0 outside their training loop
     position:  of the first rank that is in ``condition``
+    is_cut_off:  some rank keeps failing the trials of the all-reduce
     """
 
     condition: Condition = Condition.UNWATCHED
     advances: int = 0
     round_s: float = 0.0
     position: int = 0
+    is_cut_off: bool = False
 
 
 def combined(parts: Sequence[Vitals]) -> Vitals:
     highest = max(parts, key=lambda part: part.condition, default=Vitals())
-    return highest._replace(advances=sum(part.advances for part in parts))
+    return highest._replace(
+        advances=sum(part.advances for part in parts), is_cut_off=any(part.is_cut_off for part in parts)
+    )
 
 
 @functools.cache
@@ -93,12 +97,15 @@ class Slot(NamedTuple):
         os.close(self.file)
 
     def write(self, beat: int, vitals: Vitals) -> None:
-        os.pwrite(self.file, _BEAT.pack(beat, vitals.condition, vitals.advances, vitals.round_s), self.offset)
+        content = _BEAT.pack(beat, vitals.condition, vitals.advances, vitals.round_s, vitals.is_cut_off)
+        os.pwrite(self.file, content, self.offset)
 
     def read(self) -> tuple[int, Vitals]:
         """Return the number of the last heartbeat, and its content."""
-        beat, condition, advances, round_s = _BEAT.unpack(os.pread(self.file, _BEAT.size, self.offset))
-        return beat, Vitals(Condition(condition), advances, round_s)
+        beat, condition, advances, round_s, is_cut_off = _BEAT.unpack(
+            os.pread(self.file, _BEAT.size, self.offset)
+        )
+        return beat, Vitals(Condition(condition), advances, round_s, is_cut_off=bool(is_cut_off))
 
     def order_stop(self) -> None:
         """Tell the rank that its replica hangs, so that it saves and exits."""

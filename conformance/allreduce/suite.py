@@ -336,8 +336,9 @@ class AllReduceConformance(Conformance):
     ) -> None:
         """A dead host or queue pair sends no reset, so only ``Summing.given_up`` tells of it. The first
         member's process is stopped. If no other process can load the back end, it only stays away."""
-        for tries_left in reversed(range(len(LONGER))):  # a busy machine can delay a correct back end
-            with closing(self._ring(join)) as ring, ExitStack() as stack:
+        for factor in LONGER:  # a busy machine can delay a correct back end
+            timeout_s = factor * max(self.timeout_s, 3 * PROMPT_S)
+            with closing(self._ring(join, timeout_s=timeout_s)) as ring, ExitStack() as stack:
                 silence: Callable[[], object] = bool
                 if self.sums:
                     (process,) = stack.enter_context(other_processes.some(1, [__name__]))
@@ -347,7 +348,7 @@ class AllReduceConformance(Conformance):
                 try:
                     return self._died_silently(ring, moment, silence)
                 except RoundFailed:
-                    if not tries_left:
+                    if factor == LONGER[-1]:
                         raise
 
     def _died_silently(self, ring: Ring, moment: str, silence: Callable[[], object]) -> None:

@@ -183,6 +183,8 @@ class Driver:
             self.config.timeouts.round,
             self._condition,
         )
+        if self.sums is not None:
+            self.watchdog.is_cut_off = self.sums.is_cut_off
         self.state_damage: Callable[[], str] = lambda: ""  # why the state is not that of a committed step
         self.after_notice: Callable[[], object] = lambda: None
         self.is_retired = False  # it is about to be stopped, and no event may end the process any more

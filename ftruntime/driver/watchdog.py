@@ -101,6 +101,7 @@ class Watchdog:
         self._round_s = round_s
         self._least = least
         self.step_s = 0.0
+        self.is_cut_off: Callable[[], bool] = bool  # for the heartbeat
         self._slot: Slot | None = None
         self._beats = self._advances = 0
 
@@ -209,4 +210,6 @@ class Watchdog:
         else:
             condition = Condition.BLOCKED if self.busy_s_of("control") else Condition.BUSY
         self._beats += 1
-        self._slot.write(self._beats, Vitals(max(condition, self._least()), self._advances, self._round_s))
+        condition = max(condition, self._least())
+        vitals = Vitals(condition, self._advances, self._round_s, is_cut_off=self.is_cut_off())
+        self._slot.write(self._beats, vitals)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from ftruntime import plugins
 from ftruntime.native import BuildError
 from ftruntime.observe import inform, say
+from ftruntime.observe.report import host_name
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.congestion import Tier
 from ftruntime.protocol.errors import ConfigError
@@ -90,6 +91,7 @@ def offer(options: AllReduceOptions, fallbacks: Sequence[str], address: Address)
         objections={first: objection} if objection else {},
         last_error=_ucx_errors() if first == "ftar" and not objection else str,
         position=address[1],
+        host=host_name(),
     )
 
 

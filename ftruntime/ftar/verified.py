@@ -22,7 +22,8 @@ from ftruntime.protocol.errors import ErrorClass
 from ftruntime.protocol.ids import MemberId, Position, Round
 from ftruntime.seams import AllReduce, AllReduceOptions, Failure, OffersSumBuffers, Summing
 
-from .choice import MOST_TURNS, Findings, NoPath, Result, Ring, Trial, Try, Use, decide
+from ._link_history import LinkHistory
+from .choice import MOST_TURNS, Findings, NoPath, Result, Ring, Trial, Try, Use, decide, path_to_retry
 from .device.stream import synchronize_stream
 from .waiting import as_they_come, check_given_up, failure, is_there, one_line, rest
 
@@ -30,14 +31,16 @@ from .waiting import as_they_come, check_given_up, failure, is_there, one_line, 
 NUMBERS: Final = MOST_TURNS + 2
 TRIAL_ELEMENTS: Final = 4096  # for each member: several packets, so that a wrong MTU shows
 TRIAL_TIMEOUTS: Final = 3  # a trial may take so many times ``timeouts.chunk``, as NCCL does to connect
+RETRY_NOTICE_ROUNDS: Final = 2  # so that all have the card before they begin the round of a retry
+CARD_POLL_S: Final = 0.25
 FAREWELL_S: Final = 1.0  # for the others to reach the same verdict, before this rank's exit ends the round
 
 
 class Offer(NamedTuple):
     """The paths of the rank that messages call ``rank``: a factory for each, the best first.
 
-    ``gpu`` and ``objections`` are those of ``Findings``. ``last_error`` returns, once, what the transport has
-    logged about a failure.
+    ``gpu``, ``objections`` and ``host`` are those of ``Findings``. ``last_error`` returns, once, what the
+    transport has logged about a failure.
     """
 
     factories: Mapping[str, Callable[[MemberId], AllReduce]]
@@ -47,17 +50,22 @@ class Offer(NamedTuple):
     objections: dict[str, str]
     last_error: Callable[[], str]
     position: Position = 0
+    host: str = ""
 
 
 class _Card(msgspec.Struct, frozen=True):
     """A member's path, the cards of its back ends, and its findings in the last two turns. Two suffice,
     because no member gets further ahead of another. ``failed`` has the number and the members of a round
-    that has failed without a culprit."""
+    that has failed without a culprit. From round ``retry`` on, unless that is 0, it wants a faster path."""
 
     chosen: str
     cards: dict[str, bytes]
     turns: dict[int, Findings]
     failed: tuple[Round, tuple[MemberId, ...]] | None = None
+    retry: Round = 0
+
+    def retries(self, wanted: Summing) -> bool:
+        return 0 < self.retry <= wanted.round
 
     def doubts(self, wanted: Summing) -> bool:
         return self.failed is not None and self.failed[0] < wanted.round and self.failed[1] == wanted.members
@@ -92,12 +100,20 @@ class Verified:
         self._results: dict[Trial, Result] = {}
         self._tried_with: tuple[MemberId, ...] = ()
         self._warned_of: set[MemberId] = set()
+        self._since: Round = 0
+        self._had_wrong_sums = False
+        self._history = LinkHistory(self._timeouts.chunk)
         self.notices = False
         self.path = self._first_usable()
 
     @property
     def card(self) -> bytes:
         return msgspec.msgpack.encode(self._own)
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether trials have long left this rank out, and have just done so again. Any thread may ask."""
+        return self._history.is_cut_off(time.monotonic())
 
     def meet(self, peer: MemberId, card: bytes) -> None:
         """Do nothing: cards change during a round, so they are read when they are needed."""
@@ -108,16 +124,27 @@ class Verified:
 
     def all_reduce(self, wanted: Summing) -> None:
         """Sum one round (see ``AllReduce``). If no path works, the Failure ends the job."""
+        history = self._history
+        history.began(wanted.round, wanted.members)
+        if not self._own.retry and time.monotonic() >= history.retry_at_s:
+            self._update(retry=wanted.round + RETRY_NOTICE_ROUNDS)
         if len(wanted.members) > 1 and not self._is_agreed(wanted):
             self._choose(wanted)
+        elif len(wanted.members) > 1:
+            wanted = self._watching_cards(wanted)
         if self.path in self._broken:
             self.path = self._first_usable()
         try:
             self._sum(self.path, wanted, NUMBERS - 1)
         except Failure as error:
-            if error.report.error_class is ErrorClass.PEER_LOST and not error.report.accused:
+            history.failed(time.monotonic())
+            is_lost = error.report.error_class is ErrorClass.PEER_LOST
+            if is_lost and (history.suspects_ring or not error.report.accused):
                 self._update(failed=(wanted.round, wanted.members))  # or a broken link would fail all rounds
+            elif history.suspects_itself:
+                self._update(chosen="")  # its next round begins with a trial
             raise
+        history.summed()
 
     def close(self) -> None:
         for back_end in self._back_ends.values():
@@ -184,7 +211,24 @@ class Verified:
 
     def _is_agreed(self, wanted: Summing) -> bool:
         cards = map(self._read, wanted.members)
-        return all(card.chosen == self.path and not card.doubts(wanted) for card in cards)
+        return all(
+            card.chosen == self.path and not (card.doubts(wanted) or card.retries(wanted)) for card in cards
+        )
+
+    def _watching_cards(self, wanted: Summing) -> Summing:
+        """Return ``wanted``, given up if a late card shows that its member waits for a trial instead."""
+        due_s = time.monotonic() + CARD_POLL_S
+        is_split = False
+
+        def given_up() -> bool:
+            nonlocal due_s, is_split
+            if not is_split and time.monotonic() > due_s:
+                due_s = time.monotonic() + CARD_POLL_S
+                waits = any(wanted.round * NUMBERS in self._read(one).turns for one in wanted.members)
+                is_split = waits and not self._is_agreed(wanted)
+            return is_split or wanted.given_up()
+
+        return wanted._replace(given_up=given_up)
 
     def _await(self, wanted: Summing, has_come: Callable[[_Card], bool], due_s: float = 0.0) -> None:
         """Wait until all members' cards satisfy ``has_come``, or raise a Failure that accuses the others.
@@ -210,24 +254,30 @@ class Verified:
             self._tried_with, self._results = wanted.members, {}
         # NCCL must not run beside FSDP's collectives, and a first backward pass may block CUDA for long.
         overlaps = self._own.chosen == "ftar"
+        backs_off = self._history.backs_off(time.monotonic())
         due_s = 0.0
+        began_s = math.inf  # of the first trial
         for turn in range(MOST_TURNS + 1):
             if turn > 1 or not overlaps:
                 list(as_they_come(wanted))
-            if (ring := self._exchange_findings(wanted, turn, due_s)) is None:
+            if (ring := self._exchange_findings(wanted, turn, due_s, backs_off)) is None:
+                self._tried_with = ()
+                if self._own.chosen == "host" and turn:  # the others have just concluded a retry
+                    self._history.accepted(time.monotonic(), time.monotonic() - began_s, may_retry=True)
                 return
             decision = decide(ring)
             if not isinstance(decision, Try):
                 self._tried_with = ()
-                self._conclude(wanted, ring, decision)
+                self._conclude(wanted, ring, decision, max(0.0, time.monotonic() - began_s))
                 return
+            began_s = min(began_s, time.monotonic())
             due_s = time.monotonic() + TRIAL_TIMEOUTS * self._timeouts.chunk  # others may wait in theirs (!)
             for trial in decision.trials:
                 if self._me.replica in trial.group:
                     self._results = {**self._results, trial: self._try(trial, wanted, turn)}
         raise AssertionError("the trials of all paths end within MOST_TURNS")
 
-    def _exchange_findings(self, wanted: Summing, turn: int, due_s: float) -> Ring | None:
+    def _exchange_findings(self, wanted: Summing, turn: int, due_s: float, backs_off: bool) -> Ring | None:
         """Return all members' findings, or None if they agree already and only a card was late."""
         offer = self._offer
         number = wanted.round * NUMBERS + turn
@@ -240,6 +290,11 @@ class Verified:
             self._results,
             doubts=self._own.doubts(wanted),
             trains=wanted.grads is not None,
+            host=offer.host,
+            since=self._since,
+            retries=self._own.retries(wanted),
+            backs_off=backs_off,
+            wrong_sums=self._had_wrong_sums,
         )
         self._update(turns=dict([*self._own.turns.items(), (number, own)][-2:]))
         self._await(wanted, lambda card: number in card.turns or self._is_agreed(wanted), due_s)
@@ -285,25 +340,29 @@ class Verified:
             follows = error.report.error_class is ErrorClass.TRANSIENT and has_failed_elsewhere()
             return Result(False, "" if follows else reason)
         if bool((sums != expected).any()):
+            self._had_wrong_sums = True
             return Result(False, "the sums of known values are WRONG", wrong_sums=True)
         return Result(True)
 
-    def _conclude(self, wanted: Summing, ring: Ring, decision: Use | NoPath) -> None:
+    def _conclude(self, wanted: Summing, ring: Ring, decision: Use | NoPath, trials_s: float) -> None:
         """Adopt the path of ``decision``. Raises Failure unless all members can sum by it."""
         if isinstance(decision, NoPath):
             reason = f"no all-reduce works: {decision.error}"
-            if len(ring) == 2 < self._offer.options.config.replicas:  # a third will show which host is bad
+            awaits_third = len(ring) == 2 < self._offer.options.config.replicas  # to show which host is bad
+            if awaits_third or any(one.since for one in ring.values()):
                 self._warn_once(wanted.members, reason)
                 raise failure(ErrorClass.PEER_LOST, reason, tuple(ring.keys() - {self._me.replica}))
             time.sleep(FAREWELL_S)
             remedy = "; unset FTHSDP_SUMS to let the job choose" if len(self._offer.factories) == 1 else ""
             raise failure(ErrorClass.JOB_FATAL, f"{reason}; run fthsdp doctor between two hosts{remedy}")
-        if decision.path in self._broken:
+        if not self._start(decision.path):
             raise failure(ErrorClass.LOCAL_FATAL, self._broken[decision.path])
         names = ", ".join(map(str, decision.left_out))
         reason = f"the all-reduce fails with replica {names}: {decision.error}"
         if self._me.replica in decision.left_out:
-            self._update(chosen="", failed=None)
+            self._update(chosen="", failed=None, retry=0)
+            if not ring[self._me.replica].backs_off:
+                self._history.left_out(time.monotonic(), trials_s)
             self._warn_once((self._me,), f"it is left out, and tried again later, because {reason}")
             # Its vote must not close the round before the others have accused it.
             until_s = time.monotonic() + self._timeouts.chunk
@@ -314,7 +373,9 @@ class Verified:
         if self._own.chosen != decision.path:
             self._announce(ring, decision)
         self.path = decision.path
-        self._update(chosen=self.path, failed=None)
+        self._since = wanted.round
+        self._history.accepted(time.monotonic(), trials_s, self.path == "host" and bool(path_to_retry(ring)))
+        self._update(chosen=self.path, failed=None, retry=0)
         if decision.left_out:
             raise failure(ErrorClass.PEER_LOST, reason, decision.left_out)
 
@@ -336,6 +397,8 @@ class Verified:
         elif self._me.replica == min(ring.keys() - set(decision.left_out)):
             is_asked_for = any(len(one.paths) == 1 for one in ring.values())
             best = "its settings say so" if is_asked_for else "that is the default with GPUDirect RDMA"
+            if self._own.chosen == "host":
+                best = "it has passed its trial now"
             tell = say if decision.fell_back else inform
             tell(f"{rank}: the job sums {how}, because {'; '.join(decision.passed_over) or best}")
 

@@ -11,7 +11,7 @@ static int own_device(void) { return atoi(getenv("LOCAL_RANK") ?: "0"); }
 #define STORES(name, parameters, statement) int name parameters { statement; return SUCCESS; }
 STORES(cuDeviceGet, (int* out, int index), *out = index)
 STORES(cuDeviceGetName, (char* out), strcpy(out, "stand-in"))
-STORES(cuDeviceGetUuid_v2, (char* out, int index), memset(out, index + 1, 16))
+STORES(cuDeviceGetUuid_v2, (char* out, int index), (memset(out, index + 1, 16), *out = host_letter()))
 STORES(cuDeviceTotalMem_v2, (size_t* out), *out = GPU_BYTES)
 STORES(cuDevicePrimaryCtxRetain, (void** out, int index), *out = &has_context[index])
 STORES(cuDevicePrimaryCtxGetState, (int index, int* flags, int* active), *active = has_context[index] > 0)

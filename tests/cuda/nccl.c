@@ -1,6 +1,50 @@
 // What ProcessGroupNCCL calls of libnccl. Ranks count their collectives in a file of the working directory.
 #include "stand_in.h"
 
+#include <signal.h>
+
+enum { UNHANDLED_CUDA_ERROR = 1, INVALID_ARGUMENT = 4, REMOTE_ERROR = 6, IN_PROGRESS = 7 };
+enum { INITIALIZING = 1, FIRST_ALL_REDUCE = 2 };
+enum { COMMUNICATOR_BYTES = 400 << 20 };
+
+char host_letter(void) { return *(getenv("FTHSDP_HOST") ?: "-"); }
+
+static int needs_dead_nic(const Communicator* group) {
+  int has_dead_nic = 0, spans_hosts = 0;
+  for (int rank = 0; rank < group->size; rank++) {
+    char name[16], host = group->counters->hosts[rank];
+    if (!host) continue;
+    sprintf(name, "dead-nic-%c", host);
+    has_dead_nic |= !access(name, F_OK);
+    spans_hosts |= host != host_letter();
+  }
+  return has_dead_nic && spans_hosts;
+}
+
+// In the phase that STAND_IN_DIES_CONNECTING names, a member dies as soon as all others wait for it.
+static int begin_connecting(Communicator* group, int phase) {
+  volatile long* arrivals = group->counters->arrivals + phase;
+  if (atoi(getenv("STAND_IN_DIES_CONNECTING") ?: "0") == phase) {
+    while (*arrivals < group->size - 1) usleep(2000);
+    REPORT("dies in phase %d of connecting", phase);
+    raise(SIGKILL);
+  }
+  group->phase = phase;
+  group->connected_s = seconds() + atoi(getenv("STAND_IN_CONNECT_MS")) / 1e3;
+  __sync_fetch_and_add(arrivals, 1);
+  return IN_PROGRESS;
+}
+
+static int is_connecting(const Communicator* group) {
+  return group->phase && (group->counters->arrivals[group->phase] < group->size || seconds() < group->connected_s);
+}
+
+typedef struct {
+  size_t size;
+  unsigned magic, version;
+  int blocking;
+} Config;
+
 typedef struct {
   char file[128];
 } UniqueId;
@@ -11,14 +55,20 @@ int ncclGetUniqueId(UniqueId* id) {
   return SUCCESS;
 }
 
-int ncclCommInitRankConfig(Communicator** out, int size, UniqueId id, int rank) {
+int ncclCommInitRankConfig(Communicator** out, int size, UniqueId id, int rank, const Config* config) {
+  if (!reserve_gpu_bytes(COMMUNICATOR_BYTES)) {
+    REPORT("no memory for a communicator");
+    return UNHANDLED_CUDA_ERROR;
+  }
   size_t bytes = sizeof *(*out)->counters;
   int file = open(id.file, O_RDWR | O_CREAT, 0600);
   if (ftruncate(file, bytes)) return INVALID_VALUE;
   *out = malloc(sizeof(Communicator));
   **out = (Communicator){mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0), rank, size};
   strcpy((*out)->file, id.file);
-  return close(file);
+  close(file);
+  (*out)->counters->hosts[rank] = host_letter();
+  return getenv("STAND_IN_CONNECT_MS") && !config->blocking ? begin_connecting(*out, INITIALIZING) : SUCCESS;
 }
 
 // An all-reduce in place. Each rank leaves its addends in a file, and then adds all in the order of the ranks.
@@ -78,7 +128,7 @@ int ncclGroupEnd(void) {
 }
 
 int communicate(Communicator* group, volatile long* counters, int size, int own, void* stream) {
-  enum { UNHANDLED_CUDA_ERROR = 1 };
+  if (needs_dead_nic(group)) return REMOTE_ERROR;
   if (await_context(__func__)) return UNHANDLED_CUDA_ERROR;
   Marker* marker = marker_of(stream);
   if (!group_depth || !group_calls++) before_group = marker->last;
@@ -100,7 +150,8 @@ int ncclAllReduce(void* source, void* target, size_t count, int type, int operat
                   void* stream) {
   if (getenv("STAND_IN_VALUES"))
     *(next_sum = malloc(sizeof(Sum))) = (Sum){group, group->sums++, count, type, target};
-  return collective(ALL_REDUCE, count, group, stream);
+  int status = group->phase == INITIALIZING ? begin_connecting(group, FIRST_ALL_REDUCE) : SUCCESS;
+  return collective(ALL_REDUCE, count, group, stream) ?: status;
 }
 
 int ncclReduceScatter(void* source, void* target, size_t count, int type, int operation, Communicator* group,
@@ -138,14 +189,23 @@ int ncclCommCount(Communicator* group, int* out) {
 }
 
 int ncclCommGetAsyncError(Communicator* group, int* error) {
-  *error = SUCCESS;
+  if (!group || is_connecting(group)) usleep(2000);  // torch asks in a tight loop
+  if (!group) return INVALID_ARGUMENT;
+  *error = needs_dead_nic(group) ? REMOTE_ERROR : is_connecting(group) ? IN_PROGRESS : SUCCESS;
   return SUCCESS;
 }
 
 int ncclCommAbort(Communicator* group) {
+  if (!group) return SUCCESS;
+  reserve_gpu_bytes(-COMMUNICATOR_BYTES);
   group->aborted = 1;
   REPORT("communicator aborted");
   return SUCCESS;
 }
 
-SUCCEEDS(ncclCommFinalize) SUCCEEDS(ncclCommDestroy)
+int ncclCommDestroy(Communicator* group) {
+  if (group) reserve_gpu_bytes(-COMMUNICATOR_BYTES);
+  return SUCCESS;
+}
+
+SUCCEEDS(ncclCommFinalize)

@@ -84,7 +84,24 @@ Allocation* allocation_at(const char* address) {
   return NULL;
 }
 
+static long used_bytes;
+static long total_bytes(void) { return getenv("STAND_IN_GPU_MIB") ? atol(getenv("STAND_IN_GPU_MIB")) << 20 : GPU_BYTES; }
+
+int reserve_gpu_bytes(long bytes) {
+  if (__sync_add_and_fetch(&used_bytes, bytes) <= total_bytes() || bytes < 0) return 1;
+  __sync_sub_and_fetch(&used_bytes, bytes);
+  return 0;
+}
+
+int cudaFree(char* address) {
+  Allocation* freed = allocation_at(address);
+  if (freed) reserve_gpu_bytes(-freed->bytes);
+  return SUCCESS;
+}
+
 int cudaMalloc(void** out, size_t bytes) {
+  enum { OUT_OF_MEMORY = 2 };
+  if (!reserve_gpu_bytes(bytes)) return OUT_OF_MEMORY;
   static uintptr_t next = FIRST_ADDRESS;
   *out = (void*)__sync_fetch_and_add(&next, (bytes / PAGE_BYTES + 1) * PAGE_BYTES);
   allocations[__sync_fetch_and_add(&allocation_count, 1)] = (Allocation){*out, bytes};
@@ -94,7 +111,8 @@ int cudaMalloc(void** out, size_t bytes) {
 int cudaHostAlloc(void** out, size_t bytes) { return posix_memalign(out, 4096, bytes); }
 
 int cudaMemGetInfo(size_t* free, size_t* total) {
-  *free = *total = GPU_BYTES;
+  *total = total_bytes();
+  *free = *total - used_bytes;
   return SUCCESS;
 }
 
@@ -115,7 +133,7 @@ int cudaPointerGetAttributes(int* type_and_device, const void* address) {
   return SUCCESS;
 }
 
-SUCCEEDS(cudaMemsetAsync) SUCCEEDS(cudaFree) SUCCEEDS(cudaFreeHost)
+SUCCEEDS(cudaMemsetAsync) SUCCEEDS(cudaFreeHost)
 
 // -- streams and events ------------------------------------------------------------------------
 

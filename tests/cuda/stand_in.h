@@ -7,6 +7,10 @@
 // Lazy loading: a kernel's first launch waits until no kernel runs, and other threads' calls wait behind it.
 // Sticky errors: after break_gpu, all calls for streams, events and launches return its error.
 // Values: with STAND_IN_VALUES, copies move their bytes and NCCL's all-reduce adds.
+// Finite memory: a process has STAND_IN_GPU_MIB of it, which allocations and communicators share.
+// Slow connections: with STAND_IN_CONNECT_MS, a nonblocking communicator is "in progress" for so long, and until
+// all members have come. The same holds in its first all-reduce.
+// Dead NICs: while the file "dead-nic-X" exists, NCCL fails between the host X, a single letter, and others.
 #pragma once
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -51,12 +55,15 @@ typedef struct {
 enum { KINDS = 251 };
 typedef struct {
   struct {
-    volatile long collectives[KINDS][GPUS], messages[GPUS][GPUS][2];
+    volatile long collectives[KINDS][GPUS], messages[GPUS][GPUS][2], arrivals[3];
+    volatile char hosts[GPUS];
   }* counters;
   int rank, size;
   volatile int aborted;
   char file[128];
   long sums;
+  int phase;  // the last one that it has begun to connect, or 0 if connections take no time
+  double connected_s;
 } Communicator;
 
 typedef struct {
@@ -69,6 +76,8 @@ extern volatile int lasting_error;
 double seconds(void);
 int await_context(const char* call);
 int load_code(void);
+int reserve_gpu_bytes(long bytes);
+char host_letter(void);
 Work* enqueue(Work work);
 int communicate(Communicator* communicator, volatile long* counters, int size, int own, void* stream);
 void offer_addends(struct Sum* sum);

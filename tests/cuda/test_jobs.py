@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes import Processes
+from tests.processes import Processes, free_port
 
 HERE = Path(__file__).parent
 PATIENCE_S = 400
@@ -57,6 +57,46 @@ def test_a_replica_trains_on_through_a_kill_and_a_hang_of_the_other(stand_in, tm
         assert not re.search("loading waited|is blocked with", "\n".join(facts))
         assert "flush with scope 100" in facts and "CUDA IPC" not in output
         assert re.search(r"WARNING .* rank 0/0 \(cuda:0 of .*through host memory", output)
+
+
+@pytest.mark.real_time
+def test_a_replica_with_a_full_cache_trains_on_through_deaths_while_nccl_connects(stand_in, tmp_path):
+    variables = {"STAND_IN_GPU_MIB": "4096", "STAND_IN_CONNECT_MS": "200", "FTHSDP_NOTICE_SECONDS": "0"}
+    with Processes(tmp_path, **stand_in, **variables, TORCH_NCCL_NONBLOCKING_TIMEOUT="3600") as job:
+        job.fthsdp("launch", "--replicas", 2, "--", HERE / "nccl_job.py", "deaths")
+        job.runs_until(lambda: phases(job.output) == "212" or "no memory" in job.output)
+    assert re.findall(r"dies in phase (\d)", job.output) == ["1", "2"], job.output
+    assert job.output.count("replica 0 starts") == 1 and "no memory" not in job.output
+
+
+@pytest.mark.real_time
+def test_a_job_returns_to_nccl_after_an_outage_and_a_spare_replaces_a_dead_nic(stand_in, tmp_path):
+    port = free_port()
+    outage = [tmp_path / f"dead-nic-{host}" for host in "abc"]
+    with Processes(
+        tmp_path, **stand_in, FTHSDP_TOKEN="the token of this test", FTHSDP_HANG_SECONDS="600"
+    ) as job:
+        job.patience_s = PATIENCE_S
+
+        def start_node(host):
+            job.fthsdp("node", f"127.0.0.1:{port}", "--host", host, "--", HERE / "nccl_job.py")
+
+        options = f"--replicas=3 --ranks=1 --ranks-per-node=1 --interface=lo --port={port}".split()
+        job.fthsdp("launch", *options, f"--store-port={free_port()}")
+        for host, dead_nic in zip("abc", outage, strict=True):
+            dead_nic.touch()
+            start_node(host)
+        job.until_printed("had 3")
+        assert "the job sums through host memory" in job.output
+        for dead_nic in outage:
+            dead_nic.unlink()
+        job.until_printed("the job sums by nccl")
+        start_node("d")
+        outage[0].touch()
+        job.runs_until(lambda: "had 3" in job.output.partition("starts on host d")[2])
+    assert sorted(re.findall(r"starts on host (\w)", job.output)) == list("abcd"), job.output
+    assert re.findall(r"keeps failing on host (\w)", job.output) == ["a"]
+    assert job.output.count("the job sums") == 2
 
 
 def test_each_rank_starts_on_its_nearest_nic_and_stores_no_secret(stand_in, tmp_path):

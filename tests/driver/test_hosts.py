@@ -26,6 +26,7 @@ from ftruntime.launch.nodes.node_messages import NodeReport
 from ftruntime.launch.ranks import locality
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.launch.ranks.processes import REAL_RANKS
+from ftruntime.launch.rules._cut_off import CutOffHosts, Remedy
 from ftruntime.launch.rules.blame import RankEnd, charge
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe.holdup import Activity
@@ -141,6 +142,40 @@ def test_a_broken_gpu_excludes_its_host_at_once_and_for_new_nodes_until_it_is_ad
     ]
     assert site.tell("admit", "--host", "b").exit_code == 0
     turn_until(site.loop, lambda: site.pool.spares() == (["b/2"], {}), 30)
+
+
+def test_only_a_minority_that_is_cut_off_takes_spares_and_each_seat_at_most_one_in_an_outage():
+    chance = random.Random(0)
+    for _ in range(200):
+        rule, count = CutOffHosts(), chance.randint(2, 8)
+        for _outage in range(2):
+            cut = set(chance.sample(range(count), chance.randint(1, count)))
+            spares, moved = chance.randint(0, 5), []
+            for replica in chance.sample([*cut] * 3, 3 * len(cut)):
+                remedy = rule.judge(replica, 0, set(range(count)) - cut, count, spares - len(moved))
+                assert (remedy is Remedy.ACQUIT) == (replica in moved)
+                moved += [replica] * (remedy is Remedy.REPLACE)
+            assert len(moved) == (min(len(cut), spares) if len(cut) <= count // 2 else 0)
+            for replica in cut:
+                rule.trained(replica)
+
+
+def test_a_cut_off_host_waits_for_a_spare_and_is_acquitted_if_that_is_cut_off_too(site):
+    cut_off, update = {"b"}, site.pool._update
+
+    def reported(part, node):
+        update(part, node)
+        part.vitals = part.vitals._replace(is_cut_off=node.host in cut_off)
+
+    site.pool._update, site.pool.contributes = reported, lambda replica: replica == 1
+    site.wait_out_silence()
+    assert site.launcher.life(0) == 0
+    site.join("ef")
+    site.expect("aaee", "ccdd")
+    assert [host for host, record in HostRecords(site.folder).all.items() if record.suspect] == ["b"]
+    cut_off.add("e")
+    turn_until(site.loop, lambda: not site.pool._records["b"].suspect, 30)
+    assert (site.launcher.life(0), site.launcher.life(1)) == (1, 0)
 
 
 @pytest.mark.parametrize(("culprits", "hosts", "suspects"), [((3,), "aaee", ["b"]), ((), "aabb", [])])

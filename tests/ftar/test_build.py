@@ -11,9 +11,9 @@ import pytest
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module")
-def built():
-    words = [sys.executable, "-m", "ftruntime.ftar.build", "--arch", "90", "--json"]
+@pytest.fixture(scope="module", params=["80", "90", "100"])
+def built(request):
+    words = [sys.executable, "-m", "ftruntime.ftar.build", "--arch", request.param, "--json"]
     environment = {name: value for name, value in os.environ.items() if name != "TRITON_INTERPRET"}
     ended = subprocess.run(words, env=environment, capture_output=True, text=True, timeout=300)
     assert ended.returncode == 0, ended.stderr

@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import random
 import threading
 import time
 from contextlib import closing
@@ -12,7 +13,8 @@ import pytest
 from msgspec.structs import replace
 
 from conformance.allreduce import AllReduceConformance, Ring
-from ftruntime.ftar import backends, verified
+from ftruntime.ftar import _link_history, backends, verified
+from ftruntime.ftar._link_history import LinkHistory
 from ftruntime.ftar.choice import MOST_TURNS, PATHS, Findings, NoPath, Result, Try, Use, decide
 from ftruntime.ftar.library.collective import Collective, Gloo
 from ftruntime.ftar.verified import Offer, Verified
@@ -106,6 +108,116 @@ def test_a_network_of_two_islands_is_not_taken_for_two_bad_hosts(chosen):
     assert (found.path, found.left_out, found.fell_back) == ("nccl", (), True)
 
 
+def placements(count):
+    """Yield the host of each replica. Host "0" is bad, and there are at least two others."""
+    chance = random.Random(0)
+    for _ in range(count):
+        hosts = [
+            str(host) for host in range(chance.randint(3, 5)) for _ in range(chance.choice([1, 2, 4, 8]))
+        ]
+        if chance.random() < 0.7:
+            chance.shuffle(hosts)
+        yield hosts
+
+
+@pytest.mark.parametrize("needs_nic_within_host", [False, True])
+@pytest.mark.parametrize("moment", ["start", "training", "recovery", "retry"])
+def test_a_bad_host_costs_only_its_own_replicas(moment, needs_nic_within_host):
+    good, bad = {
+        "start": (NEW, NEW),
+        "training": [replace(NEW, chosen="ftar", since=1, doubts=True)] * 2,
+        "recovery": (replace(NEW, chosen="ftar", since=1), replace(NEW, trains=False)),
+        "retry": [replace(NEW, chosen="host", since=1, retries=True)] * 2,
+    }[moment]
+    for hosts in placements(15):
+        cut = {replica for replica, host in enumerate(hosts) if host == "0"}
+        if needs_nic_within_host and 2 * len(cut) >= len(hosts):
+            continue  # that may look like a dead network
+
+        def fails(trial, cut=cut):
+            is_local = cut >= {*trial.group} and not needs_nic_within_host
+            return trial.path != "host" and cut & {*trial.group} and not is_local
+
+        found = outcome([replace(bad if host == "0" else good, host=host) for host in hosts], fails)
+        assert (found.path, set(found.left_out)) == ("ftar", cut), hosts
+
+
+def test_any_findings_and_results_end_in_a_choice_that_keeps_the_state_and_no_untried_member():
+    chance = random.Random(1)
+    for _ in range(400):
+        members = [
+            Findings(
+                PATHS,
+                chosen=chance.choice(["", "", *PATHS]),
+                doubts=chance.random() < 0.1,
+                trains=not replica or chance.random() < 0.5,
+                host=chance.choice("abc"),
+                since=chance.randrange(3),
+                retries=chance.random() < 0.3,
+                backs_off=chance.random() < 0.1,
+            )
+            for replica in range(chance.randint(2, 7))
+        ]
+        rate, passed = chance.random(), set()
+
+        def fails(trial, rate=rate, passed=passed):
+            return chance.random() < rate or passed.update((trial.path, replica) for replica in trial.group)
+
+        if isinstance(found := outcome(members, fails), NoPath):
+            assert not any(one.chosen for one in members)
+            continue
+        kept = {replica: one for replica, one in enumerate(members) if replica not in found.left_out}
+        assert any(one.trains for one in kept.values())
+        for replica, one in kept.items():
+            assert len(kept) == 1 or one.chosen == found.path or (found.path, replica) in passed
+
+
+@pytest.mark.parametrize("hosts", ["ab", "abc", "aabb", "aabbcc"])
+def test_an_outage_of_the_switch_does_not_move_a_ring_that_has_trained(hosts):
+    def fails(trial):
+        return trial.path != "host" and len({hosts[replica] for replica in trial.group}) > 1
+
+    first = outcome([replace(NEW, chosen="nccl", since=1, doubts=True, host=host) for host in hosts], fails)
+    again = outcome([replace(NEW, chosen="nccl" * (host == "a"), host=host) for host in hosts], fails)
+    assert (first.path, again.path) == ("nccl", "nccl")
+    assert first.left_out == again.left_out == tuple(at for at, host in enumerate(hosts) if host != "a")
+
+
+@pytest.mark.parametrize(("hit", "expected"), [(["ftar"], ("nccl", ())), (PATHS[:2], ("ftar", (3, 4)))])
+def test_a_smaller_island_of_hosts_is_left_out_only_if_nccl_cannot_reach_it_either(hit, expected):
+    members = [replace(NEW, host=host) for host in "abcde"]
+    found = outcome(members, lambda one: one.path in hit and len({at // 3 for at in one.group}) > 1)
+    assert (found.path, found.left_out) == expected
+
+
+def test_a_member_that_has_missed_the_return_from_host_memory_follows_it():
+    assert outcome([replace(NEW, chosen="host", since=1), replace(NEW, chosen="nccl", since=9)]) == Use(
+        "nccl"
+    )
+
+
+@pytest.mark.parametrize("obstacle", [{"gpu": "a"}, {"wrong_sums": True}])
+def test_a_shared_gpu_or_wrong_sums_keep_a_ring_in_host_memory(obstacle):
+    assert outcome([replace(NEW, chosen="host", retries=True, **obstacle)] * 2) == Use("host")
+
+
+def test_trials_take_a_small_share_of_a_long_outage_and_a_short_one_blames_no_host():
+    chance = random.Random(2)
+    for _ in range(20):
+        history, trial_s, pause_s = LinkHistory(10.0), chance.uniform(0.1, 12), chance.uniform(5, 60)
+        now_s = spent_s = round = 0
+        while now_s < 20_000:
+            round += 64
+            history.began(round, ())
+            if not history.backs_off(now_s):
+                now_s, spent_s = now_s + trial_s, spent_s + trial_s
+                history.left_out(now_s, trial_s)
+                assert history.is_cut_off(now_s) == (now_s >= 30 + trial_s)
+                assert not history.is_cut_off(now_s + 11) and not history.backs_off(now_s + 241)
+            now_s += pause_s
+        assert spent_s < 0.06 * now_s
+
+
 def test_a_bad_host_that_has_begun_alone_does_not_keep_the_good_ones_out():
     members = [NEW, *[replace(NEW, trains=False)] * 2]
     found = outcome(members, lambda trial: trial.path == "ftar" and 0 in trial.group)
@@ -120,6 +232,7 @@ class Network:
         self.cut, self.spoilt, self.missing = set(cut), set(spoilt), set(missing)
         self.cards, self.calls = {}, []
         self.silence_s = 0
+        self.accused = ()
 
     def join(self, me, dtype, timeout_s=60.0):
         config = JobConfig(replicas=self.replicas, timeouts=Timeouts(chunk=timeout_s))
@@ -136,7 +249,7 @@ class Network:
             self.calls.append(path)
             if wanted.members[1:] and any((path, one.replica) in self.cut for one in wanted.members):
                 time.sleep(self.silence_s)
-                raise failure(ErrorClass.PEER_LOST, f"no route in round {wanted.round}")
+                raise failure(ErrorClass.PEER_LOST, f"no route in round {wanted.round}", self.accused)
             plain(wanted)
             if (path, me.replica) in self.spoilt:
                 wanted.sums[0][-2] ^= 1
@@ -209,6 +322,52 @@ def test_a_link_that_breaks_later_is_found_although_the_library_names_nobody(mem
         network.cut.clear()
         ring.check(members, (8,))
         assert set(network.calls) == {"nccl"}
+
+
+@pytest.mark.parametrize("paths", [PATHS, ("ftar", "host")])
+def test_a_ring_leaves_host_memory_after_an_outage_at_its_start(monkeypatch, paths):
+    monkeypatch.setattr(_link_history, "MAX_RETRY_FACTOR", 0)
+    network = Network(paths, replicas=2, cut={("ftar", 1), ("nccl", 1)})
+    with network.ring() as ring:
+        for expected in ("host", "ftar"):
+            for _ in range(5):
+                ring.check([0, 1], (8,))
+            assert {one.path for one in ring.all.values()} == {expected}
+            network.cut.clear()
+
+
+def test_a_member_that_the_back_end_keeps_accusing_is_tried_and_then_counts_as_cut_off(monkeypatch):
+    monkeypatch.setattr(_link_history, "CUT_OFF_TIMEOUTS", 0)
+    network = Network(("ftar",))
+    with network.ring() as ring:
+        ring.check([0, 1, 2], (8,))
+        network.cut, network.accused = {("ftar", 1)}, (1,)
+        for _ in range(2):
+            ring.reduce(ring.whole([0, 1, 2], (8,)))
+            ring.check([0, 2], (8,))
+        for is_confirmed in (False, True):
+            assert accusations(ring, [0, 1, 2], suspect=1) == {(1,)}
+            assert [one.is_cut_off for one in ring.all.values()] == [False, is_confirmed, False]
+        network.cut.clear()
+        ring.check([0, 1, 2], (8,))
+        assert not ring.all[ring.ids[1]].is_cut_off
+
+
+def test_a_card_that_asks_for_a_trial_too_late_ends_the_round_without_an_accusation():
+    network, over = Network(replicas=2), threading.Event()
+    with network.ring() as ring:
+        ring.check([0, 1], (8,))
+        network.calls.clear()
+        requests, (early, late) = ring.requests(ring.whole([0, 1], (8,)), given_up=over.is_set), ring.ids
+        summing = ring.start({early: requests[early]})
+        while not network.calls:
+            time.sleep(0.001)
+        ring.all[late]._update(chosen="")
+        waiting = ring.start({late: requests[late]})
+        assert ring.finish(summing)[early].error_class is ErrorClass.TRANSIENT
+        over.set()
+        ring.finish(waiting)
+        ring.check([0, 1], (8,))
 
 
 @pytest.mark.real_time

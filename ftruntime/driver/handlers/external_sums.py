@@ -73,6 +73,10 @@ class ExternalSums:
         """The path of a built-in all-reduce (``Verified.path``), or "" if there is none."""
         return getattr(self._back_end, "path", "")
 
+    def is_cut_off(self) -> bool:
+        """Return ``Verified.is_cut_off``; plug-ins get no trials. Any thread may call it."""
+        return getattr(self._back_end, "is_cut_off", False)
+
     def begin(self, me: MemberId) -> None:
         """Start the all-reduce thread, now that the rank has registered as ``me``."""
         self._thread = RankThread(target=self._run, args=(me,), name="ft-sums", daemon=True)

@@ -167,6 +167,7 @@ class Collective:
         self._group: Group = None
         self._timeout_s = patience  # the timeout of the group's collectives
         self._busy = False
+        self._lengths: set[int] = set()  # of the tensors that the group has summed
         self._targets: list[torch.Tensor] = []  # where the present round is summed
         self._made: Round = 0  # the round in which the group was made
         self._met: tuple[Round, tuple[MemberId, ...]] = (0, (me,))
@@ -275,11 +276,13 @@ class Collective:
     def _sum(self, tensor: torch.Tensor, given_up: Callable[[], bool]) -> Any:
         """Start an asynchronous all-reduce of ``tensor``, and return its work handle.
 
-        NCCL connects each algorithm at its first use, for which torch waits in this call. It holds no lock
-        then, so the abort at the round's end keeps an abandoned call from writing to ``tensor`` (!).
+        NCCL chooses an algorithm by the size, and connects each at its first use. torch waits for that in
+        this call, but holds no lock. So the abort keeps an abandoned call from writing ``tensor`` (!).
         """
         self._busy = True
         group = self._group
+        may_connect = self._library.aborts and len(tensor) not in self._lengths
+        self._lengths.add(len(tensor))
         set_up = thread_setup(tensor.device)
 
         def start() -> Any:
@@ -287,7 +290,7 @@ class Collective:
             return group.allreduce([tensor])
 
         try:
-            return self._calls.run(start, given_up) if self._library.aborts else start()
+            return self._calls.run(start, given_up) if may_connect else group.allreduce([tensor])
         except RuntimeError as error:
             raise failure(ErrorClass.PEER_LOST, f"all-reduce: {one_line(error)}") from None
 
@@ -327,6 +330,7 @@ class Collective:
         if self._group is not None:
             self._library.end(self._group, self._busy)
         self._group = None
+        self._lengths.clear()
         self._made = 0
         self._busy = False
 

@@ -49,7 +49,7 @@ class Rendezvous:
         self._server = GuardedStore(Endpoint(host, 0), secret.encode(), descendants=False)
         self._own = self._server.serve(DIAL_S)
         self._sponsors: dict[MemberId, Sponsor] = {}
-        self._stores: dict[MemberId, Store] = {me: self._own}
+        self._stores: dict[MemberId, Store] = {}  # never ``_own``, which a group could block
         self._calls = BlockingCalls()
         self._last: Round = 0  # the newest round that met here
         self.card = f"{host} {self._own.port} {secret}".encode()
@@ -140,7 +140,7 @@ class Rendezvous:
 
     def _ask(self, first: MemberId, request: Callable[[Store], T], given_up: Callable[[], bool]) -> T:
         """Make ``request`` to the store of member ``first``. Its errors become a Failure that accuses it."""
-        store = self.store(first, given_up)
+        store = self._own if first == self._me else self.store(first, given_up)
         try:
             return request(store) if first == self._me else self._calls.run(partial(request, store), given_up)
         except Abandoned:
@@ -154,11 +154,10 @@ class Rendezvous:
         """Delete the rendezvous keys of old rounds from this member's store. The previous round's keys stay,
         even if it failed (!), because a late member may still read them. So do those of the process group
         created in round ``group``, which NCCL or gloo may read for as long as that group exists."""
-        own = self.store(self._me)
-        for key in own.list_keys():
+        for key in self._own.list_keys():
             said = WORDS.match(key)
             if said is not None and int(said[2]) < (group if said[1] and group else self._last):
-                own.delete_key(key)
+                self._own.delete_key(key)
         self._last = round
 
 

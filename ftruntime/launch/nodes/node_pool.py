@@ -5,6 +5,7 @@
     a failure is blamed on a rank         it is recorded against the host, which a spare replaces
     a rank fails while a node is gone     the ranks of that node count as the first to fail
     a host is excluded                    it gets no ranks, and a replica that runs there gets SIGTERM
+    a host cannot all-reduce with others  if there is a good spare, it is blamed, and its replica gets SIGTERM
     a node receives SIGTERM               all ranks of its replica get SIGTERM
     killed ranks do not end               they count as gone, and their node is not used until they are
     a node is silent                      its ranks count as gone if a spare was reachable all the while:
@@ -40,6 +41,7 @@ from ftruntime.failure_record import FailureRecord
 from ftruntime.heartbeat import Condition, Vitals, combined
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.launch.ranks.processes import Process, rank_of
+from ftruntime.launch.rules._cut_off import CutOffHosts, Remedy
 from ftruntime.launch.rules.blame import NO_ANSWER, Charge
 from ftruntime.observe import inform, say, short
 from ftruntime.observe.holdup import Activity
@@ -190,6 +192,10 @@ class NodePool:
         self._first_ticks: dict[str, int] = {}  # at which they first did so
         self._holders: dict[str, str] = {}  # the newest node of each host
         self._spans: dict[Replica, str] = {}  # the last line about a replica in several domains
+        self._cut_off = CutOffHosts()
+        self._acquittals: dict[
+            tuple[Replica, Position], Callable[[], None]
+        ] = {}  # of hosts that were cut off
         self.without_hosts: set[Replica] = set()  # replicas for which too few nodes are free
         self._finished: Callable[[], object] | None = None
         who = PeerIdentity("launcher", job.name)
@@ -687,6 +693,7 @@ class NodePool:
             for node in free
         )
         alive = [part for parts in self._parts.values() for part in parts if _alive(part)]
+        self._replace_cut_off(alive, free)
         # A preempted replica cannot save while it takes a dead one for a holder that stays.
         preempted = {part.assignment.replica for part in alive if part.action == "notice"}
         silent = {part.assignment.replica for part in alive if self._is_silent(part)}
@@ -697,6 +704,31 @@ class NodePool:
             elif part.seen_tick < long_ago and self._is_lost(part, spares, is_urgent, silent):
                 spares -= 1
                 self._give_up(part)
+
+    def _replace_cut_off(self, alive: list[_Part], free: list[_Node]) -> None:
+        """Carry out the decisions of ``CutOffHosts``."""
+        running = {part.assignment.replica for part in alive if part.action == "run"}
+        for replica in filter(self.commits, running):
+            self._cut_off.trained(replica)
+        cut_off = [part for part in alive if part.vitals.is_cut_off and not self._is_silent(part)]
+        if not cut_off:
+            return
+        training = set(filter(self.contributes, running)) - {part.assignment.replica for part in cut_off}
+        spares = sum(node.home is None and not self._records[node.host].suspect for node in free)
+        spares -= sum(part.action != "run" for part in cut_off)  # these are about to take one
+        for part in [part for part in cut_off if part.action == "run"]:
+            seat = part.assignment.replica, part.assignment.first
+            remedy = self._cut_off.judge(*seat, training, len(running), spares)
+            if remedy is Remedy.REPLACE:
+                spares -= 1
+                host = self._hosts[part.node]
+                reason = f"the all-reduce keeps failing on host {host} (check its NICs and cables)"
+                self._acquittals[seat] = functools.partial(self._withdraw, host, self._records[host].suspect)
+                self._records.failed(host, part.node, reason, suspect=True)
+                self._unseat(part)
+                self._give_notice(part, reason)
+            elif remedy is Remedy.ACQUIT and seat in self._acquittals:
+                self._acquittals.pop(seat)()
 
     def _is_silent(self, part: _Part) -> bool:
         return part.seen_tick < self._tick - SILENT_TICKS // 3

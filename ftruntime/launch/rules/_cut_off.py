@@ -1,0 +1,42 @@
+"""Decides when a spare replaces a host whose ranks live but cannot all-reduce with others. It does no I/O.
+
+Such a host is *cut off*: its ranks keep failing their trials (``ftar/_link_history.py``), as with a dead NIC.
+A dead switch, or a dead NIC at the only replica that trains, looks the same from there. So a host is replaced
+only while at least half of the replicas train, and its blame is withdrawn if the spare does no better.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Set
+
+from ftruntime.protocol.ids import Position, Replica
+
+
+class Remedy(enum.Enum):
+    WAIT = enum.auto()
+    REPLACE = enum.auto()
+    ACQUIT = enum.auto()  # the host that this one has replaced
+
+
+class CutOffHosts:
+    """Remembers which seats have got a spare since their replica last trained."""
+
+    def __init__(self) -> None:
+        self._replaced: dict[Replica, set[Position]] = {}
+
+    def trained(self, replica: Replica) -> None:
+        self._replaced.pop(replica, None)
+
+    def judge(
+        self, replica: Replica, seat: Position, training: Set[Replica], running: int, spares: int
+    ) -> Remedy:
+        """Decide on the cut-off host whose first rank is ``seat``. Of the ``running`` replicas, those in
+        ``training`` have the job's state and are not cut off. ``spares`` counts the good ones."""
+        replaced = self._replaced.setdefault(replica, set())
+        if seat in replaced:
+            return Remedy.ACQUIT
+        if spares < 1 or 2 * len(training) < running:
+            return Remedy.WAIT
+        replaced.add(seat)
+        return Remedy.REPLACE
