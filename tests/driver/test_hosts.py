@@ -144,7 +144,7 @@ def test_a_broken_gpu_excludes_its_host_at_once_and_for_new_nodes_until_it_is_ad
     turn_until(site.loop, lambda: site.pool.spares() == (["b/2"], {}), 30)
 
 
-def test_only_a_minority_that_is_cut_off_takes_spares_and_each_seat_at_most_one_in_an_outage():
+def test_only_a_minority_that_is_cut_off_takes_spares_and_each_seat_at_most_two_in_an_outage():
     chance = random.Random(0)
     for _ in range(200):
         rule, count = CutOffHosts(), chance.randint(2, 8)
@@ -153,14 +153,16 @@ def test_only_a_minority_that_is_cut_off_takes_spares_and_each_seat_at_most_one_
             spares, moved = chance.randint(0, 5), []
             for replica in chance.sample([*cut] * 3, 3 * len(cut)):
                 remedy = rule.judge(replica, 0, set(range(count)) - cut, count, spares - len(moved))
-                assert (remedy is Remedy.ACQUIT) == (replica in moved)
+                assert (remedy is Remedy.ACQUIT) == (moved.count(replica) == 2)
                 moved += [replica] * (remedy is Remedy.REPLACE)
-            assert len(moved) == (min(len(cut), spares) if len(cut) <= count // 2 else 0)
+            assert len(moved) == (min(2 * len(cut), spares) if len(cut) <= count // 2 else 0)
             for replica in cut:
                 rule.trained(replica)
 
 
-def test_a_cut_off_host_waits_for_a_spare_and_is_acquitted_if_that_is_cut_off_too(site):
+@pytest.fixture
+def cut_off(site):
+    """The hosts whose ranks say that they are cut off, while replica 1 trains."""
     cut_off, update = {"b"}, site.pool._update
 
     def reported(part, node):
@@ -168,14 +170,25 @@ def test_a_cut_off_host_waits_for_a_spare_and_is_acquitted_if_that_is_cut_off_to
         part.vitals = part.vitals._replace(is_cut_off=node.host in cut_off)
 
     site.pool._update, site.pool.contributes = reported, lambda replica: replica == 1
+    return cut_off
+
+
+def test_a_cut_off_host_is_a_spare_again_after_a_while_and_keeps_its_record(site, cut_off, monkeypatch):
+    monkeypatch.setattr(node_pool, "SUSPECT_S", 0)
+    site.join("e")
+    site.expect("aaee", "ccdd")
+    assert (site.pool._records["b"].suspect, site.pool._records["b"].failures) == (False, 1)
+
+
+def test_a_cut_off_host_waits_for_a_spare_and_is_acquitted_if_two_are_cut_off_too(site, cut_off):
     site.wait_out_silence()
     assert site.launcher.life(0) == 0
-    site.join("ef")
+    site.join("efg")
     site.expect("aaee", "ccdd")
     assert [host for host, record in HostRecords(site.folder).all.items() if record.suspect] == ["b"]
-    cut_off.add("e")
+    cut_off.update("ef")
     turn_until(site.loop, lambda: not site.pool._records["b"].suspect, 30)
-    assert (site.launcher.life(0), site.launcher.life(1)) == (1, 0)
+    assert (site.launcher.life(0), site.launcher.life(1)) == (2, 0) and not site.pool._records["e"].suspect
 
 
 @pytest.mark.parametrize(("culprits", "hosts", "suspects"), [((3,), "aaee", ["b"]), ((), "aabb", [])])

@@ -41,7 +41,7 @@ from ftruntime.failure_record import FailureRecord
 from ftruntime.heartbeat import Condition, Vitals, combined
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.launch.ranks.processes import Process, rank_of
-from ftruntime.launch.rules._cut_off import CutOffHosts, Remedy
+from ftruntime.launch.rules._cut_off import SUSPECT_S, CutOffHosts, Remedy
 from ftruntime.launch.rules.blame import NO_ANSWER, Charge
 from ftruntime.observe import inform, say, short
 from ftruntime.observe.holdup import Activity
@@ -193,9 +193,7 @@ class NodePool:
         self._holders: dict[str, str] = {}  # the newest node of each host
         self._spans: dict[Replica, str] = {}  # the last line about a replica in several domains
         self._cut_off = CutOffHosts()
-        self._acquittals: dict[
-            tuple[Replica, Position], Callable[[], None]
-        ] = {}  # of hosts that were cut off
+        self._acquittals: dict[Replica, dict[Position, list[Callable[[], None]]]] = {}  # of cut-off hosts
         self.without_hosts: set[Replica] = set()  # replicas for which too few nodes are free
         self._finished: Callable[[], object] | None = None
         who = PeerIdentity("launcher", job.name)
@@ -710,6 +708,7 @@ class NodePool:
         running = {part.assignment.replica for part in alive if part.action == "run"}
         for replica in filter(self.commits, running):
             self._cut_off.trained(replica)
+            self._acquittals.pop(replica, None)
         cut_off = [part for part in alive if part.vitals.is_cut_off and not self._is_silent(part)]
         if not cut_off:
             return
@@ -717,18 +716,31 @@ class NodePool:
         spares = sum(node.home is None and not self._records[node.host].suspect for node in free)
         spares -= sum(part.action != "run" for part in cut_off)  # these are about to take one
         for part in [part for part in cut_off if part.action == "run"]:
-            seat = part.assignment.replica, part.assignment.first
-            remedy = self._cut_off.judge(*seat, training, len(running), spares)
+            replica, seat = part.assignment.replica, part.assignment.first
+            acquittals = self._acquittals.setdefault(replica, {}).setdefault(seat, [])
+            remedy = self._cut_off.judge(replica, seat, training, len(running), spares)
             if remedy is Remedy.REPLACE:
                 spares -= 1
-                host = self._hosts[part.node]
-                reason = f"the all-reduce keeps failing on host {host} (check its NICs and cables)"
-                self._acquittals[seat] = functools.partial(self._withdraw, host, self._records[host].suspect)
-                self._records.failed(host, part.node, reason, suspect=True)
-                self._unseat(part)
-                self._give_notice(part, reason)
-            elif remedy is Remedy.ACQUIT and seat in self._acquittals:
-                self._acquittals.pop(seat)()
+                acquittals.append(self._leave_cut_off(part))
+            while remedy is Remedy.ACQUIT and acquittals:
+                acquittals.pop()()
+
+    def _leave_cut_off(self, part: _Part) -> Callable[[], None]:
+        """Blame the host of ``part``, and restart its replica. Return a function that withdraws the blame."""
+        host = self._hosts[part.node]
+        was_suspect = self._records[host].suspect
+        reason = f"the all-reduce keeps failing on host {host} (check its NICs and cables)"
+        self._records.failed(host, part.node, reason, suspect=True)
+        failed_at = self._records[host].failed_at
+
+        def end_suspicion() -> None:
+            if self._records[host].failed_at == failed_at and not was_suspect:
+                self._records.note(host, suspect=False)
+
+        self._loop.after(SUSPECT_S, end_suspicion)
+        self._unseat(part)
+        self._give_notice(part, reason)
+        return functools.partial(self._withdraw, host, was_suspect)
 
     def _is_silent(self, part: _Part) -> bool:
         return part.seen_tick < self._tick - SILENT_TICKS // 3

@@ -2,28 +2,33 @@
 
 Such a host is *cut off*: its ranks keep failing their trials (``ftar/_link_history.py``), as with a dead NIC.
 A dead switch, or a dead NIC at the only replica that trains, looks the same from there. So a host is replaced
-only while at least half of the replicas train, and its blame is withdrawn if the spare does no better.
+only while at least half of the replicas train, and its blame is withdrawn if the spares do no better.
 """
 
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from collections.abc import Set
+from typing import Final
 
 from ftruntime.protocol.ids import Position, Replica
+
+MAX_SPARES: Final = 2  # for a seat in one outage: the first may be bad too, or go to another replica
+SUSPECT_S: Final = 3600.0  # the outage may have passed, so the host then counts as a spare again
 
 
 class Remedy(enum.Enum):
     WAIT = enum.auto()
     REPLACE = enum.auto()
-    ACQUIT = enum.auto()  # the host that this one has replaced
+    ACQUIT = enum.auto()  # the hosts that this one has replaced
 
 
 class CutOffHosts:
-    """Remembers which seats have got a spare since their replica last trained."""
+    """Counts the spares that each seat has got since its replica last trained."""
 
     def __init__(self) -> None:
-        self._replaced: dict[Replica, set[Position]] = {}
+        self._replaced: dict[Replica, Counter[Position]] = {}
 
     def trained(self, replica: Replica) -> None:
         self._replaced.pop(replica, None)
@@ -33,10 +38,10 @@ class CutOffHosts:
     ) -> Remedy:
         """Decide on the cut-off host whose first rank is ``seat``. Of the ``running`` replicas, those in
         ``training`` have the job's state and are not cut off. ``spares`` counts the good ones."""
-        replaced = self._replaced.setdefault(replica, set())
-        if seat in replaced:
+        replaced = self._replaced.setdefault(replica, Counter())
+        if replaced[seat] >= MAX_SPARES:
             return Remedy.ACQUIT
         if spares < 1 or 2 * len(training) < running:
             return Remedy.WAIT
-        replaced.add(seat)
+        replaced[seat] += 1
         return Remedy.REPLACE
