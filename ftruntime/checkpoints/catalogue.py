@@ -18,7 +18,8 @@ withdrawn nor cut off by a rollback (``is_valid``). It is deleted when it is obs
 
 An object store cannot rename a folder. There a replica uploads the files to ``step-40-1f2e3d4c.by-WRITER/``,
 where they stay. One small object, ``step-40-1f2e3d4c/files.json``, then names that upload, and so makes the
-checkpoint appear whole or not at all.
+checkpoint appear whole or not at all. A draft on a file system is published in the same way if it cannot be
+renamed, as on a mounted bucket.
 """
 
 from __future__ import annotations
@@ -129,7 +130,7 @@ class Sums(msgspec.Struct, frozen=True):
 
 
 class Pointer(msgspec.Struct, frozen=True):
-    """Names the ``folder`` in an object store to which a checkpoint's files were uploaded."""
+    """Names the ``folder`` that holds a checkpoint's files, because it could not be renamed."""
 
     folder: str
     format: int = POINTER_FORMAT
@@ -272,29 +273,61 @@ def draft_of(final: Path, writer: str) -> Path:
 def is_published(final: Path) -> bool:
     """Whether some replica has written all of the checkpoint ``final``. Raises OSError, BadCheckpoint."""
     if as_object(final) is None:
-        return final.exists()
+        # The folder may have been made for a pointer that was never stored.
+        return final.exists() and (_has_files(final) or files_of(final) != final)
     # Some servers show the prefix of an object that was never stored.
     return files_of(final) != final or (final / METADATA).exists()
+
+
+def _has_files(folder: Path) -> bool:
+    return any((folder / name).exists() for name in (sums_of(0), METADATA, "rank-00000.shard"))
+
+
+def is_pointed_to(draft: Path) -> bool:
+    """Whether ``draft`` holds the files of a published checkpoint. Raises OSError."""
+    try:
+        return files_of(draft.with_name(draft.name.partition(".")[0])) == draft
+    except BadCheckpoint:  # an operator may restore the pointer
+        return True
 
 
 def publish(draft: Path, final: Path) -> None:
     """Publish the complete ``draft`` as checkpoint ``final``, or delete it if another replica was first.
 
-    Raises OSError. An uploaded draft may be published despite the error, so do not delete it then (!).
+    Raises OSError. The draft may be published despite the error, so do not delete it then (!).
     """
     if as_object(final) is not None:
-        create_once(final / POINTER, msgspec.json.encode(Pointer(draft.name)))
-        if files_of(final) != draft:
-            delete(draft)
+        _point_to(draft, final)
         return
+    flush(draft)
     try:
-        flush(draft)
         os.rename(draft, final)
-    except OSError:
-        delete(draft)
-        if not final.exists():
+    except OSError as error:
+        is_taken = error.errno in (errno.ENOTEMPTY, errno.EEXIST)
+        if _has_files(final) and (is_taken or whole(final)):
+            delete(draft)
+        elif not is_taken and _is_half_moved(final):
+            for file in sorted(draft.iterdir(), key=lambda file: file.name == PREPARED):
+                os.replace(file, final / file.name)
+            flush(final)
+            remove_if_empty(draft)
+        elif _has_files(draft):
+            _point_to(draft, final)
+        else:  # rotation has deleted it
             raise
     flush(final.parent)
+
+
+def _is_half_moved(final: Path) -> bool:
+    """Whether a mounted bucket, which renames a folder file by file, has stopped halfway."""
+    moved = (file.name for file in final.glob("*") if _OWN_FILE.fullmatch(file.name))
+    return not holds(final, POINTER) and any(not name.startswith("offer-") for name in moved)
+
+
+def _point_to(draft: Path, final: Path) -> None:
+    create_once(final / POINTER, msgspec.json.encode(Pointer(draft.name)))
+    if files_of(final) not in (draft, final):
+        delete(draft)
 
 
 def delete(path: Path) -> None:
@@ -340,6 +373,8 @@ def files_of(path: Path) -> Path:
     try:
         content = (path / POINTER).read_bytes()
     except (FileNotFoundError, NotADirectoryError):
+        return path
+    if not (content or holds(path, RECORDED)):  # ``create_once`` has only reserved the name
         return path
     if why := refusal_of_json(content, POINTER_FORMAT):
         raise BadCheckpoint(f"{path / POINTER}: {why}")

@@ -23,7 +23,6 @@ from ftruntime.protocol.ids import Step
 from .catalogue import (
     NUMBER,
     RECORDED,
-    UPLOAD,
     WITHDRAWN,
     below,
     checksum_of,
@@ -204,8 +203,8 @@ def inventory(place: Path) -> list[Entry]:
     """Return the checkpoint at ``place``, or those up to two levels below it, by step. Raises OSError."""
     is_one = (place / RECORDED).exists()
     paths = [place] if is_one else [path for path in below(place, 2) if _is_checkpoint(path)]
-    used = {files_of(path) for path in paths if UPLOAD not in path.name}
-    shown = (path for path in paths if UPLOAD not in path.name or path not in used)
+    used = {folder for path in paths if (folder := files_of(path)) != path}
+    shown = (path for path in paths if path not in used)
     return sorted(filter(None, map(_entry, shown)), key=lambda entry: (entry.step, entry.written))
 
 

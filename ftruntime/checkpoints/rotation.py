@@ -4,6 +4,7 @@ deletes the job's obsolete ones and nothing else."""
 from __future__ import annotations
 
 import contextlib
+import errno
 import re
 import secrets
 from collections.abc import Callable, Sequence
@@ -13,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import CANDIDATE, MILESTONE, SKIPPING, Checkpoint, Fork, Written
 
 from .catalogue import (
@@ -31,6 +33,7 @@ from .catalogue import (
     fork_file,
     forks_in,
     is_original,
+    is_pointed_to,
     is_sealed,
     publish,
     read_into,
@@ -40,9 +43,20 @@ from .catalogue import (
     with_checksum,
     write_stream,
 )
+from .object_path import is_url
 from .runs import read_run, read_skips
 
 NAME_OR_DRAFT: Final = re.compile(rf"{NAME.pattern}(\.(part|by)-\d+-\d+)?")
+# Unlike a full disk or an outage, these do not pass.
+_LASTING: Final = (
+    errno.EROFS,
+    errno.EACCES,
+    errno.EPERM,
+    errno.ENOSYS,
+    errno.ENOTSUP,
+    errno.EINVAL,
+    errno.EXDEV,
+)
 
 
 def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
@@ -66,7 +80,7 @@ def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
     obsolete = []
     for path in sorted(folder.glob("step-*")):  # a checkpoint before its upload
         if named := NAME_OR_DRAFT.fullmatch(path.name):
-            stays = named["kind"] == MILESTONE and PART not in path.name
+            stays = named["kind"] == MILESTONE and (PART not in path.name or is_pointed_to(path))
             stays |= named["kind"] == CANDIDATE and any(path.name.startswith(one.name) for one in listed)
             is_doubtful = named["kind"] in (SKIPPING, CANDIDATE)
             if not stays and int(named["step"]) < (newest if is_doubtful else oldest):
@@ -173,3 +187,17 @@ def probe(place: Path) -> None:
     with contextlib.suppress(OSError):  # such a job can save, and reports what it cannot delete
         delete(final)
         delete(draft)
+
+
+def refuse_unusable(place: Path) -> None:
+    """Raise ConfigError if no save from this host can succeed in ``place``."""
+    try:
+        probe(place)
+    except OSError as error:
+        if is_url(place):
+            remedy = "give every host credentials that may put, get and list objects there"
+        elif error.errno in _LASTING:
+            remedy = "name a folder in which files can be written, synced and renamed, or a bucket's URL"
+        else:
+            return
+        raise ConfigError(f"no checkpoint can be saved in {place} ({error}): {remedy}") from None

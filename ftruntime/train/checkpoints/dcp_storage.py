@@ -37,6 +37,7 @@ from ftruntime.checkpoints.catalogue import (
     delete,
     draft_of,
     holds,
+    is_pointed_to,
     is_published,
     publish,
     sums_of,
@@ -187,10 +188,7 @@ class TorchShelf:
             publish(draft, final)
             self._seal(final, final.name, RECORDED)
         except (OSError, BadCheckpoint) as error:
-            if not self._uploads:  # a published upload keeps its files in the draft
-                with contextlib.suppress(OSError):
-                    delete(draft)
-            return str(error)
+            return str(error)  # the draft is whole, and may be published, so it stays until it is obsolete
         return ""
 
     def _seal(self, path: Path, name: str, file: str) -> None:
@@ -236,7 +234,8 @@ class TorchShelf:
         """Delete, at rank 0, this replica's unfinished checkpoints that match the pattern ``names``."""
         if self._position == 0 and not self._uploads:
             for left in self.folder.glob(f"{names}{PART}{self._writer.split('-')[0]}-*"):
-                delete(left)
+                if not is_pointed_to(left):
+                    delete(left)
 
     def _agree(self, status: str) -> str:
         """Wait for all ranks, and return the first non-empty ``status``, if that is EXISTS, or else "". Any

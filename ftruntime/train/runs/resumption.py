@@ -31,6 +31,8 @@ from ftruntime.checkpoints import BadCheckpoint, choice, folder_of
 from ftruntime.checkpoints.catalogue import RECORDED, recorded, step_in
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.jobs import are_separate, chosen, given_jobs, last_written, next_run_number
+from ftruntime.checkpoints.object_path import is_url
+from ftruntime.checkpoints.rotation import refuse_unusable
 from ftruntime.checkpoints.runs import (
     INITIAL,
     Run,
@@ -669,7 +671,12 @@ class Resumption:
             if program is not None:
                 note_weights(self._folder(config), me.replica, program)
         except OSError as error:
+            if not self._found.running:  # otherwise the other replicas save
+                refuse_unusable(me.checkpoints)
             say(f"replica {me.replica} cannot store the job's settings before its first save: {error}")
+        else:
+            if is_url(me.checkpoints) and head is None and me.replica == 0:
+                refuse_unusable(me.checkpoints)  # a save needs more kinds of request than a note
         return unstored
 
 
