@@ -9,6 +9,7 @@ import atexit
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from functools import partial
+from pathlib import Path
 
 import msgspec
 from torch.profiler import record_function
@@ -101,12 +102,14 @@ class RankProcess:
 
     def _open_feed(self, config: JobConfig) -> None:
         share = Share(self._me.replica, self._layout.batch_index, self._layout.batch_ranks)
-        # Loaders keep their positions out of an object store, whose outage would stall them.
-        folder = self._me.journals if is_url(self._me.checkpoints) else self._me.checkpoints
-        # Another job's stream may begin alike, and go on differently (!).
-        if folder is not None and self.entry.key:
-            folder /= f"data-{self.entry.key}"
+        folder = self._data_folder(self._me.checkpoints)
+        if is_url(folder):  # loaders must not depend on an object store, whose outage would stall them
+            self._feed.bucket, folder = folder, self._data_folder(self._me.journals)
         self._feed.open(config, share, folder)
+
+    def _data_folder(self, place: Path | None) -> Path | None:
+        # Another job's stream may begin alike, and go on differently (!).
+        return place / f"data-{self.entry.key}" if place is not None and self.entry.key else place
 
     def _settings(self, config: JobConfig, position: int) -> Settings:
         me = self._me

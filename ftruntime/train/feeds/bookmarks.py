@@ -6,7 +6,9 @@ Bookmarks only make seeking faster. The ledger alone decides which batches are t
 
 from __future__ import annotations
 
+import functools
 import uuid
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -19,6 +21,7 @@ from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stalled_disk import DiskCalls
+from ftruntime.threads import RankThread
 
 FORMAT = 3  # 1 has no checksum at its end, and 2 no ``past``
 _SUM_BYTES = 8
@@ -59,40 +62,59 @@ class Bookmarks:
     """Saves the loader's position in one data shard to a file in ``folder`` after each ``every`` batches.
 
     Older files are thinned out, so that a rollback finds one nearby and n batches leave about 2 log n files.
-    If ``folder`` is None, nothing is saved.
+    They are also uploaded to ``bucket`` in the background, for other hosts. Either place may be None.
     """
 
-    def __init__(self, folder: Path | None, every: int) -> None:
+    def __init__(self, folder: Path | None, every: int, bucket: Path | None = None) -> None:
         self.folder = folder
+        self._bucket = bucket
+        self.places = [place for place in (folder, bucket) if place is not None]
+        self._upload: RankThread | None = None
         self.every = every
         self._warned = False
         self._disk = DiskCalls()
 
     def due(self, number: int) -> bool:
-        return self.folder is not None and number > 0 and number % self.every == 0
+        return bool(self.places) and number > 0 and number % self.every == 0
 
     def save(self, mark: Bookmark) -> None:
         """Write a bookmark and thin out older ones. If the storage fails or stalls, that is printed once, and
         training goes on."""
+        content = formats.header(FORMAT) + msgspec.msgpack.encode(mark)
+        content += xxhash.xxh3_64_digest(content)
+        if self.folder is not None:
+            self._try(lambda: self._disk.unless_stalled(lambda: self._write(mark.number, content)))
+        if self._bucket is not None and not (self._upload and self._upload.is_alive()):
+            put = functools.partial(self._put, self._bucket, mark.number, content)
+            self._upload = RankThread(target=self._try, args=(put,), name="ft-bookmark", daemon=True)
+            self._upload.start()
+
+    def _try(self, save: Callable[[], None]) -> None:
         try:
-            self._disk.unless_stalled(lambda: self._write(mark))
+            save()
         except OSError as error:
             if not self._warned:
                 say(f"cannot save the loader's position ({error}): a restart will read more again")
             self._warned = True
 
-    def _write(self, mark: Bookmark) -> None:
+    def _put(self, bucket: Path, number: int, content: bytes) -> None:
+        (bucket / f"{number}.bookmark").write_bytes(content)
+        self._thin_out(bucket, number)
+
+    def _thin_out(self, place: Path, newest: int) -> None:
+        for number, path in _files(place):
+            count = number // self.every
+            if newest // self.every - count >= 2 * _KEPT_PER_LEVEL * (count & -count):
+                path.unlink(missing_ok=True)
+
+    def _write(self, number: int, content: bytes) -> None:
         assert self.folder is not None
         partial = self.folder / f"{uuid.uuid4().hex}.part"
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
-            content = formats.header(FORMAT) + msgspec.msgpack.encode(mark)
-            partial.write_bytes(content + xxhash.xxh3_64_digest(content))
-            partial.replace(self.folder / f"{mark.number}.bookmark")
-            for number, path in self._files():
-                count = number // self.every
-                if mark.number // self.every - count >= 2 * _KEPT_PER_LEVEL * (count & -count):
-                    path.unlink(missing_ok=True)
+            partial.write_bytes(content)
+            partial.replace(self.folder / f"{number}.bookmark")
+            self._thin_out(self.folder, number)
         except OSError:
             with suppress(OSError):
                 partial.unlink()
@@ -101,17 +123,21 @@ class Bookmarks:
     def newest(self, at_most: float) -> Bookmark | None:
         """Return the latest intact bookmark at or before batch ``at_most``, or None, also if the storage
         fails or stalls. Raises ConfigError if its format is too new."""
-        if self.folder is None:
-            return None
-        try:
-            return within(JOIN_S, lambda: self._read_newest(at_most))
-        except OSError as error:
-            say(f"cannot read the loader's position ({error}): its data is read from the start")
-            return None
+        found: Bookmark | None = None
+        for place in self.places:
+            after = found.number if found else -1
+            try:
+                found = within(JOIN_S, functools.partial(self._read_newest, place, after, at_most)) or found
+            except OSError as error:
+                start = f"batch {after}" if found else "the start"
+                say(f"cannot read the loader's position ({error}): its data is read from {start}")
+            if found and at_most < found.number + self.every:  # there is no later one
+                break
+        return found
 
-    def _read_newest(self, at_most: float) -> Bookmark | None:
-        for number, path in self._files():
-            if number <= at_most:
+    def _read_newest(self, place: Path, after: int, at_most: float) -> Bookmark | None:
+        for number, path in _files(place):
+            if after < number <= at_most:
                 with suppress(OSError, msgspec.DecodeError):
                     content = path.read_bytes()
                     if refusal := formats.refusal_of_blocks(content, FORMAT):
@@ -123,6 +149,7 @@ class Bookmarks:
                     return msgspec.msgpack.decode(content[formats.HEADER_BYTES :], type=Bookmark)
         return None
 
-    def _files(self) -> list[tuple[int, Path]]:
-        paths = self.folder.glob("*.bookmark") if self.folder else ()
-        return sorted(((int(path.stem), path) for path in paths if path.stem.isdigit()), reverse=True)
+
+def _files(place: Path) -> list[tuple[int, Path]]:
+    stems = ((path.name.removesuffix(".bookmark"), path) for path in place.glob("*.bookmark"))
+    return sorted(((int(stem), path) for stem, path in stems if stem.isdigit()), reverse=True)

@@ -83,6 +83,7 @@ class Feed(ABC):
     until:  nothing is prefetched for this step or later ones; 0 means no limit
     maker:  the script's dataset, source or function that produces the samples
     part:   this rank's data-parallel index, which is set before ``configure``
+    bucket: a prefix in an object store, for what hosts without a shared folder must know of each other
 
     ``takes_fillers`` says whether the loop can be given filler batches (``Batch``). It is false if the loop
     usually reports one loss for several microbatches, from which it could not exclude a filler.
@@ -94,6 +95,7 @@ class Feed(ABC):
     maker: object = None
     takes_fillers = True
     part = 0
+    bucket: Path | None = None
 
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:
         """Return ``config`` with the settings that follow from the data, such as the microbatch size.

@@ -34,6 +34,7 @@ from ftruntime.protocol.ledger import Ledger, SampleRange
 from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.replica_collectives import replica_digest
 
+from ._markers import Markers
 from ._rank_split import declared_parts, for_rank, is_split, reads_first_share, split_otherwise
 from .background_reader import BackgroundReader
 from .bookmarks import Bookmarks
@@ -70,7 +71,9 @@ class IteratedFeed(Feed):
         self._is_whole = is_whole
         self._announces = False  # whether shards may be unequal, and this process has not said so yet
         self._share_has_ended = False
-        self._folder: Path | None = None
+        self._folder: Path | None = None  # which all hosts reach
+        self._on_disk: Path | None = None  # the same, unless that is in an object store
+        self._markers = Markers()
         self._reread: set[int] = set()  # the streams that were opened for a proof
         self.state = FeedState("shards", "batch")
         self._readers: dict[int, ShardReader] = {}  # by stream, the least recently used first
@@ -151,7 +154,8 @@ class IteratedFeed(Feed):
     def open(self, config: JobConfig, share: Share, checkpoints: Path | None = None) -> None:
         """Start the loaders of this rank's shards, and check their first batches."""
         super().open(config, share)
-        self._folder = checkpoints / "loaders" / self._identity if checkpoints else None
+        self._on_disk = checkpoints / "loaders" / self._identity if checkpoints else None
+        self._folder = self.bucket / "loaders" / self._identity if self.bucket else self._on_disk
         self._own = range(share.replica, config.stream_count, config.replicas)
         if share.replica == share.part == 0:
             self._warn(config)
@@ -295,7 +299,9 @@ class IteratedFeed(Feed):
         return self._folder / f"{part}-of-{self._shards}{order}" if self._folder else None
 
     def _bookmarks(self, shard: int) -> Bookmarks:
-        return Bookmarks(self._folder_of(shard), self._data.bookmark_every * self._stride // self._shares)
+        folder, every = self._folder_of(shard), self._data.bookmark_every * self._stride // self._shares
+        on_disk = self._on_disk / folder.name if self._on_disk and folder else None
+        return Bookmarks(on_disk, every, folder if self.bucket else None)
 
     def _reader(self, stream: int) -> ShardReader:
         if self.has_one_reader:
@@ -361,7 +367,7 @@ class IteratedFeed(Feed):
             if not reader.length:
                 continue
             self._announces = False
-            if self._folder is None or _is_first(self._folder / f"ended-after-{reader.length}"):
+            if self._folder is None or self._markers.create(self._folder / f"ended-after-{reader.length}"):
                 say(
                     f"shard {self._shard(stream)} of {self._shards} ends after {reader.length} "
                     f"batches and {then}. Keep shards equally long, or begin a job with one DataLoader over "
@@ -372,15 +378,15 @@ class IteratedFeed(Feed):
         """Warn if this rank's share has ended, and another rank's has ended earlier."""
         length = max(reader.length for reader in self._readers.values())
         self._share_has_ended = length > 0
-        if not (length and self._folder and _is_first(self._folder / f"ended-after-{length}")):
+        if not (length and self._folder and self._markers.create(self._folder / f"ended-after-{length}")):
             return
-        with suppress(OSError):
-            lengths = sorted(int(file.name.rpartition("-")[2]) for file in self._folder.glob("ended-after-*"))
-            if len(lengths) > 1:
-                say(
-                    f"the ranks' shares of {self._name} have {lengths[0]} to {lengths[-1]} batches, so a "
-                    "short one is trained more often: make them equal, or turn the split by rank off"
-                )
+        names = (name for name in self._markers.names(self._folder) if name.startswith("ended-after-"))
+        lengths = sorted(int(name.rpartition("-")[2]) for name in names)
+        if len(lengths) > 1:
+            say(
+                f"the ranks' shares of {self._name} have {lengths[0]} to {lengths[-1]} batches, so a "
+                "short one is trained more often: make them equal, or turn the split by rank off"
+            )
 
     def _warn(self, config: JobConfig) -> None:
         if not self._carries and reads_first_share(self._loader):
@@ -412,13 +418,3 @@ class IteratedFeed(Feed):
             )
         if self._folder is None and config.replicas > 1:
             say("FTHSDP_CHECKPOINTS is not set: a restarted replica reads its shards from the start")
-
-
-def _is_first(marker: Path) -> bool:
-    """Create the empty file ``marker``. Returns False only if another process has done so before."""
-    try:
-        marker.parent.mkdir(parents=True, exist_ok=True)
-        marker.touch(exist_ok=False)
-    except OSError as error:
-        return not isinstance(error, FileExistsError)
-    return True

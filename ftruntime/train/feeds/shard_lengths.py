@@ -9,13 +9,13 @@ only save time: without them, every rank would read every shard to its end, and 
 
 from __future__ import annotations
 
-import shutil
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from ftruntime.protocol.errors import ConfigError
+
+from ._markers import Markers
 
 _EPOCHS_KEPT = 4  # a reader that is further behind finds the lengths again
 _FIRST_LOOK_SECONDS = 0.01
@@ -33,6 +33,7 @@ class ShardLengths:
         self._folder = folder
         self._shards = shards
         self._count = count
+        self._markers = Markers()
 
     def of_others(self, shard: int, epoch: int, begins: int, length: int, passes: int) -> Iterator[int]:
         """Record that ``shard`` has ended after ``length`` batches, and yield lower bounds for the lengths of
@@ -70,24 +71,21 @@ class ShardLengths:
         lengths: dict[int, int] = {}
         if self._folder is None:
             return lengths
-        with suppress(OSError):
-            for file in (self._folder / str(epoch)).iterdir():
-                shard, _, length = file.name.partition("-")
-                if not (shard.isdecimal() and length.isdecimal()):
-                    continue
-                if lengths.setdefault(int(shard), int(length)) != int(length):
-                    raise ConfigError(
-                        f"shard {shard} has ended after {length} batches, and at another time after "
-                        f"{lengths[int(shard)]}: seed the loader, or delete {self._folder.parent} if the "
-                        "data was changed on purpose"
-                    )
+        for name in self._markers.names(self._folder / str(epoch)):
+            shard, _, length = name.partition("-")
+            if not (shard.isdecimal() and length.isdecimal()):
+                continue
+            if lengths.setdefault(int(shard), int(length)) != int(length):
+                raise ConfigError(
+                    f"shard {shard} has ended after {length} batches, and at another time after "
+                    f"{lengths[int(shard)]}: seed the loader, or delete {self._folder.parent} if the "
+                    "data was changed on purpose"
+                )
         return lengths
 
     def _note(self, shard: int, epoch: int, length: int) -> None:
         if self._folder is None or self._shards == 1:
             return
-        with suppress(OSError):
-            (self._folder / str(epoch)).mkdir(parents=True, exist_ok=True)
-            (self._folder / str(epoch) / f"{shard}-{length}").touch()
+        self._markers.create(self._folder / str(epoch) / f"{shard}-{length}")
         if shard == 0:
-            shutil.rmtree(self._folder / str(epoch - _EPOCHS_KEPT), ignore_errors=True)
+            self._markers.delete_all(self._folder / str(epoch - _EPOCHS_KEPT))

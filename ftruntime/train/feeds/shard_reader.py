@@ -158,9 +158,10 @@ class ShardReader:
         if fingerprint(self._next(save=False)) == mark.fingerprint:
             return
         if not mark.past.firsts:
+            places = " and ".join(map(str, self._bookmarks.places))
             raise ConfigError(
                 f"batch {mark.number} of {self._name} differs from the one that was trained: seed the "
-                f"loader, or delete {self._bookmarks.folder} if the data was changed on purpose"
+                f"loader, or delete {places} if the data was changed on purpose"
             )
         self._rewind()  # brief passes may have seemed to be enough
         yield from self._read_up_to(mark._replace(past=Past(mark.past.passes)))
