@@ -22,7 +22,7 @@ from ftruntime.driver.journal import INCOMPLETE, LAUNCHER
 from ftruntime.formats import refusal_of_json
 from ftruntime.log.clock_names import recorded_clocks
 from ftruntime.log.noted_config import CONFIG as CONFIG
-from ftruntime.log.rank_files import rank_files
+from ftruntime.log.rank_files import ON_NODES, folder_on_nodes, rank_files
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import beginning
@@ -173,6 +173,11 @@ def read_logs(folder: Path) -> Logs:
     """Read all logs of the run in ``folder``, with their times as written. Raises BadEntry for an entry that
     does not match the schema."""
     journals = folder / "journals"
+    if elsewhere := folder_on_nodes(journals):
+        raise ConfigError(
+            f"the ranks' journals are on their nodes, in {elsewhere}: copy those of all nodes into "
+            f"{journals}, and delete {ON_NODES} there"
+        )
     store = folder / "store"
     scratch = Scratch()
     logs = Logs(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -185,6 +186,8 @@ def launch(**options: Any) -> int:
 @never_blocking()
 def run_job(options: Options, start_rank: StartRank | None = None) -> int:
     """Run the job that ``options`` describe, and return the command's exit status."""
+    if os.getpid() == 1:  # in a container, SIGTERM would be ignored while the launcher waits to start
+        signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(1))
     try:
         job = LaunchedJob(options, start_rank)
         return 0 if job.run() else STEPS_LOST if job.loses_steps else 1

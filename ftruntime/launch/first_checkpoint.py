@@ -18,7 +18,7 @@ from ftruntime.observe import inform, say
 from ftruntime.protocol.errors import ConfigError
 
 # These describe the processes of the job that a store has known.
-OF_THE_STORE: Final = ("lives", "journals")
+OF_THE_STORE: Final = ("lives", "journals", "store")
 
 
 def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str:
@@ -93,12 +93,15 @@ def loses_nothing(folder: Path, checkpoints: Path, begin_with: str) -> bool:
     return not last or Path(last).name in (INITIAL, Path(begin_with).name)
 
 
-def forget_lost_store(folder: Path, checkpoints: Path) -> None:
-    """If the store's folder is gone, move aside the job's journals, counts of lives and choice of first
-    checkpoint. The job then continues from its checkpoints instead of waiting for the store's content. Raises
-    OSError and ConfigError."""
-    has_run = has_config(folder / "journals") and any(folder.glob("journals/*.log"))
-    if (folder / "store").exists() or not has_run:
+def has_run(folder: Path) -> bool:
+    return has_config(folder / "journals") and any(folder.glob("journals/*.log"))
+
+
+def forget_lost_store(folder: Path, checkpoints: Path, empty: str = "") -> None:
+    """If the store's folder is gone, or ``empty`` names an external store without the job, move aside the
+    job's journals, counts of lives and choice of first checkpoint. The job then continues from its
+    checkpoints instead of waiting for the store's content. Raises OSError and ConfigError."""
+    if not has_run(folder) or ((folder / "store").exists() and not empty):
         return
     if not any(checkpoints.glob("*/*")):  # a job stores at least its initial state
         raise ConfigError(
@@ -111,9 +114,8 @@ def forget_lost_store(folder: Path, checkpoints: Path) -> None:
     for name in OF_THE_STORE:
         if (folder / name).exists():
             (folder / name).rename(aside / name)
-    say(
-        f"{folder / 'store'} is missing, so only checkpoints are left of the job; its journals are in {aside}"
-    )
+    loss = f"the store at {empty} is empty" if empty else f"{folder / 'store'} is missing"
+    say(f"{loss}, so only checkpoints are left of the job; its journals are in {aside}")
 
 
 def _is_repeated(given: Path, given_before: str, chosen: Path) -> bool:

@@ -35,16 +35,19 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.going_back import describe_saved, saved_step
 from ftruntime.protocol.ids import Position, Replica
+from ftruntime.protocol.store import View
 from ftruntime.step_count import Earlier
 from ftruntime.stores import Where, where
 from ftruntime.stores.claim import Claim, InUse
 from ftruntime.stores.query import Connect, Unreachable, kept_token, look
-from ftruntime.wire import Endpoint, Loop, checked_token, local_address
+from ftruntime.wire import Endpoint, Loop, PeerIdentity, checked_token, local_address
 from ftruntime.wire.ends import family
 
-from .first_checkpoint import first_checkpoint, forget_lost_store, loses_nothing
-from .job_state import Absences, has_lost_store, read_head
+from ._terms import Term
+from .first_checkpoint import first_checkpoint, forget_lost_store, has_run, loses_nothing
+from .job_state import Absences, await_view, count_lives_from, has_lost_store, is_empty, read_head
 from .launcher import FINAL, STATE_WORDS, Launcher, ProcessState
+from .nodes._roll_call import RollCall, listen_error
 from .nodes.node_pool import NodePool
 from .orders.candidates import candidate_of, replica_failed
 from .preflight import refuse_second
@@ -120,16 +123,13 @@ class LaunchedJob:
         self._logs = RankLogs(line) if line and not options.ranks_per_node else None
         folder, self._claim = _claim_folder(options)
         self._options = options = replace(options, folder=folder)
-        begin_with = self._open_folder()
-        # The same at each start: an external store knows the job by it.
-        earlier_token = kept_token(folder, options.job)
-        self._token = os.environ.get("FTHSDP_TOKEN") or earlier_token or secrets.token_hex(16)
+        self._term: Term | None = None
+        self._is_superseded = self._has_joined = self._has_said_quorum = False
+        with contextlib.ExitStack() as on_error:
+            on_error.callback(self._claim.close)
+            begin_with = self._open_folder(external)
+            on_error.pop_all()
         key = checked_token(self._token)
-        # The ranks of a script without a Trainer do not outlive those on the launcher's host.
-        may_live_on = bool(options.ranks_per_node) and not (line and line.is_plain)
-        resumes = may_live_on and (folder / "lives").exists()
-        if external and not (resumes and earlier_token == self._token):
-            refuse_second(external, key, options.job)
         self._reserved_port: socket.socket | None = None
         self._store_port = 0 if external else self._choose_store_port()
         store = external or Where((Endpoint(self._address, self._store_port),))
@@ -143,7 +143,7 @@ class LaunchedJob:
         self._ranks = LocalRanks(
             options.command, self._token, self._address, self._errors, self._warm.start, self._logs
         )
-        self._pool = self._listen_for_nodes(key, resumes) if options.ranks_per_node else None
+        self._pool = self._listen_for_nodes(key) if options.ranks_per_node else None
         self._launcher = self._create_launcher(store, key)
         self._supervisor = self._launcher.supervisor
         self._launched_at = time.time()
@@ -152,11 +152,10 @@ class LaunchedJob:
         if self._pool is not None:
             self._pool.commits = self._launcher.commits
             self._pool.contributes = self._launcher.contributes
-        self._launcher.on_first_join = self._say_min_replicas
+            self._pool.on_config = self._read_config
+        self._launcher.on_first_join = self._first_joined
         self._launcher.min_replicas = options.min_replicas or options.replicas
-        self._adopts = resumes
-        is_refilled = resumes and has_lost_store(folder)  # by the ranks that live on
-        founds = not (external or is_refilled) and loses_nothing(folder, self._checkpoints, begin_with)
+        founds = not self._is_refilled and loses_nothing(folder, self._checkpoints, begin_with)
         self._absences = Absences(
             self._loop, store, key, options.job, self._is_over, self._absent, founds, self._runs
         )
@@ -197,25 +196,63 @@ class LaunchedJob:
             order_stop=ranks.order_stop,
         )
 
-    def _open_folder(self) -> str:
-        """Prepare the job's folder, and return the checkpoint with which the job begins, or ""."""
+    def _open_folder(self, external: Where | None) -> str:
+        """Prepare the job's folder, and return the checkpoint with which the job begins, or "". Also find
+        out whether this launcher ``_adopts`` ranks, and whether the store ``_is_refilled`` by those."""
         options = self._options
-        folder = options.folder
-        with contextlib.ExitStack() as on_error:
-            on_error.callback(self._claim.close)
-            self._checkpoints = _reach_checkpoints(options)
-            if not (options.store or options.ranks_per_node):  # ranks on nodes may live, and refill the store
-                forget_lost_store(folder, self._checkpoints)
-            (folder / "journals").mkdir(exist_ok=True)
-            given = None if options.begin_with is None else location(options.begin_with)
-            begin_with = first_checkpoint(folder, self._checkpoints, given)
-            on_error.pop_all()
+        folder, lives = options.folder, options.folder / "lives"
+        self._checkpoints = _reach_checkpoints(options)
+        # The same at each start: an external store knows the job by it.
+        earlier_token = kept_token(folder, options.job)
+        self._token = os.environ.get("FTHSDP_TOKEN") or earlier_token or secrets.token_hex(16)
+        key = checked_token(self._token)
+        if options.ranks_per_node and is_url(self._checkpoints):
+            self._term = Term(folder, self._checkpoints, options.job)
+            if self._term.number and not lives.exists():
+                self._roll_call().await_last_saves(self._term, self._notice_s + MARGIN_S)
+        # The ranks of a script without a Trainer do not outlive those on the launcher's host.
+        may_live_on = bool(options.ranks_per_node) and not (options.torchrun and options.torchrun.is_plain)
+        self._adopts = may_live_on and lives.exists()
+        if external and not (self._adopts and earlier_token == self._token):
+            refuse_second(external, key, options.job)
+        view = await_view(external, key, options.job) if external else None
+        self._settle_lost_store(view, has_token=earlier_token in ("", self._token))
+        (folder / "journals").mkdir(exist_ok=True)
+        given = None if options.begin_with is None else location(options.begin_with)
+        begin_with = first_checkpoint(folder, self._checkpoints, given)
+        if view and view.head and not lives.exists():
+            count_lives_from(view.head, lives)
         return begin_with
 
-    def _say_min_replicas(self) -> None:
-        """Print the script's ``min_replicas``, which ranks write to the job's folder before they register."""
+    def _settle_lost_store(self, external: View | None, has_token: bool) -> None:
+        """If the store has lost the job, continue from the checkpoints, unless ranks on nodes have outlived
+        it. They refill it if this launcher ``has_token`` that they know."""
+        folder = self._options.folder
+        if not self._adopts:
+            self._is_refilled = False
+            if external is None or is_empty(external):
+                forget_lost_store(folder, self._checkpoints, self._options.store)
+            return
+        self._is_refilled = is_empty(external) and has_run(folder) if external else has_lost_store(folder)
+        is_gone = self._is_refilled and (external is not None or not (folder / "store").exists())
+        if is_gone and not (has_token and self._roll_call().finds_ranks()):
+            forget_lost_store(folder, self._checkpoints, self._options.store)
+            self._adopts = self._is_refilled = False
+
+    def _roll_call(self) -> RollCall:
+        who = self._term.identity if self._term else PeerIdentity("launcher", self._options.job)
+        return RollCall(Endpoint(self._address, self._options.port), checked_token(self._token), who)
+
+    def _first_joined(self) -> None:
+        self._has_joined = True
+        # Ranks write their configuration before they register, but a node may have yet to send it.
+        if not (self._pool and self._pool.lacks_journals) or has_config(self._options.folder / "journals"):
+            self._read_config()
+
+    def _read_config(self) -> None:
         self._config = _noted_config(self._options)
-        if self._options.replicas > 1:
+        if self._options.replicas > 1 and self._has_joined and not self._has_said_quorum:
+            self._has_said_quorum = True
             inform(f"min_replicas is {self._config.min_replicas}: so many are enough to train")
 
     def run(self) -> bool:
@@ -229,8 +266,14 @@ class LaunchedJob:
         if self._spec.is_plain:
             inform(UNLIKE_TORCHRUN)
         on_notice(self._loop, self._signalled, options.torchrun.signal_numbers if options.torchrun else ())
+        if self._term is not None:
+            self._term.watch(lambda host: self._loop.call(partial(self._superseded, host)))
         try:
             self._loop.run()
+            if self._is_superseded:
+                return False
+            if self._term is not None:
+                self._term.announce("open" if self._launcher.busy else "ended")
             self._errors.forward()
             if self._has_unexpected_trainer() and not self._was_signalled:
                 raise UnexpectedTrainer
@@ -258,6 +301,7 @@ class LaunchedJob:
                 self._errors,
                 self._logs,
                 self._reserved_port,
+                self._term,
             ):
                 if part is not None:
                     part.close()
@@ -304,10 +348,11 @@ class LaunchedJob:
         command = [sys.executable, "-m", "ftruntime.stores.serve", "--folder", str(options.folder / "store")]
         command += ["--job", options.job, "--interface", self._address, "--port", str(self._store_port)]
         command += ["--history"] if options.history else []
+        job_id = self._term.job_id if self._term else ""
         with self._errors.file("store", life) as stderr:
             return subprocess.Popen(
                 bound(command),
-                env={**os.environ, "FTHSDP_TOKEN": self._token},
+                env={**os.environ, "FTHSDP_TOKEN": self._token, "FTHSDP_JOB_ID": job_id},
                 stdout=subprocess.DEVNULL,
                 stderr=stderr,
                 start_new_session=True,
@@ -320,7 +365,7 @@ class LaunchedJob:
 
     # -- replicas ------------------------------------------------------------------------------
 
-    def _listen_for_nodes(self, key: bytes, resumes: bool) -> NodePool:
+    def _listen_for_nodes(self, key: bytes) -> NodePool:
         at = Endpoint(self._address, self._options.port)
         try:
             pool = NodePool(
@@ -329,13 +374,14 @@ class LaunchedJob:
                 key,
                 self._spec,
                 self._store_port,
-                self._adopt if resumes else None,
+                self._adopt if self._adopts else None,
                 lambda replica: self._launcher.failed_at(replica),
                 self._earlier,
                 self._grace_s,
+                self._term.identity if self._term else None,
             )
         except OSError as error:
-            raise OSError(f"cannot listen at {at}: {error.strerror}; choose another --port") from None
+            raise listen_error(at, error) from None
         inform(f"run on each host: fthsdp node {at} --job {self._options.job} -- SCRIPT")
         return pool
 
@@ -468,6 +514,13 @@ class LaunchedJob:
 
     # -- the end -------------------------------------------------------------------------------
 
+    def _superseded(self, host: str) -> None:
+        """End at once, and leave the nodes to the next launcher. That one waits for a last save."""
+        if not (self._supervisor.is_ending or self._is_superseded):
+            say_error(f"a launcher on {host} has taken over the job in {self._checkpoints}, so this one ends")
+            self._is_superseded = True
+            self._loop.stop()
+
     def _signalled(self, insists: bool, number: int) -> None:
         self._was_signalled = True
         if insists or not self._supervisor.is_ending:
@@ -479,6 +532,8 @@ class LaunchedJob:
             self._stop()
             return
         self._launcher.give_notice(number)
+        if self._term is not None:
+            self._term.announce("saving")
         what = (
             f"the script gets {signal.Signals(number).name} and must end"
             if self._supervisor.script.is_plain

@@ -3,20 +3,27 @@ whether the job is new."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
 
+from ftruntime.checkpoints.catalogue import durable
+from ftruntime.limits import hang_seconds
 from ftruntime.log.noted_config import has_config
+from ftruntime.observe import say
 from ftruntime.protocol import store as s
+from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId, Replica
 from ftruntime.protocol.record import gone
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
 from ftruntime.stores.durable import LOG
 from ftruntime.wire import Loop, PeerIdentity
+from ftruntime.wire.handshake import is_refusal
 
+from .orders.earlier_stop import REPEAT_S
 from .orders.leader_requests import tell_leader
 
 TICK_S: Final = 1.0
@@ -73,7 +80,7 @@ class Absences:
 
     def _found_job(self, view: s.View) -> None:
         """If the job is certainly new, tell its leaders to create it instead of waiting for a stored head."""
-        self._founds &= view.head is None and not any(record.seen for record in view.records)
+        self._founds &= is_empty(view)
         for record in view.records if self._founds else ():
             leader = self._leaders.get(record.member.replica)
             if leader is not None and not self._is_over(leader.replica, leader.life):
@@ -115,6 +122,37 @@ def has_lost_store(folder: Path) -> bool:
 
 def read_head(store: Where, token: bytes, job: str) -> Head | None:
     """Return the store's head, or None if it has none or does not answer at once."""
+    view = _read_view(store, token, job, READ_S)[0]
+    return view.head if view else None
+
+
+def await_view(store: Where, token: bytes, job: str) -> s.View:
+    """Return the content of a store that may still be starting. Raises ConfigError and TimeoutError."""
+    deadline = time.monotonic() + hang_seconds()
+    while True:
+        view, reason = _read_view(store, token, job, REPEAT_S)
+        if view is not None:
+            return view
+        if is_refusal(reason):
+            raise ConfigError(f"the store at {store}: {reason}")
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"the store at {store} has not answered within FTHSDP_HANG_SECONDS: {reason}")
+        say(f"no replica starts until the store answers: {reason}")
+
+
+def is_empty(view: s.View) -> bool:
+    """Return whether a store has no head, and no replica has offered it one."""
+    return view.head is None and not any(record.seen for record in view.records)
+
+
+def count_lives_from(head: Head, lives: Path) -> None:
+    """Let a new folder continue the counts of an external store, which refuses a life with an old number."""
+    for replica, (incarnation, _) in enumerate(head.incarnations):
+        durable(lives / f"replica-{replica}.lives", str(incarnation).encode())
+
+
+def _read_view(store: Where, token: bytes, job: str, seconds: float) -> tuple[s.View | None, str]:
+    """Return the store's content, or None and the reason."""
     loop = Loop()
     views: list[s.View] = []
 
@@ -124,13 +162,15 @@ def read_head(store: Where, token: bytes, job: str) -> Head | None:
         loop.stop()
 
     def ask() -> None:
+        if is_refusal(client.reason):
+            loop.stop()
         client.ask(READ, s.Read(linearizable=True))
         loop.after(READ_S / 10, ask)
 
     callbacks = StoreCallbacks(answered, None, lambda endpoints: None)
     client = connect(loop, store, token, PeerIdentity("observer", job), callbacks)
-    loop.after(READ_S, loop.stop)
+    loop.after(seconds, loop.stop)
     ask()
     loop.run()
     client.close()
-    return views[0].head if views else None
+    return (views[0], "") if views else (None, client.reason or "it is silent")

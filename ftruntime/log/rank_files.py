@@ -13,6 +13,7 @@ from ftruntime.protocol.ids import Position, Replica
 
 POSITIONS: Final = 64  # of one replica in one folder
 PREFIX: Final = "ranks-"
+ON_NODES: Final = "on-nodes.txt"  # among a launcher's journals: names the folder in which nodes keep theirs
 
 
 def rank_name(replica: Replica, position: Position) -> str:
@@ -30,3 +31,11 @@ def top_folder(file: Path) -> Path:
 def rank_files(folder: Path, pattern: str) -> list[Path]:
     """Return the sorted files that match ``pattern``, in ``folder`` and in its subfolders for ranks."""
     return sorted([*folder.glob(pattern), *folder.glob(f"{PREFIX}*/{pattern}")])
+
+
+def folder_on_nodes(journals: Path) -> str:
+    """Return the folder on nodes that holds files which the launcher's ``journals`` lack, or ""."""
+    try:
+        return (journals / ON_NODES).read_text(errors="replace").strip()
+    except OSError:
+        return ""

@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 
 from ftruntime.formats import refusal
+from ftruntime.log.rank_files import folder_on_nodes
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Lineage, MemberId, Step
@@ -100,13 +101,19 @@ def samples_of_steps(folder: Path, head: Head, first: Step, last: Step) -> list[
     logged = sorted((line for line in steps.values() if line.step == last), key=lambda line: line.time)
     if not logged and first == last == head.plan.base.step + 1 and head.plan.ranges:
         return [one for owned in head.plan.ranges for one in owned]  # the step that the job is attempting
-    if not (committed or logged) and last > head.end.step:
+    elsewhere = folder_on_nodes(folder)
+    if not (committed or logged or elsewhere) and last > head.end.step:
         raise ConfigError(
             f"step {last} was never trained, so it has no samples: the job is at {head.end.step}"
         )
     lineage = committed[0] if committed else logged[-1].lineage if logged else ""
     ranges: list[SampleRange] = []
     for step in range(last, first - 1, -1):
+        if lineage not in steps and elsewhere:
+            raise ConfigError(
+                f"the samples of step {step} are recorded on the nodes that ran rank 0 of the first two "
+                f"replicas: copy their {elsewhere}/samples-*.jsonl into {folder}"
+            )
         if lineage not in steps:
             raise ConfigError(
                 f"{folder} has no record of the samples of step {step}: name the steps after it. "

@@ -37,6 +37,8 @@ class EmbeddedClient:
 
     source:  the address to dial from
     of:      the only rank whose endpoint is of interest; None: all are
+    job_id:  that of the launcher whose store it must be, if any. A later launcher may get the same address,
+             and a rank would take its store for one that has lost data, and refill it (!)
     """
 
     def __init__(
@@ -48,7 +50,9 @@ class EmbeddedClient:
         callbacks: StoreCallbacks,
         source: str = "",
         of: Address | None = None,
+        job_id: str = "",
     ) -> None:
+        self._job_id = job_id
         self._loop, self._endpoint, self._token, self._who = loop, endpoint, token, who
         self._callbacks, self._news, self._source = callbacks, WatchDelivery(callbacks, self._send), source
         self._connection: Connection | None = None
@@ -94,6 +98,10 @@ class EmbeddedClient:
     def _met(self, connection: Connection, who: PeerIdentity) -> None:
         if self._closed:
             connection.close()
+            return
+        if self._job_id not in ("", who.lane):
+            connection.close()
+            self._lost("another launcher serves it now")
             return
         connection.on_message, connection.on_lost = self._heard, self._lost
         connection.lose_after(SILENT_S)

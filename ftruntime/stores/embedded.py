@@ -74,6 +74,7 @@ class EmbeddedStore:
         host: str = "127.0.0.1",
         port: int = 0,
         history: bool = False,
+        job_id: str = "",
     ) -> None:
         self._loop = loop
         self._durable = DurableRegister(folder, history)
@@ -85,7 +86,7 @@ class EmbeddedStore:
         self._board = Board()
         self._work: list[tuple[_Guest, Request]] = []
         self._timer: Timer | None = None
-        who = PeerIdentity("store", job)
+        who = PeerIdentity("store", job, lane=job_id)
         try:
             self._listener = Listener(loop, host, port, token, lambda: who, decode_requests, self._welcome)
         except OSError:

@@ -58,8 +58,9 @@ def serve(arguments: argparse.Namespace) -> None:
     loop, notice_s = Loop(), notice_seconds()
     host = local_address(arguments.interface)
     record_clock(arguments.folder / "store.wal", "store")
+    job_id = os.environ.get("FTHSDP_JOB_ID", "")
     embedded = EmbeddedStore(
-        loop, arguments.folder, token, arguments.job, host, arguments.port, arguments.history
+        loop, arguments.folder, token, arguments.job, host, arguments.port, arguments.history, job_id
     )
 
     def stop_after_ranks(deadline: float) -> None:

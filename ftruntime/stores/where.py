@@ -37,7 +37,8 @@ class Where(msgspec.Struct, frozen=True, omit_defaults=True):
     endpoints:  the store's servers; a plug-in may have none. Host names are resolved for each connection,
                 because a store may move and its certificates name the host
     kind:       one of ``BUILT_IN``, an entry point of ``fthsdp.store``, or ``module:name``
-    path:       what follows the endpoints in a plug-in's address
+    path:       what follows the endpoints in a plug-in's address. For the embedded store it may be
+                /JOB_ID, and a store that was not started for that id then counts as down
     """
 
     endpoints: tuple[Endpoint, ...]
@@ -54,6 +55,8 @@ def where(text: str) -> Where:
     kind, address = text.split("://", 1) if "://" in text else ("embedded", text)
     if kind not in BUILT_IN:
         return _where_plugin(text, kind, address)
+    if kind == "embedded" and (named := re.fullmatch(rf"({_HOST_PORT})(/[0-9a-f]{{16}})", address)):
+        return Where((_endpoint(text, named[1]),), path=named[2])
     places = address.split(",")
     if len(places) > 1 and kind != "etcd":
         raise ConfigError(f"store {text!r}: only an etcd has several endpoints; give it as {FORMS}")
@@ -104,7 +107,7 @@ def connect(
     of:      the only rank whose endpoint is of interest; a store may report the others too
     """
     if at.kind == "embedded":
-        return EmbeddedClient(loop, at.endpoints[0], token, who, ears, source, of)
+        return EmbeddedClient(loop, at.endpoints[0], token, who, ears, source, of, at.path[1:])
     if at.kind in BUILT_IN:
         return ThreadedClient(loop, ears, backend(at, token, who, ears.change is not None, of))
     client = _factory(at.kind)(loop, StoreOptions(at.endpoints, at.path, who.job, token), ears)

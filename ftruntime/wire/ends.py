@@ -116,6 +116,11 @@ class Listener:
         self._loop.forget(self._sock)
         self._sock.close()
 
+    def drop_unproved(self) -> None:
+        """Close the connections whose handshakes are not over, for an owner whose loop is about to stop."""
+        for handshake in list(self._unproved.values()):
+            handshake.give_up()
+
 
 class Dial:
     """One attempt to reach ``endpoint``: ``met`` gets the connection, or ``failed`` the reason.

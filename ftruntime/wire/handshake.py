@@ -40,7 +40,8 @@ class PeerIdentity(msgspec.Struct, frozen=True, array_like=True):
                   a child in the replica's tree
     life:         how often the launcher has started this peer before
     incarnation:  the number by which the head knows this life; 0 until it has registered
-    lane:         what this connection is for: "ring" or "bulk" between ranks
+    lane:         what this connection is for: "ring" or "bulk" between ranks. A launcher and its store
+                  give a job id here (``launch/_terms.py``)
     """
 
     kind: str

@@ -1,6 +1,7 @@
 """``fthsdp node``: runs the ranks that a launcher assigns to this host, or waits as a spare.
 
-Ranks end with this process. They do not end with the launcher: a restarted launcher adopts them.
+Ranks end with this process. They do not end with the launcher: a restarted launcher adopts them. A launcher
+of a later term (``launch/_terms.py``) cannot, so they save and exit when this node meets one.
 """
 
 from __future__ import annotations
@@ -47,12 +48,14 @@ from ftruntime.wire.gate import Sponsor
 from ftruntime.wire.handshake import is_refusal
 from ftruntime.wire.interface import local_address
 
+from ._own_folder import forget_config, own_folder, read_config, refusal_of_own_folder
 from .compile_caches import CompileCaches, cache_folders
 from .node_messages import HEARTBEAT_S, Assignment, CopyCaches, JobOver, NodeOrder, NodeReport, RankExit
 
 SILENT_S: Final = 10.0  # the node reconnects if the launcher's host acknowledges nothing for this long
 REPEAT_S: Final = 10.0  # interval between messages about an unreachable launcher
 CHECK_S: Final = 30.0  # interval between the checks of an idle host
+SUCCESSOR_S: Final = 5.0  # interval between looks for a later launcher under the same name
 _decode = decoder(NodeOrder, CopyCaches, JobOver)
 
 
@@ -104,6 +107,8 @@ class Node:
         self.name = f"{host or socket.gethostname()}/{os.getpid()}/{secrets.token_hex(2)}"
         self.status = 1
         self._connection: Connection | None = None
+        self._term = PeerIdentity("launcher", job)  # the launcher that it has followed last
+        self._own_folder: str | None = None  # known from that launcher's first order on; "" if it has none
         self._contact_at = self._warn_at = self._reported_at = loop.now()
         self._meeting: MeetingPoint | None = None  # the TCPStore of the present assignment
         self._next_meeting: MeetingPoint | None = None
@@ -182,6 +187,14 @@ class Node:
     def _connected(self, connection: Connection, who: PeerIdentity) -> None:
         if who.kind != "launcher":
             raise ConfigError(f"{self._launcher} is a {who.kind}: name the --port of fthsdp launch")
+        if who.lane == self._term.lane and who.life < self._term.life:
+            connection.close()
+            self._disconnected("a later launcher has taken over its job")
+            return
+        if who != self._term:
+            self._begin_term(who)
+        if who.lane:
+            self._loop.after(SUCCESSOR_S, partial(self._look_for_successor, connection))
         connection.on_message = self._received
         connection.on_lost = self._disconnected
         connection.lose_after(SILENT_S)
@@ -191,6 +204,34 @@ class Node:
             self._caches = CompileCaches(self._loop, self._address, self._key, self._who, cache_folders())
         inform(f"node {self.name} at {self._address} has joined the launcher at {self._launcher}")
         self._report()
+
+    def _begin_term(self, launcher: PeerIdentity) -> None:
+        """Forget the last launcher's orders. Its ranks save, until the new one gives its first order."""
+        if self._alive and not self._leaving:
+            say(f"a new launcher has taken over the job, so the ranks of node {self.name} save and exit")
+            self._ask_to_leave(signal.SIGTERM)
+        self._term = launcher
+        self._order = self._assignment = self._own_folder = None
+
+    def _look_for_successor(self, present: Connection) -> None:
+        """Dial the launcher's name again. A launcher that is frozen keeps its ``present`` connection open,
+        although the name may lead to its successor by now."""
+        if self._connection is not present:
+            return
+
+        def again(reason: str = "") -> None:
+            self._loop.after(SUCCESSOR_S, partial(self._look_for_successor, present))
+
+        def met(connection: Connection, who: PeerIdentity) -> None:
+            connection.close()
+            is_later = who.lane == self._term.lane and who.life > self._term.life
+            is_saving = bool(self._alive and self._order and self._order.action != "run")
+            if is_later and not is_saving and self._connection is present:
+                present.lose("a later launcher has taken over its job")
+            else:
+                again()
+
+        Dial(self._loop, self._launcher, self._key, self._who, _decode, met, again)
 
     def _disconnected(self, reason: str) -> None:
         now = self._loop.now()
@@ -270,9 +311,16 @@ class Node:
             node_rank=self._line.node_rank if self._line else None,
             shared=self._line.shared if self._line else "",
             vitals=self._vitals,
+            own_folder=self._own_folder or "",
+            config=read_config(self._own_folder) if self._own_folder and self._has_started_leader() else b"",
         )
         self._connection.send(Frame(report))
         self._reported_at = self._loop.now()
+
+    def _has_started_leader(self) -> bool:
+        return (
+            self._started is not None and self._started == self._assignment and self._started.serves_meeting
+        )
 
     def _received(self, message: NodeOrder | CopyCaches | JobOver, payload: object) -> None:
         if isinstance(message, JobOver):
@@ -285,6 +333,10 @@ class Node:
             self._caches.copy_from(message.source)
         else:
             self._order = message
+            if self._own_folder is None:
+                self._own_folder = own_folder(message.job)
+                if self._own_folder:
+                    self._report()  # the launcher may refuse it
             self._follow(message)
 
     # -- the ranks -----------------------------------------------------------------------------
@@ -334,7 +386,7 @@ class Node:
         self._take_assignment()
 
     def _signal(self, order: NodeOrder) -> None:
-        if order.action == "kill" or order.assignment != self._assignment:
+        if order.action == "kill" or order.assignment is None or order.assignment != self._assignment:
             for process in self._alive.values():
                 process.kill()
         elif order.action != "run" and not self._leaving:
@@ -350,12 +402,23 @@ class Node:
         when the launcher moves to another address.
         """
         store = str(Endpoint(self._launcher.host, order.store_port)) if order.store_port else order.job.store
-        return msgspec.structs.replace(order.job, store=store, torchrun=self._line or order.job.torchrun)
+        if order.store_port and self._term.lane:
+            store += f"/{order.job.job_id}"
+        folder, line = self._own_folder or order.job.folder, self._line or order.job.torchrun
+        return msgspec.structs.replace(order.job, store=store, folder=folder, torchrun=line)
 
     def _reach_folders(self, job: JobSpec, work: Assignment) -> None:
         try:
-            if not Path(job.folder, "lives").is_dir():
-                raise ConfigError(f"{job.folder} is missing here: --folder must be on a shared file system")
+            if self._own_folder:
+                if self._order and (refusal := refusal_of_own_folder(self._order.job, self.name)):
+                    raise ConfigError(refusal)
+                if work.serves_meeting:
+                    forget_config(self._own_folder)
+            elif not Path(job.folder, "lives").is_dir():
+                raise ConfigError(
+                    f"{job.folder} is missing here: --folder must be on a shared file system, unless "
+                    "--checkpoints is a URL"
+                )
             if self._logs is None and job.torchrun is not None:
                 self._logs = RankLogs(job.torchrun)
         except (ConfigError, OSError) as error:

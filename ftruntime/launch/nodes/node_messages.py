@@ -76,6 +76,8 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     steps:    the optimizer steps of the assignment's ranks, if their script has no Trainer
     node_rank, shared:  what the node's torchrun line says (``Torchrun``), if it has one
     vitals:   whether the ranks of the assignment advance
+    own_folder:  where its ranks keep their files, if it does not see the launcher's folder
+    config:   the ``job.json`` that they have written there
     """
 
     name: str
@@ -92,6 +94,8 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     node_rank: int | None = None
     shared: str = ""
     vitals: Vitals = Vitals()
+    own_folder: str = ""
+    config: bytes = b""
 
 
 class NodeOrder(msgspec.Struct, frozen=True, tag=True):

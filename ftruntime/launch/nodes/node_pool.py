@@ -23,6 +23,7 @@ Giving up a rank that still lives is safe, because the next life of its replica 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import heapq
 import itertools
@@ -49,9 +50,11 @@ from ftruntime.observe.status_text import hosts_text
 from ftruntime.placement import Host, Place, is_scattered, place_replica
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position, Replica
+from ftruntime.stalled_disk import RUN_FOLDER
 from ftruntime.step_count import Earlier, StepCount, merged
 from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity, decoder
 
+from ._own_folder import note_at_launcher, refusal_of_own_folder
 from .host_records import RETURNS, Excluder, HostRecords
 from .node_messages import (
     HEARTBEAT_S,
@@ -92,6 +95,7 @@ class _Node:
     sent: NodeOrder | None = None
     copies: int = 0  # how often it was told to copy compile caches
     copy_tick: int = 0  # when that is due next
+    noted: bytes | None = None  # the configuration from its own folder that is stored in the launcher's
 
 
 @dataclass(eq=False)
@@ -156,6 +160,7 @@ class NodePool:
     earlier:     returns the work that a script without a Trainer has to continue
     grace_s:     returns for how long a silent node of a replica is awaited at least. It is also given the
                  replicas that have silent nodes, and whether this replica has one that still reports
+    identity:    what the launcher tells nodes of itself, if it has a term
     """
 
     def __init__(
@@ -169,12 +174,15 @@ class NodePool:
         failed_at: Callable[[Replica], float] = lambda replica: 0.0,
         earlier: Callable[[], Earlier | None] = lambda: None,
         grace_s: Callable[[Replica, Collection[Replica], bool], float] = lambda *facts: 0.0,
+        identity: PeerIdentity | None = None,
     ) -> None:
         self._grace_s = grace_s
         self._earlier = earlier
         self._failed_at = failed_at
         self.commits: Callable[[Replica], bool] = lambda replica: False  # whether it has done so lately
         self.contributes: Callable[[Replica], bool] = lambda replica: False  # to the open round
+        self.on_config: Callable[[], object] = lambda: None  # a node has sent the job's configuration
+        self.lacks_journals = False  # some node keeps them in a folder of its own
         self._loop = loop
         self._job = job
         self._store_port = store_port
@@ -196,7 +204,7 @@ class NodePool:
         self._acquittals: dict[Replica, dict[Position, list[Callable[[], None]]]] = {}  # of cut-off hosts
         self.without_hosts: set[Replica] = set()  # replicas for which too few nodes are free
         self._finished: Callable[[], object] | None = None
-        who = PeerIdentity("launcher", job.name)
+        who = identity or PeerIdentity("launcher", job.name)
         self._listener = Listener(loop, at.host, at.port, token, lambda: who, _decode, self._connected)
         self.endpoint = self._listener.endpoint
         loop.after(HEARTBEAT_S, self._check)
@@ -570,17 +578,32 @@ class NodePool:
         node = self._nodes.get(report.name)
         if node is None or node.connection is not connection:
             if refusal := self._misfit(report):
-                self._refuse(connection, refusal)
+                self._refuse(connection, refusal, ends_job=not self._parts)
                 return
             node = self._joined(connection, report)
         node.report = report
         node.seen_tick = self._tick
+        if report.own_folder and (refusal := refusal_of_own_folder(self._job, report.name)):
+            self._refuse(connection, refusal, ends_job=not any(map(self.contributes, self._parts)))
+            return
+        self._note_own_folder(node)
         self._review(node)
         if (part := self._busy.get(report.name)) is not None:
             part.seen_tick = self._tick
             if part.assignment == report.assignment:
                 self._update(part, node)
         self._send(node)
+
+    def _note_own_folder(self, node: _Node) -> None:
+        report = node.report
+        if not (report.own_folder and report.assignment) or report.config == node.noted:
+            return
+        self.lacks_journals = True
+        with contextlib.suppress(OSError):  # its next report has the same
+            RUN_FOLDER.unless_stalled(lambda: note_at_launcher(self._job, report.own_folder, report.config))
+            node.noted = report.config
+            if report.config:
+                self.on_config()
 
     def _misfit(self, report: NodeReport) -> str:
         """Return why a node's torchrun line describes another job than the launcher's, or ""."""
@@ -594,14 +617,14 @@ class NodePool:
                     return f"nodes {name} and {report.name} have --node-rank {report.node_rank}: change one"
         return ""
 
-    def _refuse(self, connection: Connection, refusal: str) -> None:
-        """Send a node away. If the job has not begun, send all away, and raise ConfigError from the loop."""
+    def _refuse(self, connection: Connection, refusal: str, ends_job: bool) -> None:
+        """Send a node away. If that ``ends_job``, send all away, and raise ConfigError from the loop."""
 
         def give_up() -> None:
             raise ConfigError(refusal)
 
         connection.send(Frame(JobOver(2, refusal)))
-        if not self._parts and self._finished is None:
+        if ends_job and self._finished is None:
             self.finish(2, lambda: self._loop.soon(give_up))
 
     def _joined(self, connection: Connection, report: NodeReport) -> _Node:
