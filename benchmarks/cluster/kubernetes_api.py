@@ -4,6 +4,7 @@
 
 etcd, openssl, kube-apiserver, kube-controller-manager and kubectl must be in PATH. They run on the loopback
 of a namespace. The controllers must create every pod, and replace one that is evicted; no pod runs.
+They must also replace a launcher whose machine is silent, and give up one that keeps failing.
 JobSet's controller is not among them, so a JobSet's Jobs are applied in its place.
 """
 
@@ -14,7 +15,9 @@ import json
 import secrets
 import subprocess
 import tempfile
+import time
 from pathlib import Path
+from typing import Any, Final
 
 import yaml
 
@@ -22,6 +25,8 @@ from tests.driver.launched import Launched
 from tests.driver.namespace import namespace
 from tests.driver.schedulers import EXAMPLES, manifests
 from tests.stores.etcd import Etcd
+
+LAUNCHER: Final = "fthsdp-launcher-0"
 
 
 class ControlPlane:
@@ -42,7 +47,7 @@ class ControlPlane:
         self.kubectl("config", "set-context", "test", "--cluster=test", "--user=test")
         self.kubectl("config", "use-context", "test")
         site.until(lambda: self.kubectl("get", "--raw=/readyz", check=False) == "ok", every_s=3)
-        controllers = "--controllers=job,serviceaccount,pod-garbage-collector-controller"
+        controllers = "--controllers=job,serviceaccount,podgc,nodelifecycle,taint-eviction-controller"
         site.start(
             "kube-controller-manager", self._config, controllers, "--secure-port=0", "--leader-elect=false"
         )
@@ -74,7 +79,59 @@ class ControlPlane:
                 path = f"--raw=/api/v1/namespaces/{space}/pods/{pod}/eviction"
                 self.kubectl("create", path, "-f", "-", given=eviction)
             self.site.until(lambda: len(set(self.pods(space)) - set(pods)) == 2, every_s=3)
-            print(f"{pods[0]} and {pods[-1]} were evicted and replaced")
+            print(f"{pods[0]} and {pods[-1]} were evicted and replaced", flush=True)
+            self.lose_machine(space)
+            self.fail_launcher(space, jobs[0]["backoffLimit"])
+
+    def get(self, space: str, *what: str) -> dict[str, Any]:
+        return dict(json.loads(self.kubectl("get", "-n", space, *what, "-o=json")))
+
+    def set_status(self, space: str, what: str, **status: object) -> None:
+        """Report ``status`` as a kubelet would."""
+        self.kubectl("patch", "-n", space, what, "--subresource=status", "-p", json.dumps({"status": status}))
+
+    def waiting_launcher(self, space: str) -> str:
+        """Return the name of the launcher's pod that has no machine yet, or ""."""
+        pods = self.get(space, "pods", f"-l=job-name={LAUNCHER}", "--field-selector=status.phase=Pending")
+        return next((pod["metadata"]["name"] for pod in pods["items"]), "")
+
+    def lose_machine(self, space: str) -> None:
+        """Run the launcher on one of two machines, which then stops its heartbeats."""
+
+        def beat(machine: str) -> None:
+            now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+            ready = {"type": "Ready", "status": "True", "lastHeartbeatTime": now}
+            self.set_status(space, f"node/{machine}", conditions=[ready])
+
+        def is_replaced() -> bool:
+            beat("healthy")  # nothing is evicted while all machines are silent
+            return bool(self.waiting_launcher(space))
+
+        def create(kind: str, name: str, **more: object) -> None:
+            content = {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, **more}
+            self.kubectl("create", "-n", space, "-f", "-", given=json.dumps(content))
+
+        for machine in ("healthy", "dying"):
+            create("Node", machine)
+            beat(machine)
+        began_s, old = time.monotonic(), self.waiting_launcher(space)
+        create("Binding", old, target={"kind": "Node", "name": "dying"})
+        self.set_status(space, f"pod/{old}", phase="Running")
+        self.site.until(is_replaced, every_s=5)
+        pod = self.get(space, f"pod/{old}")
+        assert "deletionTimestamp" in pod["metadata"] and pod["status"]["phase"] == "Running", pod
+        print(
+            f"{old} ({pod['status']['qosClass']}) is still terminating, and was replaced "
+            f"{time.monotonic() - began_s:.0f} s after its machine's last heartbeat",
+            flush=True,
+        )
+
+    def fail_launcher(self, space: str, limit: int) -> None:
+        """Fail the launcher for the third time. Its limit is lowered, because the back-off takes minutes."""
+        self.kubectl("patch", "-n", space, f"job/{LAUNCHER}", "-p", '{"spec": {"backoffLimit": 2}}')
+        self.set_status(space, f"pod/{self.waiting_launcher(space)}", phase="Failed")
+        self.site.until(lambda: "BackoffLimitExceeded" in str(self.get(space, f"job/{LAUNCHER}")), every_s=3)
+        print(f"with a backoffLimit of 2 in place of {limit}, the third failure has ended the restarts")
 
 
 def main() -> None:
@@ -84,6 +141,7 @@ def main() -> None:
         contextlib.closing(Etcd(Path(folder))) as etcd,
         contextlib.closing(Launched(Path(folder), "127.0.0.1:9")) as site,
     ):
+        site.patience_s = 400.0
         plane = ControlPlane(site, etcd)
         for file in sorted(EXAMPLES.glob("*.yaml")):
             plane.try_manifest(file)

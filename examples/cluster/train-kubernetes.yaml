@@ -1,22 +1,19 @@
-# Four replicas of two pods each, and one spare pod. IMAGE has fthsdp and train.py, and the cluster has JobSet.
-#   kubectl create secret generic fthsdp --from-literal=FTHSDP_TOKEN=$(openssl rand -hex 16)
+# Four replicas of two pods each, and one spare pod. The cluster needs JobSet and a bucket, but no shared volume.
+# Build IMAGE from the Dockerfile beside this file, and give each job its own s3://BUCKET/PREFIX.
+#   kubectl create secret generic fthsdp --from-literal=FTHSDP_TOKEN=$(openssl rand -hex 16) \
+#       --from-literal=AWS_ACCESS_KEY_ID=... --from-literal=AWS_SECRET_ACCESS_KEY=...
 #   kubectl apply -f examples/cluster/train-kubernetes.yaml
-# Evicting a node's pod moves its replica to the spare. Evicting the launcher's saves and restarts the job.
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: {name: fthsdp}
-spec:
-  accessModes: [ReadWriteMany]
-  resources:
-    requests: {storage: 1Ti}
----
+#   kubectl exec job/fthsdp-launcher-0 -- fthsdp status /scratch/run
+# Tests run the commands in namespaces, and the Jobs on a control plane without machines. These have never run it:
+# JobSet's controller, a kubelet, cluster DNS, the image, and GPU or RDMA devices. The requests are estimates.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata: {name: fthsdp}
 spec:
   # The launcher decides. When its Job completes or fails for good, the nodes are removed too.
   successPolicy: {operator: All, targetReplicatedJobs: [launcher]}
-  network: {enableDNSHostnames: true, publishNotReadyAddresses: true}
+  # The launcher's name must stop leading to a pod on a dead machine.
+  network: {enableDNSHostnames: true, publishNotReadyAddresses: false}
   replicatedJobs:
     - name: launcher
       replicas: 1
@@ -24,27 +21,28 @@ spec:
         spec:
           parallelism: 1
           completions: 1
-          backoffLimit: 3
-          podReplacementPolicy: Failed  # one launcher at a time
-          podFailurePolicy:
-            rules:
-              - action: Ignore
-                onPodConditions: [{type: DisruptionTarget, status: "True"}]
-              - action: FailJob  # bad input
-                onExitCodes: {operator: In, values: [2]}
+          # Add no podFailurePolicy: with one, a pod on a dead machine is never replaced. So evictions and bad
+          # input count alike. After that many, delete the JobSet and apply it again, which continues the job.
+          backoffLimit: 8
+          podReplacementPolicy: TerminatingOrFailed
           template:
             spec:
               restartPolicy: Never
               terminationGracePeriodSeconds: 120
+              tolerations:  # nothing trains without this pod, and the default is to wait five minutes
+                - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 20}
+                - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 20}
               containers:
                 - name: launcher
                   image: IMAGE
-                  command: [fthsdp, launch, --replicas=4, --ranks=16, --ranks-per-node=8, --interface=eth0, --folder=/shared/run]
+                  command: [fthsdp, launch, --replicas=4, --ranks=16, --ranks-per-node=8, --interface=eth0,
+                            --folder=/scratch/run, "--checkpoints=s3://BUCKET/PREFIX"]
                   env: [{name: FTHSDP_NOTICE_SECONDS, value: "100"}]
                   envFrom: [{secretRef: {name: fthsdp}}]
-                  volumeMounts: [{name: shared, mountPath: /shared}]
-              volumes:
-                - {name: shared, persistentVolumeClaim: {claimName: fthsdp}}
+                  resources:
+                    requests: {cpu: "2", memory: 4Gi, ephemeral-storage: 2Gi}
+                  volumeMounts: [{name: scratch, mountPath: /scratch}]
+              volumes: [{name: scratch, emptyDir: {}}]
     # Each node is a Job of its own, because the pods of one Job share a back-off that grows to ten minutes.
     - name: node
       replicas: 9
@@ -52,11 +50,13 @@ spec:
         spec:
           parallelism: 1
           completions: 1
-          backoffLimit: 1000
+          backoffLimit: 20  # one node beyond it fails the JobSet; restarts of ranks do not count
+          podReplacementPolicy: TerminatingOrFailed
           template:
             spec:
               restartPolicy: OnFailure  # after the launcher's eviction, nodes restart in place and wait for the next one
               terminationGracePeriodSeconds: 120
+              shareProcessNamespace: true  # the pod's first process then reaps the loader workers of dead ranks
               containers:
                 - name: node
                   image: IMAGE
@@ -67,13 +67,15 @@ spec:
                     - {name: FTHSDP_HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
                   envFrom: [{secretRef: {name: fthsdp}}]
                   resources:
+                    # Ask for most of a machine: a pod that uses more than it requests is evicted first.
+                    requests: {cpu: "64", memory: 768Gi, ephemeral-storage: 50Gi}
                     # The name of the RDMA resource is your device plugin's: see kubectl describe node.
                     limits: {nvidia.com/gpu: "8", rdma/rdma_shared_device_a: "1"}
                   securityContext:
                     capabilities: {add: [IPC_LOCK]}  # RDMA NICs only reach locked memory
                   volumeMounts:
-                    - {name: shared, mountPath: /shared}
+                    - {name: scratch, mountPath: /scratch}
                     - {name: shm, mountPath: /dev/shm}
               volumes:
-                - {name: shared, persistentVolumeClaim: {claimName: fthsdp}}
+                - {name: scratch, emptyDir: {}}
                 - {name: shm, emptyDir: {medium: Memory}}

@@ -33,8 +33,8 @@ class Relay:
     """Forwards connections to ``port``. After ``cut_at(text)``, the first request that contains ``text``
     begins an outage, in which every connection is closed, until ``restore``."""
 
-    def __init__(self, port):
-        self._listener = socket.create_server((LOOPBACK, 0))
+    def __init__(self, port, host=LOOPBACK):
+        self._listener = socket.create_server((host, 0))
         self.port = self._listener.getsockname()[1]
         self._target = port
         self.restore()
@@ -77,7 +77,7 @@ class Relay:
 class S3Server:
     """Serves ``BUCKET`` from ``folder``. ``variables`` point a client at ``relay``, and at nothing else."""
 
-    def __init__(self, folder, volume_mb=64):
+    def __init__(self, folder, volume_mb=64, host=LOOPBACK):
         identity = {"name": "test", "credentials": [{"accessKey": KEY, "secretKey": SECRET}]}
         config = folder / "s3.json"
         confined = {"name": "team", "credentials": [{"accessKey": TEAM_KEY, "secretKey": SECRET}]}
@@ -97,38 +97,42 @@ class S3Server:
         with (folder / "weed.log").open("wb") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log, cwd=folder)
         self.direct = f"http://{LOOPBACK}:{ports['s3.port']}"
-        self.relay = Relay(ports["s3.port"])
+        self.relay = Relay(ports["s3.port"], host)
         self.variables = {
-            "AWS_ENDPOINT_URL": f"http://{LOOPBACK}:{self.relay.port}",
-            "AWS_ENDPOINT_URL_S3": f"http://{LOOPBACK}:{self.relay.port}",
+            "AWS_ENDPOINT_URL": f"http://{host}:{self.relay.port}",
+            "AWS_ENDPOINT_URL_S3": f"http://{host}:{self.relay.port}",
             "AWS_ACCESS_KEY_ID": KEY,
             "AWS_SECRET_ACCESS_KEY": SECRET,
             "AWS_DEFAULT_REGION": "us-east-1",
             "AWS_EC2_METADATA_DISABLED": "true",
             "AWS_CONFIG_FILE": str(folder / "no-config"),
             "AWS_SHARED_CREDENTIALS_FILE": str(folder / "no-credentials"),
-            "NO_PROXY": LOOPBACK,
+            "NO_PROXY": f"{LOOPBACK},{host}",
         }
 
     def make_bucket(self, seconds=90.0):
         """Wait until the server stores objects. Call it with ``variables`` in the environment."""
-        import s3fs
-
-        store = s3fs.S3FileSystem(key=KEY, secret=SECRET, endpoint_url=self.direct, skip_instance_cache=True)
-        store.retries = 1
-        deadline = time.monotonic() + seconds
-        while True:
-            try:
-                store.makedirs(BUCKET, exist_ok=True)
-                # A new server takes one object at once, and holds back the next until it is 15 s old.
-                store.pipe_file(f"{BUCKET}/ready", bytes(1 << 20))
-                return store.pipe_file(f"{BUCKET}/ready", bytes(1 << 20))
-            except Exception:
-                if self.process.poll() is not None or time.monotonic() > deadline:
-                    raise
-                time.sleep(0.25)
+        make_bucket(self.direct, seconds, lambda: self.process.poll() is not None)
 
     def close(self):
         self.relay.close()
         self.process.kill()
         self.process.wait()
+
+
+def make_bucket(url, seconds=90.0, has_died=lambda: False):
+    import s3fs
+
+    store = s3fs.S3FileSystem(key=KEY, secret=SECRET, endpoint_url=url, skip_instance_cache=True)
+    store.retries = 1
+    deadline = time.monotonic() + seconds
+    while True:
+        try:
+            store.makedirs(BUCKET, exist_ok=True)
+            # A new server takes one object at once, and holds back the next until it is 15 s old.
+            store.pipe_file(f"{BUCKET}/ready", bytes(1 << 20))
+            return store.pipe_file(f"{BUCKET}/ready", bytes(1 << 20))
+        except Exception:
+            if has_died() or time.monotonic() > deadline:
+                raise
+            time.sleep(0.25)

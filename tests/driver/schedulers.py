@@ -111,11 +111,15 @@ def manifests(text):
                 yield {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name}, "spec": spec}
 
 
+def containers(**changes):
+    """Return the launcher's container of the Kubernetes example, and a node's."""
+    jobs = list(manifests(shrunk((EXAMPLES / "train-kubernetes.yaml").read_text(), **changes)))
+    return [job["spec"]["template"]["spec"]["containers"][0] for job in jobs[:2]]
+
+
 def start_pods(job, head, hosts, script=SCRIPT[1:]):
-    """Start the containers' commands of the Kubernetes example. Returns the launcher, on ``head``."""
-    text = shrunk((EXAMPLES / "train-kubernetes.yaml").read_text(), **{"/shared/run": str(job.folder)})
-    jobs = [part for part in manifests(text) if part["kind"] == "Job"][:2]
-    launcher, node = (part["spec"]["template"]["spec"]["containers"][0] for part in jobs)
+    """Start the Kubernetes example with a shared folder for its bucket. Returns the launcher, on ``head``."""
+    launcher, node = containers(**{"/scratch/run": str(job.folder), "s3://BUCKET/PREFIX": ""})
     variables = {variable["name"]: variable["value"] for variable in node["env"] if "value" in variable}
     for host in hosts:
         job.start(*host.enter, *FTHSDP, *node["command"][1:-1], *script, **variables)
