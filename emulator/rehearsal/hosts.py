@@ -23,6 +23,7 @@ from faultinject.run_faults import DRAWN_KINDS
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.launch.command import run_job
 from ftruntime.launch.job import Options
+from ftruntime.launch.nodes._own_folder import OWN_FOLDER
 from ftruntime.protocol.errors import ConfigError
 
 from ..gpu.models import COMPUTE_BYTES, MIB, parse_gpus
@@ -193,6 +194,10 @@ def described(folder: Path, gpus: str) -> Hosts:
     """Read the rehearsal's settings from the job's ``folder``. Raises ConfigError if the job does not use the
     same mock ``gpus`` as this node."""
     hosts = _read(folder)
+    if hosts is None and folder.name.startswith(OWN_FOLDER):
+        raise ConfigError(
+            "a dry run on several hosts needs --folder on a shared file system, and this node lacks it"
+        )
     if hosts is None or parse_gpus(hosts.gpus) != parse_gpus(gpus):
         theirs = "real GPUs" if hosts is None else f"mock GPUs {hosts.gpus}"
         raise ConfigError(f"this node has mock GPUs {gpus}, and the job has {theirs}: give both the same")

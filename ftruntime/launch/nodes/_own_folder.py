@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import tempfile
 from pathlib import Path
+from typing import Final
 
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.checkpoints.inventory import read_launch
@@ -18,6 +19,8 @@ from ftruntime.log.rank_files import ON_NODES
 from ftruntime.observe import inform
 from ftruntime.protocol.errors import ConfigError
 
+OWN_FOLDER: Final = "node-"  # begins its name
+
 
 def own_folder(job: JobSpec) -> str:
     """Create and return this host's folder for ``job``, or return "" if it must use the launcher's. Raises
@@ -27,11 +30,11 @@ def own_folder(job: JobSpec) -> str:
     with contextlib.suppress(OSError, ConfigError):
         if read_launch(Path(job.folder)).job_id == job.job_id:  # an earlier launcher may have run here
             return ""
-    folder = Path(job.folder, f"node-{job.job_id}")
+    folder = Path(job.folder, f"{OWN_FOLDER}{job.job_id}")
     try:
         (folder / "journals").mkdir(parents=True, exist_ok=True)
     except OSError:  # the path is one of the launcher's host
-        folder = Path(tempfile.mkdtemp(prefix="fthsdp-node-"))
+        folder = Path(tempfile.mkdtemp(prefix=f"{folder.name}-"))
         (folder / "journals").mkdir()
     inform(f"{job.folder} is not shared with the launcher, so journals and errors stay here, in {folder}")
     return str(folder)
