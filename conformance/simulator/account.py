@@ -139,6 +139,6 @@ class Account:
             wait_s = (cost.alone_s if self._has_lost_quorum else cost.wait_s) * costs.scale(cost, history)
             due_s = max(due_s, charge.at_s + cost.waits * charge.lasts_s) + wait_s + charge.backoff_s
             due_s += costs.catch_up_s(history)
-            if cost.restarts or cost in (costs.LAUNCH, costs.RELAUNCH, costs.STORAGE_OUTAGE):
+            if cost.restarts or cost in (costs.LAUNCH, costs.RELAUNCH, costs.TAKEOVER, costs.STORAGE_OUTAGE):
                 due_s += costs.restart_s(history)
         return due_s

@@ -10,7 +10,8 @@ from typing import Final
 
 from .history import History, Launch
 from .system import processes, signals
-from .system.disk import ROOT
+from .system._bucket import SCHEME
+from .system.disk import ROOT, Folder, disk
 from .system.kernel import Host, Process, kernel
 from .system.network import INTERFACE
 
@@ -76,8 +77,10 @@ class Cluster:
         self._names_checkpoints = any(
             launch.way == "alone" or launch.experiment for launch in history.launches
         )
+        self._has_bucket = history.has_bucket
         self.login = self._new_host()
         self.head = self._new_host()
+        self.login.mount = self.head.mount = None  # the judge and the operator see the launcher's disk
         self.main: list[Process] = []
         self.ranks: list[Rank] = []
         self._nodes: dict[Host, Process | None] = {}
@@ -128,10 +131,26 @@ class Cluster:
         replicas = f"1:{launch.replicas}" if launch.elastic else launch.replicas
         words: list[object] = ["launch", "--replicas", replicas, "--ranks", launch.ranks, "--history"]
         words += ["--checkpoints", CHECKPOINTS] if self._names_checkpoints else []
+        words += ["--checkpoints", SCHEME + CHECKPOINTS] if self._has_bucket else []
         words += ["--folder", self.folder] if launch.experiment else []
         if launch.way == "nodes":
             return [*words, "--ranks-per-node", launch.ranks // launch.hosts, "--interface", INTERFACE]
         return [*words, "--", SCRIPT, launch.experiment]
+
+    def replace_head(self) -> None:
+        """Give the launcher's name to a host with an empty disk. The old one keeps its processes."""
+        old, self.head = self.head, self._new_host()
+        self.head.name = old.name
+        old.mount, self.head.mount = self.head.mount, None
+        assert old.mount is not None
+        disk.put(old.mount[1], Folder())
+        for path, inode in list(disk.walk(RUN)):
+            if path.rpartition("/")[0] == RUN and path != CHECKPOINTS:
+                disk.put(old.mount[1] + path.removeprefix(RUN), inode)
+                disk.put(path, None)
+        for process in self.living():
+            if process.host is old and process.name:
+                process.name = f"old {process.name}"
 
     def keep_away(self, host: Host, seconds: float) -> None:
         """Start no node on ``host`` for a while."""
@@ -156,6 +175,8 @@ class Cluster:
     def _new_host(self) -> Host:
         number = len(kernel.hosts) + 1
         host = kernel.hosts[f"127.9.0.{number}"] = Host(f"host-{number}", f"127.9.0.{number}")
+        if self._has_bucket:
+            host.mount = RUN, f"{ROOT}/disk-{number}"
         return host
 
     def _python(self, host: Host, name: str, words: Sequence[object], **variables: object) -> Process:
@@ -171,7 +192,8 @@ class Cluster:
         if kernel.now < self._back_s.get(host, 0.0) or not host.has_power:
             again()
             return
-        words = "node", f"{self.head.address}:{PORT}", "--", SCRIPT, self.launch.experiment
+        launcher = self.head.name if self._has_bucket else self.head.address
+        words = "node", f"{launcher}:{PORT}", "--", SCRIPT, self.launch.experiment
         node = self._nodes[host] = self.command(*words, host=host, name=f"node {host.name}")
         node.on_exit.append(again)
 

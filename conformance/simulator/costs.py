@@ -16,6 +16,7 @@ BRIEF_S: Final = 8.0  # a shorter silence restarts nothing
 GRACE_S: Final = 100.0  # a shorter network outage loses no step
 HOST_GRACE_S: Final = 50.0  # the same if it hits one of a replica's hosts, and there is a spare
 LAST_SAVE_S: Final = 22.0  # what a last save may need after SIGTERM
+WITHOUT_STORE_S: Final = 10.0  # of that, until a replica saves although its store does not answer
 GIVE_UP_S: Final = 600.0  # after so long without hosts or a store, a start may fail
 RETRIES: Final = 5
 STABLE_S: Final = 30.0  # a replica that fails sooner after its start gets a backoff
@@ -67,6 +68,7 @@ class Cost(NamedTuple):
 # Retransmissions and retries back off, so they can notice the end of an outage twice as late.
 LAUNCH: Final = Cost("a launch", 0, 5, 5, waits=1)
 RELAUNCH: Final = Cost("a later launch on nodes", 5, 15, 15, waits=1)
+TAKEOVER: Final = Cost("a launch with an empty disk, beside a bucket", 5, 50, 50, Loss.NONE_IF_SAVED, waits=1)
 KILL: Final = Cost("a rank is killed", 1, 2, 2, Loss.UNSAVED, restarts=True)
 ERROR: Final = Cost("an exception", 1, 3, 3, Loss.NONE_IF_SAVED, restarts=True)
 PREEMPTION: Final = Cost("preemption or drain", 1, 5, 5, Loss.NONE_IF_SAVED, restarts=True, waits=1)
@@ -100,6 +102,7 @@ UNHEARD_EXIT: Final = Cost("a replica exits without the store's knowledge", 0, 1
 TABLE: Final = (
     LAUNCH,
     RELAUNCH,
+    TAKEOVER,
     KILL,
     ERROR,
     PREEMPTION,

@@ -20,6 +20,7 @@ from .history import Change, Habit, History, Injection, Launch, Script, Way
 TRAINER_EVERY: Final = 4  # of a campaign's histories; they cost about as much as the others together
 LONGEST_SAVE_S: Final = 200.0
 LONGEST_START_S: Final = 300.0
+LONGEST_REQUEST_S: Final = 25.0  # a tiny state is one request to an object store, which has a deadline
 CALM_STEPS: Final = 10
 # The ranges of a step's seconds, with their weights. Virtual time costs CPU time, for the heartbeats in it.
 STEPS_S: Final = {(0.02, 0.3): 20, (0.3, 5.0): 57, (5.0, 12.0): 16, (12.0, 61.0): 4, (61.0, 200.0): 3}
@@ -108,7 +109,13 @@ def draw_history(r: Random, script: Script) -> History:
     samples = _samples(r, history)
     if "frozen" in history.habits and r.random() < 0.4:
         history = replace(history, habits=(*history.habits, "teacher"))
-    return replace(history, samples=samples)
+    return replace(history, samples=samples, has_bucket=fits_bucket(history) and r.random() < 0.4)
+
+
+def fits_bucket(history: History) -> bool:
+    """Return whether ``history`` can be simulated without a shared folder."""
+    is_one_job_on_nodes = all(one.way == "nodes" and not one.experiment for one in history.launches)
+    return is_one_job_on_nodes and max(history.save_s, history.fetch_s) < LONGEST_REQUEST_S
 
 
 def _start_s(r: Random, step_s: float) -> float:

@@ -30,6 +30,7 @@ from .system.network import network as wires
 NOTICE_S: Final = 30.0  # until a scheduler kills a node
 REBOOT_S: Final = 8.0
 REPAIR_S: Final = 120.0  # until a lost node returns, if a spare can take its place
+EVICTION_S: Final = 10.0  # until a silent launcher is replaced
 ORDER_S: Final = 10.0  # until a command has reached the job
 T = TypeVar("T")
 
@@ -293,9 +294,24 @@ class Effects:
         if self._launch.way != "nodes":  # the next launcher adopts ranks on nodes
             self._faults.charge(costs.KILL, self._all)
         self._cluster.kill(self._cluster.main)
+        self._replace_launcher(self._cluster.main[0])
+
+    def _replace_launcher(self, launcher: Process) -> None:
+        """Take the launcher's host for dead. Only a Trainer can begin with a checkpoint."""
+        history = self._judge.history
+        if history.has_bucket and history.script == "trainer" and launcher.host is self._cluster.head:
+            self._excuse_if_only_paused(self._all)
+            self._account.may_fail_job = True
+            self._faults.charge(costs.PREEMPTION, self._all, victims=self._cluster.living_ranks())
+            self._account.unsaveable_s += costs.WITHOUT_STORE_S
+            self._judge.forget_folder()
+            self._cluster.replace_head()
 
     def launcher_down(self, fault: operation.LauncherDown) -> None:
         self._freeze("launcher", costs.LAUNCHER_OUTAGE, fault.duration)
+        launcher = self._cluster.main[0]
+        if self._judge.history.has_bucket and fault.duration > 2 * EVICTION_S:
+            kernel.after(EVICTION_S, lambda: launcher.status is None and self._replace_launcher(launcher))
 
     def _freeze(self, name: str, cost: Cost, seconds: float) -> None:
         self._faults.charge(cost, (), seconds)
@@ -458,7 +474,7 @@ class Effects:
         """Damage the newest checkpoint. The operator tells the job to forget it if a rank asks for that."""
         saves = self._judge.witness.saves
         for newest in [save for save in saves if save.counts and save.exists][-1:]:
-            files = [found for found in disk.walk(newest.path) if found[0].endswith((".shard", ".distcp"))]
+            files = [found for found in disk.walk(newest.files) if found[0].endswith((".shard", ".distcp"))]
             path, file = files[fault.position % len(files)]
             assert isinstance(file, File)
             whole = newest.backup.setdefault(path, file).content  # an earlier fault may have damaged it

@@ -84,6 +84,8 @@ class History(Struct, frozen=True, forbid_unknown_fields=True):
     replay_s:    how long it takes to apply a step that it has not trained
     habits:      what the Trainer's script has beyond a model and an optimizer (``scripts/trainer.py``)
     calm_steps:  if fewer steps follow the last fault, the user launches the job again for so many
+    has_bucket:  the hosts share no folder, and checkpoints are in an object store. A Trainer's launcher that
+                 is killed, or is down for long, is replaced by one on a new host
     """
 
     script: Script
@@ -100,6 +102,7 @@ class History(Struct, frozen=True, forbid_unknown_fields=True):
     replay_s: Seconds = 0.0
     habits: tuple[Habit, ...] = ()
     calm_steps: Annotated[int, Meta(ge=0, le=2000)] = 0
+    has_bucket: bool = False
 
     @property
     def has_ftar(self) -> bool:

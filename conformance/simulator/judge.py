@@ -57,7 +57,7 @@ class Judge:
         self.cluster = cluster
         self.is_broken = self.may_end_early = self.ends_twice = self.is_preempted = False
         self.is_hasty = False
-        self.unexamined = ""
+        self.unexamined = "the journals are on the nodes' own disks" if history.has_bucket else ""
         self.steps = 0
         self.calm_steps = 0  # since the last fault
         self.findings: list[Finding] = []
@@ -136,6 +136,12 @@ class Judge:
         """Note that the launcher's account of the time is gone with its folder."""
         self._goodputs.pop(self.cluster.folder, None)
 
+    def forget_folder(self) -> None:
+        """Note that a running job has lost its folder, and with it the orders that its store had."""
+        self.forget_goodput()
+        self._heads.pop(self.cluster.folder, None)
+        self.must_stop_at = math.inf
+
     # -- while the job runs --------------------------------------------------------------------
 
     def begin_launch(self, launch: Launch) -> None:
@@ -166,6 +172,12 @@ class Judge:
         self.faults.submitted()
         may_adopt = launch.way == "nodes" and self.cluster.folder in self._goodputs
         cost = costs.RELAUNCH if may_adopt else costs.LAUNCH
+        if (
+            self.history.has_bucket
+            and disk.find(CHECKPOINTS)
+            and not disk.find(f"{self.cluster.folder}/lives")
+        ):
+            cost = costs.TAKEOVER
         hosts_late_s = LATE_NODES_S if launch.elastic else 0.0
         self.account.submitted(
             kernel.now, cost, launch.replicas, hosts_late_s, bool(self.cluster.living_ranks())
@@ -213,7 +225,7 @@ class Judge:
 
     def has_read(self, path: str) -> None:
         """Note that the running process has looked at ``path``, which may be in a damaged checkpoint."""
-        if any(save.backup and path.startswith(f"{save.path}/") for save in self.damaged):
+        if any(save.backup and path.startswith(f"{save.files}/") for save in self.damaged):
             for rank in self.cluster.living_ranks():
                 if rank.process is kernel.process and not (rank.has_met_damage or self.account.has_quorum()):
                     rank.has_met_damage = True
@@ -281,7 +293,7 @@ class Judge:
         if main.name == "launcher" and status >= 0:
             self._check_last_lines(status, lines[-3:])
             self._check_goodput(lines[-3:])
-        elif main.name == "launcher":
+        elif main.name == "launcher" and main.host is self.cluster.head:
             self._goodputs[self.cluster.folder].unseen_s += costs.UNCOUNTED_S
         return status == 0 and self._check_success()
 

@@ -14,6 +14,7 @@ from .cluster import CHECKPOINTS
 from .history import Change
 from .judge import Judge
 from .system import processes
+from .system._bucket import SCHEME
 from .system.console import console, output_of
 from .system.disk import disk
 from .system.kernel import Process, kernel
@@ -110,7 +111,7 @@ class Operator:
 
     def mend_damaged(self, lines: int) -> None:
         """Follow the advice of a rank that cannot read a damaged checkpoint, in the last ``lines``."""
-        advice = [line.text for line in console.lines[-lines:] if "rank" in line.writer]
+        advice = [line.text.replace(SCHEME, "") for line in console.lines[-lines:] if "rank" in line.writer]
         for save in self._judge.damaged:
             if any(f"cannot begin with {save.path}:" in text and "restore it" in text for text in advice):
                 while save.backup:

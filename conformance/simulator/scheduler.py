@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from typing import Final
 
 from msgspec.structs import replace
@@ -122,6 +123,8 @@ class Scheduler:
                 Operator(judge).mend_damaged(lines=max(20, len(console.lines) - read))
                 read = len(console.lines)
                 judge.check_progress()
+                if process.host is not cluster.head:  # it counts as dead, and is replaced
+                    return -signal.SIGKILL
         return None if judge.is_broken else next(filter(None, (one.status for one in cluster.main)), 0)
 
     def _clean_up(self, was_killed: bool) -> None:

@@ -12,7 +12,7 @@ from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.config import load
 from ftruntime.protocol.errors import ConfigError
 
-from .draw import ample_samples, kinds_for
+from .draw import LONGEST_REQUEST_S, ample_samples, fits_bucket, kinds_for
 from .history import FORMAT, History, Launch
 
 
@@ -33,6 +33,10 @@ def loads(content: bytes) -> History:
         )
     if (sums := history.settings.get("ftar", {}).get("sums", "ring")) not in ("ring", "ftar"):
         raise ConfigError(f"ftar.sums is {sums!r}, which is not simulated: write ring or ftar")
+    if history.has_bucket and not fits_bucket(history):
+        raise ConfigError(
+            f'has_bucket needs "way": "nodes", no experiment, and save_s, fetch_s < {LONGEST_REQUEST_S:g}'
+        )
     _check_habits(history)
     return history
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -22,7 +23,7 @@ from .system.kernel import kernel
 STREAM_SAMPLES: Final = 100_000  # the driver script numbers a sample by its stream and its place there
 TOLERANCE: Final = 1e-4
 SEAL_S: Final = 0.5
-CHECKPOINT: Final = re.compile(r"(.*/step-(\d+)-[\w-]+)(/rank-\d+\.shard|/recorded\.json)?")
+CHECKPOINT: Final = re.compile(r"(.*/step-(\d+)-[\w-]+)(/rank-\d+\.shard|/recorded\.json|/files\.json)?")
 
 Report = Callable[[str, str], object]  # takes the label and the detail of a finding
 
@@ -57,8 +58,15 @@ class Save:
     backup: dict[str, File] = field(default_factory=dict)  # of the files that faults have damaged
 
     @property
+    def files(self) -> str:
+        """The folder of its data, which in an object store a pointer names."""
+        if isinstance(pointer := disk.find(f"{self.path}/files.json"), File):
+            return f"{self.path.rpartition('/')[0]}/{json.loads(pointer.content)['folder']}"
+        return self.path
+
+    @property
     def exists(self) -> bool:
-        return sum(path.endswith((".shard", ".distcp")) for path, _ in disk.walk(self.path)) >= self.ranks
+        return sum(path.endswith((".shard", ".distcp")) for path, _ in disk.walk(self.files)) >= self.ranks
 
     @property
     def awaits_seal(self) -> bool:
@@ -217,7 +225,7 @@ class Witness:
 
         has_seal = any(name in folder.entries for name in ("prepared.json", "recorded.json"))
         is_seal_refused = not has_seal and self.refused_s >= folder.created_s
-        add(is_promised=not (path.endswith(".shard") or is_seal_refused))
+        add(is_promised=not (path.endswith((".shard", "/files.json")) or is_seal_refused))
         kernel.after(SEAL_S, promise_if_undisturbed)
 
     def damaged(self, newest: Save) -> None:

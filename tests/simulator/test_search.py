@@ -53,6 +53,7 @@ def test_drawn_histories_are_valid_and_span_all_kinds_and_durations():
     for name, least_s in {"step_s": 180, "start_s": 270, "compile_s": 270}.items():
         assert max(getattr(history, name) for history in histories) >= least_s
     assert any(min(history.fetch_s, history.replay_s) > history.step_s for history in histories)
+    assert {history.script for history in histories if history.has_bucket} == {"driver", "trainer"}
     assert {habit for history in histories for habit in history.habits} == set(get_args(Habit))
 
 

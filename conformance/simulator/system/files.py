@@ -278,7 +278,15 @@ def _normalised(path: str) -> str:
 
 def _absolute(path: Any) -> str:
     """Return the absolute form of a virtual process's ``path``, and "" for anything else."""
-    return _normalised(os.fsdecode(path)) if kernel.is_inside and not isinstance(path, int) else ""
+    return on_disk(os.fsdecode(path)) if kernel.is_inside and not isinstance(path, int) else ""
+
+
+def on_disk(path: str) -> str:
+    """Return where the virtual disk keeps what the running process calls ``path``."""
+    path, mount = _normalised(path), kernel.process.host.mount
+    if mount is not None and f"{path}/".startswith(f"{mount[0]}/"):
+        return mount[1] + path.removeprefix(mount[0])
+    return path
 
 
 def _is_virtual(path: str) -> bool:

@@ -11,7 +11,7 @@ import random
 import tempfile
 from typing import Any, Final
 
-from . import console, files, libc, network, processes, signals, threads
+from . import _bucket, console, files, libc, network, processes, signals, threads
 from .disk import ROOT, Folder, disk
 from .kernel import kernel
 from .memory import memory
@@ -37,6 +37,7 @@ def install() -> None:
         for owner, replacements in calls.items():
             for name, replacement in replacements.items():
                 setattr(owner, name, replacement)
+    _bucket.install()
     kernel.on_switch.append(memory.load)
 
 

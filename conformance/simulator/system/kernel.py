@@ -37,6 +37,7 @@ class Host:
     name: str
     address: str
     has_power: bool = True
+    mount: tuple[str, str] | None = None  # a path at which it has a disk of its own, and where that is kept
 
 
 class Process:

@@ -8,6 +8,7 @@ import selectors
 from typing import Any, Final
 
 from .disk import File, disk
+from .files import on_disk
 from .kernel import Descriptor, kernel
 
 PR_SET_PDEATHSIG: Final = 1
@@ -29,7 +30,7 @@ class _Inotify(Descriptor):
 
 
 def _add_watch(descriptor: int, path: bytes, mask: int) -> int:
-    inotify, file = kernel.process.descriptors[descriptor], disk.find(os.path.abspath(os.fsdecode(path)))
+    inotify, file = kernel.process.descriptors[descriptor], disk.find(on_disk(os.fsdecode(path)))
     if not (isinstance(inotify, _Inotify) and isinstance(file, File)):
         return -1
     file.on_write = inotify.written

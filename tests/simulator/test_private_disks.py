@@ -1,0 +1,48 @@
+"""Jobs whose hosts share nothing but an object store."""
+
+import pytest
+
+from .jobs import check, fault, job, restarted, times_of
+
+pytestmark = pytest.mark.slow
+
+
+def in_cloud(*faults, **more):
+    return job(*faults, **{"way": "nodes", "has_bucket": True, "replicas": 2, "until": 12, **more})
+
+
+def test_an_error_reaches_the_launcher_and_its_host_is_blamed(simulator):
+    error = fault("out_of_memory", rank=[1, 1])
+    outcome = check(simulator, in_cloud(error, ranks=2, hosts=2, spares=1, settings={"min_replicas": 2}))
+    assert len(times_of(outcome, "is not shared with the launcher")) == 5
+    for line in ("min_replicas is 2", r"in backoff, .*\(injected\)", "attributed to host .* rank 1/1"):
+        assert times_of(outcome, f"launcher .*{line}"), line
+
+
+@pytest.mark.parametrize(
+    "stuck", [{"kind": "hang"}, {"kind": "pause", "duration": 790}], ids=["hang", "freeze"]
+)
+def test_heartbeats_end_a_stuck_replica_in_time(simulator, stuck):
+    history = in_cloud(
+        fault(**stuck, rank=[0, 1], point="compute.launch", step=4), replicas=1, ranks=2, hosts=2
+    )
+    assert restarted(check(simulator, history)) == {0}
+
+
+def test_a_launcher_that_keeps_its_disk_adopts_the_ranks(simulator):
+    assert not restarted(check(simulator, in_cloud(fault("launcher_killed"))))
+
+
+@pytest.mark.parametrize("shape", [{}, {"replicas": 1, "ranks": 2, "hosts": 2}], ids=["2x1", "1x2"])
+def test_launchers_with_empty_disks_lose_no_step(simulator, shape):
+    faults = (fault("launcher_killed", point="compute.launch", step=step) for step in (3, 7))
+    outcome = check(simulator, in_cloud(*faults, script="trainer", habits=["shards"], **shape))
+    assert times_of(outcome, "continues at step 3") and times_of(outcome, "continues at step 7")
+
+
+def test_a_frozen_launcher_whose_store_still_serves_loses_the_job_and_ends(simulator):
+    outcome = check(
+        simulator, in_cloud(fault("launcher_down", duration=50), script="trainer", step_s=3.0, until=20)
+    )
+    assert times_of(outcome, "has taken over the job in s3://.* so this one ends")
+    assert not times_of(outcome, "continues from step")
