@@ -123,6 +123,7 @@ class LaunchedJob:
         self._logs = RankLogs(line) if line and not options.ranks_per_node else None
         folder, self._claim = _claim_folder(options)
         self._options = options = replace(options, folder=folder)
+        began_s = time.monotonic()
         self._term: Term | None = None
         self._is_superseded = self._has_joined = self._has_said_quorum = False
         with contextlib.ExitStack() as on_error:
@@ -145,6 +146,8 @@ class LaunchedJob:
         )
         self._pool = self._listen_for_nodes(key) if options.ranks_per_node else None
         self._launcher = self._create_launcher(store, key)
+        if self._term is not None and self._term.number:
+            self._launcher.lost_time.waited_to_start(time.monotonic() - began_s)
         self._supervisor = self._launcher.supervisor
         self._launched_at = time.time()
         self._config = _noted_config(options)

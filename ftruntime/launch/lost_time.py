@@ -80,6 +80,12 @@ class LostTime:
             self._lose("between launches", time.time() - earlier.until)
         self.store(now)
 
+    def waited_to_start(self, seconds: float) -> None:
+        """Add a wait that came before this account, unless it lies between two launches that it knows."""
+        if "between launches" not in self.stalls.lost:
+            self._lose("between launches", seconds)
+            self.store(self.committed_s)
+
     def _lose(self, cause: str, seconds: float) -> None:
         if seconds > 0:
             self.stalls.lost[cause] = self.stalls.lost.get(cause, 0.0) + seconds

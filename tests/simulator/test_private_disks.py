@@ -42,7 +42,8 @@ def test_launchers_with_empty_disks_lose_no_step(simulator, shape):
 
 def test_a_frozen_launcher_whose_store_still_serves_loses_the_job_and_ends(simulator):
     outcome = check(
-        simulator, in_cloud(fault("launcher_down", duration=50), script="trainer", step_s=3.0, until=20)
+        simulator,
+        in_cloud(fault("launcher_down", replica=0, duration=50), script="trainer", step_s=3.0, until=20),
     )
     assert times_of(outcome, "has taken over the job in s3://.* so this one ends")
     assert not times_of(outcome, "continues from step")
