@@ -23,6 +23,7 @@ HANG: Final = "hang"
 BROKEN_GPU: Final = "broken GPU"  # CUDA or NVML reports a fault that no script can cause
 COMPUTES_DIFFERENTLY: Final = "ComputesDifferently"  # the replica gets other bits than the job
 DATA_DIFFERS: Final = "DataDiffers"  # between the first replicas of a job, which ends it
+DAMAGED_CHECKPOINT: Final = "damaged checkpoint"  # a new run cannot begin from it, on any host
 NEXT_PHASE: Final = "next phase"  # no failure: the script has reached its next Trainer, which needs a restart
 
 

@@ -229,6 +229,8 @@ class Judge:
             for rank in self.cluster.living_ranks():
                 if rank.process is kernel.process and not (rank.has_met_damage or self.account.has_quorum()):
                     rank.has_met_damage = True
+                    # With that setting, the operator has given the checkpoint up in advance.
+                    self.account.is_state_lost |= self.history.settings.get("on_unreadable") == "skip"
                     self.faults.charge(costs.ROLLBACK, range(self.cluster.launch.replicas))
 
     def _has_lost_its_origin(self, rank: Rank) -> bool:

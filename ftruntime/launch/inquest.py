@@ -7,11 +7,12 @@ when all ranks are gone, because it is often one of those that the launcher had 
 
 from __future__ import annotations
 
+import re
 import signal
 from collections.abc import Callable, Collection, Mapping
 
 from ftruntime.driver.process import AGAIN, FOR_GOOD
-from ftruntime.failure_record import BROKEN_GPU, NEXT_PHASE, FailureRecord
+from ftruntime.failure_record import BROKEN_GPU, DAMAGED_CHECKPOINT, NEXT_PHASE, FailureRecord
 from ftruntime.observe.holdup import Activity
 from ftruntime.observe.report import host_name
 from ftruntime.protocol.ids import Position, Replica
@@ -22,7 +23,8 @@ from .rules.gpu_loss import GpuLoss, is_gpu_error, is_gpu_loss
 from .rules.supervisor import Ended, LifeEnd
 
 Statuses = Mapping[Position, int]  # of the ranks that have failed by themselves
-SILENT_SIGNALS = (-signal.SIGKILL, -signal.SIGSEGV, -signal.SIGBUS)  # the last line is older than these
+SILENT_SIGNALS = (-signal.SIGKILL, -signal.SIGSEGV, -signal.SIGBUS, -signal.SIGTERM)
+LAST_WORDS = re.compile(rf"^rank \d+/\d+ of .* ends: |^replica \d+ ends after |^node \S+ {NO_ANSWER}$")
 
 
 class Inquest:
@@ -55,16 +57,19 @@ class Inquest:
             self._gpu_loss.lose(replica, position, self._error(replica, position) or describe_exit(status))
         return lost
 
-    def life_end(self, replica: Replica, failed: Statuses, lost: Statuses, is_plain: bool) -> LifeEnd:
+    def life_end(
+        self, replica: Replica, failed: Statuses, lost: Statuses, is_plain: bool, is_ordinary: bool = True
+    ) -> LifeEnd:
         """Summarise why a replica failed, from the exit of one of its ``failed`` ranks. Prefer a rank that
-        has ``lost`` its GPU, then one that crashed, then one that asked to be restarted."""
+        has ``lost`` its GPU, then one that crashed, then one that asked to be restarted. A life
+        ``is_ordinary`` unless it is shrunk, or a node has refused to start it."""
         position, status = min((lost or failed).items(), key=lambda found: found[1] == AGAIN)
         error = self._error(replica, position)
         how = f"exited with {status}" if is_plain and status > 0 else describe_exit(status)
         reason = f"rank {rank_of(position)} {how}"
-        if error and (
-            status not in SILENT_SIGNALS or is_gpu_error(error) or self._hosts.is_reclaimed(replica)
-        ):
+        # Such a rank says why it ends, or nothing. Any other line is an earlier warning.
+        is_silent = status in SILENT_SIGNALS or (status == AGAIN and is_ordinary and not is_plain)
+        if error and (not is_silent or is_gpu_error(error) or LAST_WORDS.search(error)):
             reason += f": {error}"
         record = self._failure(replica, position)
         self._taken[replica] = {position: record}
@@ -72,13 +77,16 @@ class Inquest:
             if set(failed.values()) == {AGAIN}:
                 return LifeEnd(record.message, Ended.PHASE_OVER)
             record = None  # the rank has died on its way out
+        node = self._hosts.node_of(replica, position)
+        if record is not None and record.kind == DAMAGED_CHECKPOINT:
+            record, node = None, ""  # no step has failed, and no other host would do better
         return LifeEnd(
             reason,
             _how(status),
             for_good=FOR_GOOD in failed.values(),
             record=record,
             lost_gpu=bool(lost),
-            node=self._hosts.node_of(replica, position),
+            node=node,
             gpu_error=is_gpu_error(error) or (record is not None and record.kind == BROKEN_GPU),
             lost_host=self._hosts.is_reclaimed(replica),
             terminated=-signal.SIGTERM in failed.values(),

@@ -419,7 +419,10 @@ class Launcher:
         # After a notice no GPU counts as lost, because a scheduler then kills healthy ranks.
         lost = {} if self.supervisor.is_ending else self._inquest.record_lost_gpus(number, replica.failed)
         self._report_progress(replica)
-        end = self._inquest.life_end(number, replica.failed, lost, self.supervisor.script.is_plain)
+        is_ordinary = not replica.status.missing and all(replica.processes[p].pid for p in replica.failed)
+        end = self._inquest.life_end(
+            number, replica.failed, lost, self.supervisor.script.is_plain, is_ordinary
+        )
         if replica.status.growing and not lost and AGAIN in replica.failed.values():
             return end._replace(reason=GROWS)
         return end

@@ -82,7 +82,7 @@ def take_over(
     rollback = None
     next_phase = not config.origin.ledger and head.stored(head.end.lineage)  # it counts from 0 again
     if head.end.step > first.end.step and not next_phase:
-        source = head.checkpoints[-1].name if head.checkpoints else "initial"
+        source = next((c.name for c in reversed(head.checkpoints) if c.step <= first.end.step), "initial")
         rollback = Rollback(first.round, head.end.step, first.end.step, first.end.lineage, source)
     return msgspec.structs.replace(
         first,

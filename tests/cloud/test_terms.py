@@ -93,6 +93,7 @@ def test_a_node_does_not_go_back_to_an_earlier_launcher(tmp_path, monkeypatch, c
 def test_shrinking_is_refused_when_a_node_without_the_folder_joins(tmp_path, monkeypatch):
     monkeypatch.setattr("ftruntime.launch.nodes.node_pool.FINISH_S", 0.2)
     loop = Loop()
-    with pool_of(loop, tmp_path, 0, shrinks=True) as pool, node_of(loop, pool):
-        with pytest.raises(ConfigError, match=f"--on-gpu-loss shrink needs {tmp_path}"):
-            turn_until(loop, lambda: False)
+    loop.stop = lambda: None  # both share it
+    refused = pytest.raises(ConfigError, match=f"--on-gpu-loss shrink needs {tmp_path}")
+    with pool_of(loop, tmp_path, 0, shrinks=True) as pool, node_of(loop, pool), refused:
+        turn_until(loop, lambda: False)

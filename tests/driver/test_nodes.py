@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import subprocess
 import time
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -13,6 +14,7 @@ from msgspec.structs import replace
 from fthsdp.cli import main
 from ftruntime.failure_record import FailureRecord, write_failure
 from ftruntime.launch import Launcher, launcher
+from ftruntime.launch.inquest import Inquest
 from ftruntime.launch.nodes import node, node_pool
 from ftruntime.launch.nodes.node_pool import SILENT_TICKS
 from ftruntime.launch.ranks.local_ranks import JobSpec
@@ -299,3 +301,11 @@ def test_a_node_with_another_token_is_refused(site):
 def test_bad_input_gives_a_one_line_error(arguments, message):
     result = CliRunner().invoke(main, arguments.split(), env={"FTHSDP_TOKEN": None})
     assert result.exit_code == 2 and message in result.stderr and result.stderr.count("\n") == 1
+
+
+@pytest.mark.parametrize("status", [75, -15, -9])
+@pytest.mark.parametrize("line", ["UserWarning: old", "OSError: retried", "rank 0/0 of restart 0 ends: why"])
+def test_the_reason_for_a_restart_after_a_drain_quotes_no_earlier_warning(status, line):
+    hosts = SimpleNamespace(node_of=lambda *rank: "a", is_reclaimed=lambda replica: True)
+    inquest = Inquest(hosts, None, lambda *rank: line, lambda *rank: None, lambda *rank: None)
+    assert (line in inquest.life_end(0, {0: status}, {}, False).reason) == line.startswith("rank")

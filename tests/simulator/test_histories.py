@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from conformance.simulator.reduce import story
 from conformance.simulator.validation import loads
@@ -34,3 +35,15 @@ def test_a_resized_job_is_not_told_that_its_initial_weights_differ(simulator):
 def test_a_replica_that_cannot_save_in_time_after_sigterm_says_so(simulator):
     log = "\n".join(check(simulator, job(fault("notice", seconds=30.0), save_s=60.0)).log)
     assert "(FTHSDP_NOTICE_SECONDS); as far as it knows, steps 1 to 2 are not saved" in log
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("on_unreadable", ["skip", "wait"])
+def test_a_resized_job_blames_no_host_for_a_damaged_checkpoint(simulator, on_unreadable):
+    damage = fault("checkpoint_damaged", point="launcher.start", position=0, damage="torn")
+    settings = {"checkpoint_every": 2, "on_unreadable": on_unreadable}
+    resized = job(damage, script="trainer", way="nodes", ranks=2, until=6, settings=settings)
+    history = replace(resized, launches=job(until=4).launches + resized.launches)
+    log = story(check(simulator, history))
+    assert "continues at step 2" in log and "attributed to host" not in log
+    assert ("tell forget 4" in log) == (on_unreadable == "wait")

@@ -22,7 +22,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from ftruntime.driver.process import AGAIN, FOR_GOOD
-from ftruntime.failure_record import BROKEN_GPU, COMPUTES_DIFFERENTLY, HANG, FailureRecord
+from ftruntime.failure_record import BROKEN_GPU, COMPUTES_DIFFERENTLY, DAMAGED_CHECKPOINT, HANG, FailureRecord
 from ftruntime.gpu_health import HARDWARE_TEXT
 from ftruntime.observe.holdup import Activity, Holdup, Survey, groups_of_suspects, holdup, merge, survey_of
 from ftruntime.protocol.ids import Position
@@ -83,6 +83,8 @@ def charge(ends: Mapping[Position, RankEnd], failed: Mapping[Position, int], ste
                 return Charge((position,), "crash", f"rank {position}: {own.message}")
         return Charge(culprits, "hang", record.message)
     for record in records:
+        if record.kind == DAMAGED_CHECKPOINT:
+            return Charge(())
         if record.kind == COMPUTES_DIFFERENTLY:
             return Charge(tuple(p for p in record.culprits or ends if p in ends), "wrong bits")
     if (found := _holdup_of_start(ends, failed)) is not None:

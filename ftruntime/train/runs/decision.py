@@ -6,8 +6,9 @@ import enum
 from collections.abc import Collection
 from typing import NamedTuple
 
-from ftruntime.checkpoints.runs import INITIAL, origin_at
+from ftruntime.checkpoints.runs import INITIAL, Run, origin_at
 from ftruntime.protocol.config import Origin
+from ftruntime.protocol.head import Head
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.setting import Scope
 
@@ -51,11 +52,16 @@ def decide(
     if found.running or head is None:
         start = Start.MISFIT if Scope.UPDATE in changed or Scope.STATE in changed else Start.FOLLOW
     elif Scope.STATE in changed or new_constants:
-        last = head.checkpoints[-1] if head.checkpoints else None
-        base = last or beginning(run.config)
-        origin = origin_at(base.step, base.ledger, head.steering.skips)
-        return Decision(Start.NEW_RUN, origin, INITIAL if last is None else last.name)
+        return new_run(head, run)
     else:
         start = Start.RESUME
     has_trained = head is not None and head.end.step > run.config.origin.step
     return Decision(start, stateless=found.stored and has_trained and same_tensors)
+
+
+def new_run(head: Head, run: Run) -> Decision:
+    """Return the start of a run that follows ``run``, from the newest checkpoint that ``head`` lists."""
+    last = head.checkpoints[-1] if head.checkpoints else None
+    base = last or beginning(run.config)
+    origin = origin_at(base.step, base.ledger, head.steering.skips)
+    return Decision(Start.NEW_RUN, origin, INITIAL if last is None else last.name)

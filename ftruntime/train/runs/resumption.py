@@ -28,7 +28,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from ftruntime.checkpoints import BadCheckpoint, choice, folder_of
-from ftruntime.checkpoints.catalogue import RECORDED, recorded, step_in
+from ftruntime.checkpoints.catalogue import RECORDED, check_format, damage, recorded, step_in
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.jobs import are_separate, chosen, given_jobs, last_written, next_run_number
 from ftruntime.checkpoints.object_path import is_url
@@ -45,6 +45,7 @@ from ftruntime.checkpoints.runs import (
     write_run,
 )
 from ftruntime.checkpoints.unlisted import with_unlisted
+from ftruntime.failure_record import DAMAGED_CHECKPOINT, FailureRecord, write_failure
 from ftruntime.launch.preflight import leaders_answer
 from ftruntime.log.noted_config import noted_config
 from ftruntime.observe import inform, say
@@ -71,7 +72,7 @@ from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.wire import checked_token
 
 from .changes import SHARED_SETTINGS, Change, config_changes, listed, script_changes
-from .decision import Start, decide
+from .decision import Start, decide, new_run
 from .found import Found, all_published, published
 from .phases import Phase
 from .script_program import NEW_JOB, OTHER_DATA, ScriptProgram, mesh_in
@@ -391,12 +392,8 @@ class Resumption:
                 "job and start all replicas with the new settings"
             )
         if decision.start is Start.NEW_RUN:
-            path = self._folder(run.config) / decision.checkpoint
-            try:
-                self._continue_from(path, decision.origin, run, own=True)
-            except BadCheckpoint as error:
-                remedy = remedy_for_unreadable(path.name, decision.origin.step)
-                raise BadCheckpoint(f"{error}; if it is damaged, {remedy}") from None
+            assert head is not None, "only a stopped job with a head begins a new run"
+            self._begin_run(head, run)
             return
         if decision.start is Start.FOLLOW:
             self._follow(run)
@@ -418,6 +415,24 @@ class Resumption:
         self.stateless = decision.stateless
         if run.config.origin.ledger and not (loaded or self.stateless):
             self._load_initial_state(run)
+
+    def _begin_run(self, head: Head, run: Run) -> None:
+        """Continue the stopped ``run`` from its newest checkpoint, or an older one if it may skip damage."""
+        me, decision = self._me, new_run(head, run)
+        path = self._folder(run.config) / decision.checkpoint
+        try:
+            self._continue_from(path, decision.origin, run, own=True)
+        except BadCheckpoint as error:
+            is_damaged = at_first_rank(me.position, lambda: _is_damaged(path))
+            if is_damaged and head.checkpoints and self._requested.on_unreadable == "skip":
+                if me.position == 0:
+                    say(f"replica {me.replica} skips checkpoint {path.name} (on_unreadable): {error}")
+                self._begin_run(replace(head, checkpoints=head.checkpoints[:-1]), run)
+                return
+            if is_damaged:
+                write_failure(FailureRecord(decision.origin.step, DAMAGED_CHECKPOINT, str(error)))
+            remedy = remedy_for_unreadable(path.name, decision.origin.step)
+            raise BadCheckpoint(f"{error}; if it is damaged, {remedy}") from None
 
     def _follow(self, run: Run) -> None:
         """Adopt the shared settings of the active ``run``."""
@@ -678,6 +693,15 @@ class Resumption:
             if is_url(me.checkpoints) and head is None and me.replica == 0:
                 refuse_unusable(me.checkpoints)  # a save needs more kinds of request than a note
         return unstored
+
+
+def _is_damaged(checkpoint: Path) -> bool:
+    """Whether ``checkpoint`` is damaged, and not of another model or on a volume that this host lacks."""
+    try:
+        check_format(checkpoint)
+        return bool(damage(checkpoint)) and checkpoint.parent.exists()
+    except (OSError, BadCheckpoint):
+        return False
 
 
 def _older_model_digest(trainee: TorchTrainee) -> str:
