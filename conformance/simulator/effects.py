@@ -72,6 +72,17 @@ class Effects:
     def inject(self, fault: Fault) -> None:
         self._judge.disturbed()
         getattr(self, kind_of(fault))(fault)
+        if self._judge.history.has_bucket:
+            self._charge_isolation()
+
+    def _charge_isolation(self) -> None:
+        """A launcher that has lost both its bucket and a node stops the store, since it may be cut off."""
+        ends_s = [one.over_s for one in self._account.charges if one.cost is costs.STORAGE_OUTAGE]
+        may_lack_node = self._account.has(
+            costs.LOST_HOST, costs.CUT_OFF, costs.NETWORK_OUTAGE, costs.PREEMPTION
+        )
+        if may_lack_node and max(ends_s, default=0.0) > kernel.now:
+            self._faults.charge(costs.STORE_OUTAGE, (), max(ends_s) - kernel.now + costs.RECONNECT_S)
 
     # -- the row of a fault --------------------------------------------------------------------
 

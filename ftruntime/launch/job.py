@@ -43,7 +43,7 @@ from ftruntime.stores.query import Connect, Unreachable, kept_token, look
 from ftruntime.wire import Endpoint, Loop, PeerIdentity, checked_token, local_address
 from ftruntime.wire.ends import family
 
-from ._terms import Term
+from ._terms import Isolation, Term
 from .first_checkpoint import first_checkpoint, forget_lost_store, has_run, loses_nothing
 from .job_state import Absences, await_view, count_lives_from, has_lost_store, is_empty, read_head
 from .launcher import FINAL, STATE_WORDS, Launcher, ProcessState
@@ -125,6 +125,7 @@ class LaunchedJob:
         self._options = options = replace(options, folder=folder)
         began_s = time.monotonic()
         self._term: Term | None = None
+        self._isolation = Isolation()
         self._is_superseded = self._has_joined = self._has_said_quorum = False
         with contextlib.ExitStack() as on_error:
             on_error.callback(self._claim.close)
@@ -158,7 +159,11 @@ class LaunchedJob:
             self._pool.on_config = self._read_config
         self._launcher.on_first_join = self._first_joined
         self._launcher.min_replicas = options.min_replicas or options.replicas
-        founds = not self._is_refilled and loses_nothing(folder, self._checkpoints, begin_with)
+        # A late save of an earlier term must not keep this one from beginning.
+        is_new_term = self._term is not None and not self._adopts
+        founds = not self._is_refilled and (
+            is_new_term or loses_nothing(folder, self._checkpoints, begin_with)
+        )
         self._absences = Absences(
             self._loop, store, key, options.job, self._is_over, self._absent, founds, self._runs
         )
@@ -504,6 +509,20 @@ class LaunchedJob:
         if self._has_unexpected_trainer():
             self._stop()
         self._end_if_stuck()
+        self._hold_if_isolated()
+
+    def _hold_if_isolated(self) -> None:
+        """Keep the replicas on this side of a partition from training beside those of a new launcher."""
+        term, pool, store = self._term, self._pool, self._store
+        if term is None or pool is None or store is None or not pool.lacks_journals:
+            return
+        is_isolated = self._isolation.is_suspected(time.monotonic(), term.confirmed_s, pool.count_nodes())
+        if is_isolated and not store.is_held:
+            say(
+                f"neither {self._checkpoints} nor all nodes answer, so another launcher may have the job: "
+                "training waits until either is back"
+            )
+        store.is_held = is_isolated
 
     def _has_unexpected_trainer(self) -> bool:
         line = self._options.torchrun

@@ -356,6 +356,9 @@ class NodePool:
     def nodes_of(self, replica: Replica) -> list[str]:
         return [part.node for part in self._parts.get(replica, ()) if part.node]
 
+    def count_nodes(self) -> int:
+        return len(self._nodes)
+
     def spares(self) -> tuple[list[str], dict[str, str]]:
         idle = sorted(node.report.name for node in self._free() if node.home is None)
         return idle, self._excluded()
