@@ -17,7 +17,7 @@ import msgspec
 import xxhash
 
 from ftruntime import formats
-from ftruntime.checkpoints.deadline import JOIN_S, within
+from ftruntime.checkpoints.deadline import CALL_S, JOIN_S, within
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stalled_disk import DiskCalls
@@ -126,8 +126,10 @@ class Bookmarks:
         found: Bookmark | None = None
         for place in self.places:
             after = found.number if found else -1
+            # Without any bookmark, the loader may read for hours, so a busy bucket is worth a longer wait.
+            seconds = CALL_S if place is self._bucket and found is None else JOIN_S
             try:
-                found = within(JOIN_S, functools.partial(self._read_newest, place, after, at_most)) or found
+                found = within(seconds, functools.partial(self._read_newest, place, after, at_most)) or found
             except OSError as error:
                 start = f"batch {after}" if found else "the start"
                 say(f"cannot read the loader's position ({error}): its data is read from {start}")
