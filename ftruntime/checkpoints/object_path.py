@@ -8,6 +8,7 @@ settings, such as the AWS_ variables. Every request has a deadline, and none con
 from __future__ import annotations
 
 import contextlib
+import errno
 import fnmatch
 import functools
 import operator
@@ -30,6 +31,16 @@ _URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)(::|:/+)(.*)", re.DOTALL)  #
 _clients: dict[tuple[str, int], Any] = {}  # by the URL of the bucket, and process id
 T = TypeVar("T")
 Write = Callable[[memoryview], object]
+
+
+class _Refusal(OSError):
+    """A request has failed for its credentials or its kind, and not in an outage."""
+
+
+def _is_lasting(error: Exception) -> bool:
+    lacks_keys = type(error).__name__ == "NoCredentialsError"  # botocore's, which may not be installed
+    is_unsupported = isinstance(error, NotImplementedError) or getattr(error, "errno", 0) == errno.ENOSYS
+    return isinstance(error, PermissionError) or lacks_keys or is_unsupported
 
 
 class Stat(NamedTuple):
@@ -92,7 +103,7 @@ class ObjectPath:
             _clients.pop(key, None)
             if not retries or isinstance(error, TimeoutError):
                 line = str(error).partition("\n")[0] or type(error).__name__
-                raise OSError(f"{self}: {line}") from None
+                raise (_Refusal if _is_lasting(error) else OSError)(f"{self}: {line}") from None
         return self._with_client(act, retries=False)
 
     def _call(self, act: Callable[[Any], T], size_bytes: int = 0) -> T:

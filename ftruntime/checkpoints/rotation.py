@@ -43,7 +43,7 @@ from .catalogue import (
     with_checksum,
     write_stream,
 )
-from .object_path import is_url
+from .object_path import _Refusal, is_url
 from .runs import read_run, read_skips
 
 NAME_OR_DRAFT: Final = re.compile(rf"{NAME.pattern}(\.(part|by)-\d+-\d+)?")
@@ -194,8 +194,8 @@ def refuse_unusable(place: Path) -> None:
     try:
         probe(place)
     except OSError as error:
-        if is_url(place):
-            remedy = "give every host credentials that may put, get and list objects there"
+        if is_url(place) and isinstance(error, _Refusal | FileNotFoundError):
+            remedy = "name a bucket in which every host's credentials may put, get and list objects"
         elif error.errno in _LASTING:
             remedy = "name a folder in which files can be written, synced and renamed, or a bucket's URL"
         else:

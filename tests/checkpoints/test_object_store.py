@@ -27,6 +27,7 @@ from ftruntime.checkpoints.catalogue import POINTER, damage, data_of, delete, fi
 from ftruntime.checkpoints.inventory import choose_checkpoints, inventory
 from ftruntime.checkpoints.object_path import location
 from ftruntime.checkpoints.request_counts import admission_requests, restore_requests, save_requests
+from ftruntime.checkpoints.rotation import refuse_unusable
 from ftruntime.checkpoints.runs import Run
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
@@ -377,3 +378,15 @@ def test_a_job_trains_and_restarts_in_outages_and_continues_from_the_bucket_alon
             job.rank(1, 0).kill()
     finally:
         job.close()
+
+
+def test_a_start_refuses_wrong_keys_but_not_an_outage(place, server, impatient, monkeypatch):
+    refuse_unusable(place)
+    server.relay.cut_at("probe-")
+    refuse_unusable(place)
+    assert server.relay.down
+    server.relay.restore()
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", TEAM_KEY)
+    monkeypatch.setattr(object_path, "_clients", {})
+    with pytest.raises(ConfigError, match=f"saved in {place} .* credentials"):
+        refuse_unusable(place)

@@ -56,6 +56,7 @@ SILENT_S: Final = 10.0  # the node reconnects if the launcher's host acknowledge
 REPEAT_S: Final = 10.0  # interval between messages about an unreachable launcher
 CHECK_S: Final = 30.0  # interval between the checks of an idle host
 SUCCESSOR_S: Final = 5.0  # interval between looks for a later launcher under the same name
+DIALS_PER_S: Final = 50  # for that, by all nodes without a leader; a leader makes its whole replica save
 _decode = decoder(NodeOrder, CopyCaches, JobOver)
 
 
@@ -220,7 +221,11 @@ class Node:
             return
 
         def again(reason: str = "") -> None:
-            self._loop.after(SUCCESSOR_S, partial(self._look_for_successor, present))
+            job = self._order.job if self._order and not self._has_started_leader() else None
+            nodes = job.replicas * job.ranks // job.local_ranks if job else 0
+            self._loop.after(
+                max(SUCCESSOR_S, nodes / DIALS_PER_S), partial(self._look_for_successor, present)
+            )
 
         def met(connection: Connection, who: PeerIdentity) -> None:
             connection.close()
