@@ -19,8 +19,8 @@ SHOWN = ("store_connections", "store_requests", "store_bytes", "rank_messages", 
 Loads = dict[int, dict[str, Any]]  # the figures of a summary, by the job's ranks
 
 
-def series(loads: Loads, name: str, when: str, field: str) -> dict[int, int]:
-    return {ranks: load[when][name][field] for ranks, load in loads.items() if name in load.get(when, ())}
+def series(loads: Loads, name: str, when: str) -> dict[int, int]:
+    return {ranks: load[when][name]["count"] for ranks, load in loads.items() if name in load.get(when, ())}
 
 
 def plot(loads: Loads, file: Path) -> None:
@@ -32,13 +32,12 @@ def plot(loads: Loads, file: Path) -> None:
     legend = {}
     for axes, name in zip(figure.subplots(2, 3, sharex=True).flat, SHOWN, strict=True):
         for number, (when, words) in enumerate(WHEN.items()):
-            if counts := series(loads, name, when, "count"):
+            if counts := series(loads, name, when):
                 (legend[words],) = axes.plot(list(counts), list(counts.values()), f"C{number}o-")
-                axes.plot(list(counts), list(series(loads, name, when, "bound").values()), f"C{number}:")
         axes.set(xscale="log", yscale="log", title=MEASURES[name][0])
         axes.set_xticks(list(loads), [f"{ranks:,}" for ranks in loads])
         axes.tick_params(axis="x", which="minor", bottom=False)
-    figure.supxlabel("ranks in the job; dotted lines are the bounds")
+    figure.supxlabel("ranks in the job")
     figure.legend(legend.values(), legend, loc="outside upper center", ncols=len(legend))
     figure.savefig(file, metadata={"Date": None})
 
@@ -48,7 +47,7 @@ def table(loads: Loads) -> str:
         [MEASURES[name][0], words, *(f"{counts[ranks]:,}" if ranks in counts else "" for ranks in loads)]
         for name in (*SHOWN, "messages")
         for when, words in WHEN.items()
-        if (counts := series(loads, name, when, "count"))
+        if (counts := series(loads, name, when))
     ]
     return markdown(["count", "in", *(f"{ranks:,} ranks" for ranks in loads)], lines)
 

@@ -21,6 +21,7 @@ from faultinject import JobShape
 FOLDER: Final = "load"  # in the job's folder
 LAST: Final = -1  # in place of a round, for what follows the last step
 LEVELS: Final = ("descriptors", "kept_connections", "description_bytes")  # these do not add up over time
+EXACT: Final = ("follower_requests", "follower_files")  # no fault adds to these without a restart
 Phase = Literal["start", "step", "recovery"]
 
 
@@ -99,7 +100,7 @@ def periods_of(
     by_round = defaultdict[int, list[Window]](list)
     for window in windows:
         by_round[window.round].append(window)
-    by_round.pop(LAST, None)
+    last = by_round.pop(LAST, [])
     periods: list[Period] = []
     lives: dict[int, int] = {}
     previous, was_whole = 0, False
@@ -120,6 +121,9 @@ def periods_of(
         else:
             periods.append(period)
         previous, was_whole = round, is_whole
+    for window in last:  # the final save counts as a part of the last period
+        if lives.get(window.replica) == window.life:
+            periods[-1].totals.update({name: window.totals[name] for name in EXACT if name in window.totals})
     return periods
 
 

@@ -17,10 +17,11 @@ from ftruntime.log.noted_config import noted_config
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.tree import depth
 
-from ._load import Period, Phase, fault_times, files_of_a_save, periods_of, take_windows
+from ._load import EXACT, Period, Phase, fault_times, files_of_a_save, periods_of, take_windows
 from .settings import Rehearsal
 
 ENDPOINT_BYTES: Final = 128
+MAX_DESCRIPTION_BYTES: Final = 32 << 10  # of the settings in a record; they grow with the script
 RETRIES: Final = 4  # outside a step, a round may also fetch, seal, prove and start over
 
 
@@ -83,7 +84,7 @@ class Load(msgspec.Struct, frozen=True):
         if save := self.figures.get("save"):
             parts.append(f"files a save {save['files'].count:,}")
         if missing := [when for when in WHEN if when not in self.figures]:
-            parts.append(f"no {' or '.join(missing).replace('step', 'undisturbed step')} seen")
+            parts.append(f"no {' or '.join(missing).replace('step', 'undisturbed step')} judged")
         verdict = "OVER its bounds" if any(self.problems()) else "within bounds"
         return f"load: {verdict} ({', '.join(parts)}); first limit: {self.first_limit}"
 
@@ -131,8 +132,9 @@ def figures_of(period: Period, config: JobConfig) -> dict[str, Figure]:
     relayed = endpoints * replicas * 2 * (depth(width, config.fan_out) + 1)
     plan_bytes = 256 + 64 * replicas + 24 * config.stream_count
     head_bytes = 4096 + 256 * (replicas + config.checkpoints_kept) + 4 * plan_bytes
+    record_bytes = 256 + min(period.highest["description_bytes"], MAX_DESCRIPTION_BYTES)
     # Each leader hears a few heads in a round, and a few records of each replica.
-    heard_bytes = 6 * head_bytes + 3 * (replicas + 1) * (256 + period.highest["description_bytes"])
+    heard_bytes = 6 * head_bytes + 3 * (replicas + 1) * record_bytes
     bounds = {
         "store_connections": 2 * replicas * rounds + 2 * started,
         "store_requests": 8 * replicas * rounds + 4 * endpoints,
@@ -166,13 +168,15 @@ def figures_of(period: Period, config: JobConfig) -> dict[str, Figure]:
 
 def load_of(periods: Sequence[Period], save: Figure, config: JobConfig) -> Load:
     """Judge the worst start and recovery, and the second worst step. A fault that the dry run has not
-    injected, such as a store that was killed by hand, may have disturbed the worst."""
+    injected, such as a store that was killed by hand, may have disturbed the worst, though not its
+    ``EXACT`` counts."""
     figures: dict[str, dict[str, Figure]] = {}
     for phase in get_args(Phase):
         found = [figures_of(period, config) for period in periods if period.phase == phase]
         for name in found[0] if found else ():
             ranked = sorted((each[name] for each in found), key=lambda one: (one.is_excessive, one.count))
-            figures.setdefault(phase, {})[name] = ranked[-2 if phase == "step" and len(found) > 2 else -1]
+            spares_worst = phase == "step" and len(found) > 2 and name not in EXACT
+            figures.setdefault(phase, {})[name] = ranked[-2 if spares_worst else -1]
     if save.count:
         figures["save"] = {"files": save}
     return Load(figures, _first_limit(figures))

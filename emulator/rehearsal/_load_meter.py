@@ -35,7 +35,7 @@ from ftruntime.wire.handshake import Failed, Handshake, Met
 from ._load import FOLDER, LAST, Window
 from .report import FILE as REPORTS
 from .report import append_line
-from .settings import SCRATCH, Rehearsal
+from .settings import Rehearsal
 
 
 def _tags(*kinds: type[msgspec.Struct]) -> frozenset[object]:
@@ -53,9 +53,15 @@ STATE: Final = _tags(m.RangeRequest, m.RangeData, m.NotHere, RangeOffer)
 GRADIENTS: Final = _tags(m.Chunk, m.Ack, m.Tap, m.TapAck, m.Checksums)
 FILE_EVENTS: Final = frozenset({"open", "os.listdir", "os.scandir"})
 CHECKPOINT: Final = re.compile(r"checkpoints/[^/]+/(step-\d+-[0-9a-f]+|initial)")
-OWN_FILES: Final = (f"{FOLDER}/", "lives/", REPORTS, "faults", ".operations-", SCRATCH)  # of the dry run
+OWN_FILES: Final = (
+    f"{FOLDER}/",
+    "lives/",
+    REPORTS,
+    "faults",
+    "errors",
+)  # of the dry run, and notes of a hang
 CHECKPOINTS: Final = ("checkpoints", "light-checkpoints")
-SCRIPT_FILES: Final = ("checkpoints", "errors")  # bookmarks, the indexes of a save, and notes of a hang
+RUNTIME_FILES: Final = ("journals", "store", "hosts", *CHECKPOINTS)  # the script may write beside them
 MAX_FILES: Final = 1 << 20  # noted in one step, which is far beyond any bound
 
 
@@ -152,7 +158,7 @@ class LoadMeter:
     Create it before they connect.
 
     A process with the script also has the script's own descriptors and files. So there only the driver's
-    connections count, and the files in the job's folder.
+    connections count, and the files in the runtime's folders.
     """
 
     def __init__(self, rehearsal: Rehearsal, settings: Settings, positions: Sequence[int]) -> None:
@@ -207,7 +213,8 @@ class LoadMeter:
         path = str(arguments[0])
         writes = event == "open" and bool(arguments[2] & (os.O_WRONLY | os.O_RDWR))
         if path.startswith(self._folder):
-            counts = not path.startswith(OWN_FILES, len(self._folder))
+            name = path[len(self._folder) :]
+            counts = name.startswith(RUNTIME_FILES) if self._has_script else not name.startswith(OWN_FILES)
         else:
             counts = writes and not self._has_script and "__pycache__" not in path
         if counts:
@@ -257,7 +264,7 @@ class LoadMeter:
                 saved[checkpoint[1]] += 1
             elif 0 in self._ranks:
                 files["leader_files"] += use == "write"
-            elif not (self._has_script and path.startswith(SCRIPT_FILES, len(self._folder))):
+            elif not (self._has_script and path.startswith(CHECKPOINTS, len(self._folder))):  # bookmarks
                 is_stored = use == "read" and path.startswith(CHECKPOINTS, len(self._folder))
                 files["checkpoint_reads" if is_stored else "follower_files"] += 1
         window.saved = dict(saved)

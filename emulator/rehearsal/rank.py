@@ -12,6 +12,7 @@ import os
 import pickle
 import signal
 import sys
+import time
 from collections.abc import Callable
 from functools import cache, partial
 from importlib import import_module
@@ -142,7 +143,7 @@ def _install(rehearsal: Rehearsal) -> Machine:
     if rehearsal.steps:
         when_imported("transformers.trainer", peaks.adapt)
     machine.memory_errors = rehearsal.memory_errors
-    SkippedSaves(machine)
+    SkippedSaves(machine, time.time() - (time.monotonic() - rehearsal.started_s))
     adapt_deepspeed(machine)
     adapt_hugging_face(machine)
     machine.recorder.on_step = stepped

@@ -26,6 +26,7 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
     @needs("torchtitan")
     def __init__(self, config: Any, /, **options: Any) -> None:
         _check(config)
+        config.dump_folder = common.output_of(config.dump_folder)
         super().__init__(config)
         self.checkpointer.load(step=config.checkpoint.load_step)
         common.refuse_resumed(self.step)

@@ -31,6 +31,7 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
     @needs("torchtitan")
     def __init__(self, config: Any, /, **options: Any) -> None:
         _check(config)
+        config.dump_folder = common.output_of(config.dump_folder)
         if config.parallelism.pipeline_parallel_degree > 1:
             distributed_config.pipeline_per_edge_p2p = True  # type: ignore[attr-defined,unused-ignore]
         common.init_group(config.comm)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, Final
 
 import torch
@@ -88,7 +89,8 @@ def check_export(checkpointer: Any) -> None:
 
 def output_of(folder: str) -> str:
     """Return the user's output ``folder``, or in a dry run the folder that takes its place."""
-    return str(Job.execution.scratch or folder)
+    scratch = Job.execution.scratch
+    return folder if scratch is None or Path(folder).is_relative_to(scratch) else str(scratch)
 
 
 def export(job: Trainer, checkpointer: Any, output_folder: str) -> None:

@@ -1,11 +1,14 @@
 """Saves in several ways into the folder that its argument names, which holds a trained ``step-9``."""
 
+import contextlib
 import os
+import shutil
 import sys
 from pathlib import Path
 
 import torch
 import torch.distributed.checkpoint as dcp
+from safetensors.torch import save_file
 from torch.distributed.fsdp import fully_shard
 
 from fthsdp import Sharded, Trainer, replica_mesh
@@ -23,7 +26,13 @@ for step in job.steps(until=2):
 dcp.save(model.state_dict(), checkpoint_id=folder / "step-9")
 dcp.async_save(model.state_dict(), storage_writer=dcp.FileSystemWriter(folder / "step-10")).result()
 dcp.load(model.state_dict(), checkpoint_id=folder / "step-10")
-for name in ("a", "b"):
+for name in ("a", "b", "c", f"d{mesh.get_rank()}"):
     dcp.save(model.state_dict(), checkpoint_id=f"{name}/model")
 torch.save({}, "a/model/scheduler.pt")
 Path("b/config.json").write_text("{}")
+save_file({}, "c/model/adapter.safetensors")
+shutil.rmtree(f"d{mesh.get_rank()}")
+with contextlib.suppress(RuntimeError):
+    shutil.rmtree(folder / "step-9", ignore_errors=True)
+with contextlib.suppress(RuntimeError):
+    (folder / "step-9").rename(folder / "old")

@@ -84,7 +84,7 @@ def test_a_job_is_divided_into_its_start_steps_and_recoveries():
 )
 def test_a_count_beyond_its_bound_fails_if_it_recurs(name, count, limit):
     sound, wrong = Period("step"), Period("step", totals=Counter({name: count}))
-    assert not list(load_of([sound, wrong, sound], Figure(0, 0), CONFIG).problems())
+    assert any(load_of([sound, wrong, sound], Figure(0, 0), CONFIG).problems()) == name.startswith("follower")
     load = load_of([sound, wrong, sound, sound, wrong], Figure(0, 0), CONFIG)
     assert f"{count:,}" in next(load.problems()) and load.first_limit.startswith(limit)
 
