@@ -42,13 +42,6 @@ class ByteModel(nn.Module):
         return self.head(self.layers(self.bytes(rows) + self.positions, mask, is_causal=True))
 
 
-def report(update):
-    if update.is_main and update.step % 20 == 0:
-        print(
-            f"step {update.step}: loss {update.loss:.4f}, trained by {update.replicas} replicas", flush=True
-        )
-
-
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, default=200)
@@ -61,6 +54,11 @@ def main():
     model = ByteModel().to(device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     loader = DataLoader(made_up_text(), batch_size=16, shuffle=True)
+
+    def report(update):
+        if job.is_main and update.step % 20 == 0:  # (ft): true at one rank of the job
+            trained = f"trained by {update.replicas} replicas"
+            print(f"step {update.step}: loss {update.loss:.4f}, {trained}", flush=True)
 
     job = Trainer(model, optimizer, loader, after_update=report, save_every=100, audit=options.audit)  # (ft)
     for step in job.steps(until=options.steps):  # (ft): it also steps the optimizer

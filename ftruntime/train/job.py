@@ -310,13 +310,19 @@ class Job:
 
     @property
     def is_main(self) -> bool:
-        """Whether this is the one rank of the job that should export the model after the loop.
+        """Whether this is the one rank of the job that should log, save and export now.
 
+        Ask each time, in a hook, in the loop or after it, because another rank takes over after a failure.
         If the script has left the loop with ``break``, the result is false when other replicas train on.
         Reading this property may then wait for up to one step, to find out whether they do.
         """
+        if self.trainee.updating:
+            return (self.me.replica, self.me.position) == (self.trainee.logging_replica, 0)
         if self._steps is not None and (steps := self._steps()) is not None and steps.is_left:
             steps.close()
+        if self._work is not None and self._work.plan is not None:  # as ``step.due`` has chosen
+            main = self._work.plan.main_member()
+            return main is not None and (self.me.replica, self.me.position) == (main.replica, 0)
         may_have_peers = self._left_early and not self._is_released
         return self._is_main_after_break if may_have_peers else self._process.is_main()
 

@@ -123,6 +123,7 @@ class TorchTrainee:
         )
         self.last_update: Update | None = None
         self.updating = False
+        self.logging_replica = 0  # the main one in the hooks of that update
         self.on_contributed: Callable[[int, Collection[str]], object] = lambda step, names: None
 
     def _offloaded(self) -> Offload:
@@ -300,6 +301,7 @@ class TorchTrainee:
         free: Callable[[int], None],
     ) -> None:
         self.updating = True
+        self.logging_replica = plan.contributors[0].replica
         if self.content.optimizer.begin_update(plan.base.step) and self._offload is not None:
             self._offload.forget()
         totals = Totals(math.nan, plan.divisor, plan.divisor, 0)
@@ -380,7 +382,7 @@ class TorchTrainee:
             damaged=round(totals.damaged),
             replicas=len(plan.contributors),
             skipped=not (math.isfinite(norm) and totals.weight > 0),
-            is_main=self.address == (plan.contributors[0].replica, 0),
+            is_main=self.address == (self.logging_replica, 0),
         )
         update.metrics = metrics
         update.sums = sums
