@@ -197,24 +197,29 @@ def invariants_table(
     expected: frozenset[str],
     is_whole: bool = True,
     guarantees: Mapping[str, Guarantee] | None = None,
+    meanings: Mapping[str, str] | None = None,
 ) -> Table:
     """Tabulate how often each invariant was checked. ``expected`` has those that the run should have
     exercised, and ``is_whole`` is False if entries of its log are known to be missing. Invariants that were
-    not exercised are only named, and so is convergence if the ``guarantees`` show no recovery."""
+    not exercised are only named, and so is convergence if the ``guarantees`` show no recovery. With
+    ``meanings``, each name is explained."""
     table = _table("invariants")
     table.add_column("invariant")
     table.add_column("checked", justify="right")
     table.add_column("violated", justify="right")
     table.add_column("")
+    if meanings:
+        table.add_column("meaning")
     has_recovered = not guarantees or guarantees["catch-up convergence"]["verdict"] != NOT_EXERCISED
     unexercised = []
     for name, found in invariants.items():
         text = verdict(name, found, expected)
         if text == NOT_EXERCISED or (name == "convergence" and text == HELD and not has_recovered):
-            unexercised.append(name)
+            unexercised.append(f"{name} ({meanings[name]})" if meanings else name)
         else:
             text = GAPS if text == HELD and not is_whole else text
-            table.add_row(name, f"{found['checked']:,}", f"{found['violated']:,}", text)
+            meaning = [meanings[name]] if meanings else []
+            table.add_row(name, f"{found['checked']:,}", f"{found['violated']:,}", text, *meaning)
     if unexercised:
         table.caption, table.caption_justify = f"{NOT_EXERCISED}: {', '.join(unexercised)}", "left"
     return table

@@ -24,6 +24,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import DamagedLog, StoreUnavailable
 
 from ..cli import OK, WRONG, UserError
+from ._invariant_meanings import MEANINGS
 
 CONVERGENCE = "catch-up convergence"
 AUDITED = ("equality", "gradient")  # without an audit, digests are 0 and sums are empty
@@ -210,7 +211,9 @@ class Verdict(NamedTuple):
         result = self.result
         guarantees = guarantees or result.guarantees(self.is_whole)
         Console().print(guarantees_table(guarantees))
-        Console().print(invariants_table(result.as_json(), result.expected, self.is_whole, guarantees))
+        Console().print(
+            invariants_table(result.as_json(), result.expected, self.is_whole, guarantees, MEANINGS)
+        )
         violations = [f"  {violation}" for found in result.invariants.values() for violation in found.first]
         for line in (*result.failures, *violations, *self.caveats):
             click.echo(line)

@@ -170,9 +170,10 @@ def _summary(found: dict[str, Any]) -> list[str]:
         lines.append(f"goodput: {found['goodput']:.1%} of {text.duration(found['elapsed_seconds'])}")
     if is_plain:
         return lines
-    lines += [*text.remarks(found), f"lost seconds: {lost or 'none'}", f"lineage {found['lineage']}"]
+    lines += [*text.remarks(found), f"lost seconds: {lost or 'none'}"]
     if found["reason"] and found["status"] not in text.OVER:
-        lines.append(f"plan: {found['reason']}")
+        # The table names recovering replicas with their restart, where the plan has their incarnation.
+        lines.append(f"plan: {found['reason'].partition(', catching up: ')[0]}")
     return lines
 
 

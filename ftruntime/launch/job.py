@@ -261,7 +261,7 @@ class LaunchedJob:
         self._config = _noted_config(self._options)
         if self._options.replicas > 1 and self._has_joined and not self._has_said_quorum:
             self._has_said_quorum = True
-            inform(f"min_replicas is {self._config.min_replicas}: so many are enough to train")
+            inform(f"min_replicas is {self._config.min_replicas}: the job trains while that many are up")
 
     def run(self) -> bool:
         """Supervise the job until it ends or is interrupted. Returns whether every replica trained to the

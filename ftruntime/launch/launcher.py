@@ -549,7 +549,7 @@ class Launcher:
             Report(
                 "launcher",
                 replica.number,
-                self.incarnation(replica.number),
+                replica.life + 1,
                 time.time(),
                 replica.state.value,
                 failures=tuple(replica.failures),

@@ -19,6 +19,8 @@ class Absences:
     def __init__(self, now: float) -> None:
         self.causes: dict[Replica, str] = {}
         self._trained: Counter[Replica] = Counter()
+        self._present: set[Replica] = set()  # in the latest step
+        self._departures: Counter[Replica] = Counter()
         self._steps = 0
         self._began_s = now
         self._due_after_s = FIRST_WARNING_S
@@ -26,15 +28,24 @@ class Absences:
     def committed(self, plan: Plan, now: float) -> bool:
         """Count a step. Return whether a warning is due, as it is whenever the job's age has doubled."""
         self._steps += 1
-        self._trained.update(member.replica for member in plan.contributors)
+        present = {member.replica for member in plan.contributors}
+        self._trained.update(present)
+        self._departures.update(self._present - present)
+        self._present = present
         if now - self._began_s < self._due_after_s:
             return False
         self._due_after_s = 2 * (now - self._began_s)
         return True
 
+    def _has_recovered(self, replica: Replica) -> bool:
+        """Whether ``replica`` trains again after one failure, which can take most of a short job."""
+        is_short = self._due_after_s == FIRST_WARNING_S
+        return is_short and replica in self._present and self._departures[replica] == 1
+
     def warning(self, replicas: int) -> str:
         """Name those of the job's ``replicas`` that have missed most steps, or return ""."""
         absent = [replica for replica in range(replicas) if 2 * self._trained[replica] < self._steps]
+        absent = [replica for replica in absent if not self._has_recovered(replica)]
         if not absent or self._steps < LEAST_STEPS:
             return ""
         named = [

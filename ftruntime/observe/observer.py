@@ -273,7 +273,7 @@ class Observer:
         if live or self._head is None or not self._head.current(member):
             self._emit("lease", member=str(member), live=live)
             return
-        self._gone("lease-ended", member, f"replica {member}: its lease ended, its process is gone")
+        self._gone("lease-ended", member, f"replica {member.replica} has died or is cut off")
 
     def _seen(self, head: Head) -> None:
         """Emit the outcome of the previous round, if ``head`` is newer than the last one seen."""

@@ -49,6 +49,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 
     source:   "leader", "launcher", "spares" (a launcher's idle nodes) or "store" (a store that refuses
               writes). ``source`` and ``replica`` together identify a report
+    incarnation:  from a launcher, the number from 1 of the start that it runs or prepares
     time:     the Unix time at which the report was made
     phase:    the replica's protocol phase; from a launcher, the state of the processes
     staged, ranges:  how many pieces of the state a catcher has received, and how many there are

@@ -64,6 +64,7 @@ def status(view: View, reports: Iterable[Report]) -> dict[str, Any]:
         "replicas": [
             _replica(head, view, replica, found.get(("leader", replica)), failures)
             | _placement(found.get(("launcher", replica)), found.get(("leader", replica)))
+            | _restart(found.get(("launcher", replica)), head.latest(replica))
             for replica in range(len(head.incarnations))
         ],
         "paused": any(record.paused and record.member in view.leased for record in view.records),
@@ -95,6 +96,7 @@ def _plain(job: Report, launcher: Report, failures: list[dict[str, Any]]) -> dic
     is_up = launcher.phase == "running"
     replica = {"replica": 0, "incarnation": 0, "state": UP if is_up else DOWN, "step": job.step, "phase": ""}
     replica |= {"cause": "" if is_up else _cause(failures, 0)} | _placement(launcher, None)
+    replica |= _restart(launcher, 0)
     return {
         "plain": True,
         "paused": False,
@@ -158,6 +160,12 @@ def _orders(head: Head) -> dict[str, Any]:
         "stops_after": None if head.steering.goal is None else head.until,
         "samples_to_skip": sample_count(ahead(head.plan.base.ledger, skips)),
     }
+
+
+def _restart(launcher: Report | None, incarnation: int) -> dict[str, int]:
+    """Number a replica's start as the launcher's log does. The head knows only starts that have joined."""
+    starts = max(incarnation, 0 if launcher is None else launcher.incarnation)
+    return {"restart": starts - 1} if starts else {}
 
 
 def _placement(launcher: Report | None, leader: Report | None) -> dict[str, Any]:

@@ -20,6 +20,7 @@ from conformance.stores import ConsensusStoreConformance, Place
 from conformance.stores.values import record
 from conformance.suite import GUARANTEES, guarantee, missing
 from conformance.wires import WireConformance
+from fthsdp.commands._invariant_meanings import MEANINGS
 from ftruntime.protocol import store
 
 from .memory_store import MemoryStore
@@ -45,6 +46,7 @@ def _tests(suite):
 def test_guarantee_numbers_match_the_guarantees_page():
     page = (ROOT / "docs/guarantees.md").read_text(encoding="utf-8")
     assert {int(n): name for n, name in re.findall(r"^## (\d+)\. (\w+)$", page, re.M)} == GUARANTEES
+    assert list(MEANINGS) == list(GUARANTEES.values())
 
 
 @pytest.mark.parametrize("suite", SUITES)

@@ -17,6 +17,7 @@ from ftruntime.observe import Failure, Report
 from ftruntime.observe.disk import full_disk
 from ftruntime.observe.failure_rows import failure_rows
 from ftruntime.observe.serve import LivePage
+from ftruntime.observe.status_text import replica_rows
 from ftruntime.protocol import steering
 from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import MemberId
@@ -81,6 +82,13 @@ def test_a_job_that_has_ended_well_is_no_error(tmp_path, head, word, phase):
 def test_a_job_whose_script_has_left_its_loop_is_not_dead(tmp_path, other, word):
     leave_behind(tmp_path, lives=[(0, "done"), (1, other)])
     assert RunStatus(str(tmp_path), "job").read()["status"] == word
+
+
+def test_the_status_numbers_restarts_as_the_launcher_does_before_they_join(tmp_path):
+    leave_behind(tmp_path)
+    write_pulse(tmp_path / "store", [Report("launcher", 0, 3, time.time(), "resting")])
+    rows = replica_rows(RunStatus(str(tmp_path), "job").read())
+    assert [row[rows.columns.index("restart")] for row in rows.rows] == ["2", ""]
 
 
 def test_a_live_store_that_cannot_be_reached_is_read_from_its_files(tmp_path):
