@@ -219,9 +219,12 @@ def one_line(text: str) -> str:
 
 def _version(context: click.Context, option: click.Parameter, wanted: bool) -> None:
     if wanted:
-        from emulator.results.summary import release
+        from importlib.metadata import PackageNotFoundError, version
 
-        click.echo(f"fthsdp {release() or 'unknown: not installed'}")
+        try:
+            click.echo(f"fthsdp {version('fthsdp')}")
+        except PackageNotFoundError:
+            click.echo("fthsdp unknown: not installed")
         context.exit()
 
 

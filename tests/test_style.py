@@ -173,6 +173,27 @@ def test_imports_between_packages_follow_the_layer_order(file):
     assert not {name.split(".")[0] for name in _imports(file)} & refused
 
 
+HARNESS = (
+    "emulator/",
+    "faultinject/",
+    "conformance/",
+    "fthsdp/crashtest/",
+    "fthsdp/selftest/",
+    "fthsdp/validate/",
+)
+TRAINING = (
+    "__init__ __main__ cli huggingface megatron titan commands/checkpoints commands/status commands/tell"
+)
+
+
+def test_adapters_and_an_operators_commands_never_import_the_harness():
+    """``launch`` and ``node`` do for --mock-gpu, so test_imports.py runs a job."""
+    reached = [f"fthsdp/{name}.py" for name in TRAINING.split()] + _of("fthsdp/adapters")
+    for file in reached:  # it grows meanwhile
+        assert not [other for other in _imported_files(file) if other.startswith(HARNESS)], file
+        reached += _imported_files(file).difference(reached)
+
+
 # The folders of a package, the lowest first: an import may only point down. The folders of a floor are
 # separated by spaces. A folder on a floor may import no folder that is missing here.
 FLOORS = {
