@@ -321,8 +321,13 @@ class Effects:
     def launcher_down(self, fault: operation.LauncherDown) -> None:
         self._freeze("launcher", costs.LAUNCHER_OUTAGE, fault.duration)
         launcher = self._cluster.main[0]
+
+        def evict() -> None:
+            if launcher.status is None:
+                self._replace_launcher(launcher)
+
         if self._judge.history.has_bucket and fault.duration > 2 * EVICTION_S:
-            kernel.after(EVICTION_S, lambda: launcher.status is None and self._replace_launcher(launcher))
+            kernel.after(EVICTION_S, evict)
 
     def _freeze(self, name: str, cost: Cost, seconds: float) -> None:
         self._faults.charge(cost, (), seconds)

@@ -109,6 +109,8 @@ class LaunchedJob:
     The constructor raises ConfigError for bad options, and OSError if the folder or a port cannot be used.
     """
 
+    _term: Term | None = None
+
     def __init__(self, options: Options, start_rank: StartRank | None = None) -> None:
         log_as("launcher")
         external = where(options.store) if options.store else None
@@ -124,7 +126,6 @@ class LaunchedJob:
         folder, self._claim = _claim_folder(options)
         self._options = options = replace(options, folder=folder)
         began_s = time.monotonic()
-        self._term: Term | None = None
         self._isolation = Isolation()
         self._is_superseded = self._has_joined = self._has_said_quorum = False
         with contextlib.ExitStack() as on_error:
