@@ -35,6 +35,7 @@ def plot(loads: Loads, file: Path) -> None:
             if counts := series(loads, name, when):
                 (legend[words],) = axes.plot(list(counts), list(counts.values()), f"C{number}o-")
         axes.set(xscale="log", yscale="log", title=MEASURES[name][0])
+        axes.set_ylim(1, 3 * axes.get_ylim()[1])
         axes.set_xticks(list(loads), [f"{ranks:,}" for ranks in loads])
         axes.tick_params(axis="x", which="minor", bottom=False)
     figure.supxlabel("ranks in the job")
