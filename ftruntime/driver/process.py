@@ -322,7 +322,7 @@ class Driver:
 
         self.loop.call(tell)
 
-    def hand_over(self, at_exit: bool = False) -> None:
+    def hand_over(self, at_exit: bool = False, is_break: bool = False) -> None:
         """Stop training, and block until another replica holds the state or this one has saved it. Call it,
         from any thread but the control thread, before a process ends in the middle of its job."""
         if self._thread.is_alive() and not self._hand_over.over.done():
@@ -330,7 +330,7 @@ class Driver:
             damage = fault.message if fault else self.state_damage()
             # After a break, rank 0 may still be changing its weights for an export, so it alone asks at exit.
             if damage or not (at_exit and self.address[1]):
-                self.loop.call(lambda: self._hand_over.begin(damage))
+                self.loop.call(lambda: self._hand_over.begin(damage, is_break=is_break))
             self._hand_over.wait(REPORT_S)  # the control thread may hang too
 
     def wait_for_readers(self) -> None:

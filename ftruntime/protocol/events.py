@@ -245,6 +245,8 @@ class TrainingStopped(Event, frozen=True, array_like=True, tag=True, gc=False):
     """This rank trains no more, because its script has left the loop or hangs. Its process should stay until
     the note ``DISMISSED``, since the job may need its state (``leaving.py``)."""
 
+    is_break: bool = False  # otherwise an error may be the cause
+
 
 class CheckpointsFound(Event, frozen=True, array_like=True, tag=True):
     checkpoints: tuple[Written, ...]

@@ -18,7 +18,7 @@ from .plan import Plan
 TRAIL = 64  # number of ancestors in a head's trail
 MILESTONE = "-milestone"  # ends the name of a checkpoint that is never deleted
 SKIPPING = "-skipping"  # ends the name of one that was made while updates were being skipped
-CANDIDATE = "-candidate"  # ends the name of one that was made because the script had left its loop
+CANDIDATE = "-candidate"  # ends the name of one that was made after an error of the script
 RELEASED_FIELDS = 18  # the fields that a head had in the first release
 
 

@@ -165,10 +165,11 @@ class Leader(Orders):
             self.leaving.departure = Departure.NOTICE
         self.leave(out)
 
-    def stopped(self, out: list[Effect]) -> None:
+    def stopped(self, out: list[Effect], is_break: bool = False) -> None:
         """Stop training for good, because a rank has, and dismiss the ranks once the state is safe."""
         if self.leaving.departure in (Departure.NONE, Departure.NOTICE):
             self.leaving.departure = Departure.STOPPED
+            self.leaving.is_break = is_break
             self.session.done = True
             out.append(Note(STOPPED, self._begun))
             out.append(SetTimer("alone", 0, 2 * self._config.timeouts.store))
@@ -484,7 +485,7 @@ class Leader(Orders):
 
     def _save(self) -> None:
         self._next_order += 1
-        after_error = self.leaving.departure is Departure.STOPPED
+        after_error = self.leaving.departure is Departure.STOPPED and not self.leaving.is_break
         self.down.append(self.saving.begin(self._next_order, self._head(), self.held, after_error))
 
     def _awaits_save(self, head: Head) -> bool:

@@ -51,15 +51,17 @@ class Leaving:
 
     is_asked:    an operator or SIGTERM has asked it to leave
     is_alone:    it saves without waiting for its turn
+    is_break:    the first rank that has stopped has left its loop without an error
     grow_after:  the round that was open when a GPU came back
     """
 
-    __slots__ = ("departure", "grow_after", "is_alone", "is_asked")
+    __slots__ = ("departure", "grow_after", "is_alone", "is_asked", "is_break")
 
     def __init__(self) -> None:
         self.departure = Departure.NONE
         self.is_asked = False
         self.is_alone = False
+        self.is_break = False
         self.grow_after: Round | None = None
 
     @property

@@ -373,9 +373,9 @@ class Member(Voter):
         if message.position == self.position:
             out.append(Exit(message.reason, restart=True))
 
-    def stopped(self, out: list[Effect]) -> None:
+    def stopped(self, out: list[Effect], is_break: bool = False) -> None:
         self.over = True  # if another rank exits first, this one still reports its own error
-        self._tell(m.Stopped(), out)
+        self._tell(m.Stopped(is_break), out)
 
     def _dismiss(self, source: Address, message: m.Dismiss, now: float, out: list[Effect]) -> None:
         out.append(Note(DISMISSED, self._begun))

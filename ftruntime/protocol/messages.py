@@ -193,6 +193,8 @@ class Prepared(Message, frozen=True, array_like=True, tag=True):
 class Stopped(Message, frozen=True, array_like=True, tag=True, gc=False):
     """A rank of this replica trains no more, and waits for Dismiss before it exits."""
 
+    is_break: bool = False
+
 
 class Remark(Message, frozen=True, array_like=True, tag=True, gc=False):
     """A rank's diagnostic for the operator. The leader logs it as a Note."""

@@ -6,8 +6,8 @@ remain in the storage, where a new job can begin with them.
 
 If an update was skipped for non-finite gradients, the weights may be non-finite too. A checkpoint of such a
 state preserves the position in the data, but never causes another to be deleted (!), and is listed only until
-there is a newer one. A *candidate* was saved when the script had left its loop, perhaps after an error that
-its state has caused. It may be withdrawn, so it displaces no ordinary checkpoint, nor its predecessor.
+there is a newer one. A *candidate* was saved after an error, which its state may have caused. It may be
+withdrawn, so it displaces no ordinary checkpoint, nor its predecessor.
 """
 
 from __future__ import annotations

@@ -247,7 +247,7 @@ class Rank:
         self.leader.notice(out)
 
     def _stopped(self, event: e.TrainingStopped, now: float, out: list[Effect]) -> None:
-        self.member.stopped(out)
+        self.member.stopped(out, event.is_break)
 
     def _checkpoints_found(self, event: e.CheckpointsFound, now: float, out: list[Effect]) -> None:
         assert self.leader is not None, "only leaders look for checkpoints"
@@ -300,7 +300,7 @@ _UP: Final[dict[type[m.Message], Callable[..., None]]] = {
     m.Sealed: Leader.sealed,
     m.Fetched: Leader.fetched,
     m.Done: lambda leader, message, out: leader.done(message.order, message.failure, out, message.stalled),
-    m.Stopped: lambda leader, message, out: leader.stopped(out),
+    m.Stopped: lambda leader, message, out: leader.stopped(out, message.is_break),
     m.Prepared: lambda leader, message, out: leader.prepared(out),
     m.Remark: lambda leader, message, out: leader.remark(message, out),
 }

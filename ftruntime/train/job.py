@@ -19,7 +19,7 @@ import time
 import weakref
 import zlib
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import cached_property, partial
 from typing import Any, ClassVar, NamedTuple
 
@@ -38,7 +38,7 @@ from .execution import Execution
 from .feeds import feed_of
 from .feeds.ramp import Ramp
 from .loop.forms import LoopForm, SubmittedForm
-from .loop.guards import StateGuards, refuse_steps_before_loop
+from .loop.guards import StateGuards, is_at_break, refuse_steps_before_loop
 from .loop.interrupts import Interrupts
 from .loop.step import Step, check_metrics
 from .loop.steps import Steps
@@ -113,7 +113,7 @@ class Job:
     _guards: StateGuards | None = None  # once the loop has begun
     _steps: weakref.ref[Steps] | None = None
     _request: Request | None = None  # an adapter's subclass sets it before this constructor runs
-    _left_early = _is_released = False
+    _left_early = _is_break = _is_released = False
     _before_loop: ClassVar = ExitStack()  # the hooks of the newest job, until its loop begins
 
     def __init__(
@@ -344,7 +344,7 @@ class Job:
 
         The loop ends when all replicas have the last state, or when ``timeouts.linger`` has passed.
         """
-        steps = Steps(self._attempts(until))
+        steps = Steps(self._attempts(until), partial(setattr, self, "_is_break"))
         self._steps = weakref.ref(steps)  # or a break would never close them
         return steps
 
@@ -416,7 +416,9 @@ class Job:
                         self._interrupts.hold()
                     except GeneratorExit:  # a break, or an exception in the body
                         how = Left.BODY if work.is_ordered else Left.WARM_UP
-                        self._leave(how, sys.is_finalizing() or threading.get_ident() != loop_thread)
+                        # If something has held the iterator, the script may have changed the model since.
+                        with self.driver.device.state.at_break() if is_at_break() else nullcontext():
+                            self._leave(how, sys.is_finalizing() or threading.get_ident() != loop_thread)
                         raise
                     finally:
                         self._work = None
@@ -439,7 +441,7 @@ class Job:
         may_save_later = how is Left.BODY and not saves and self.driver.checkpoint_writer.keeps
         try:
             if saves and not is_garbage:
-                self.driver.hand_over(at_exit=how is Left.EXIT)
+                self.driver.hand_over(at_exit=how is Left.EXIT, is_break=self._is_break)
         finally:  # also after a second Ctrl-C
             self._mode.left(self._release, is_settled=not (is_garbage or may_save_later))
         if how is not Left.BODY or self._left_early:

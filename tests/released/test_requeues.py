@@ -44,7 +44,7 @@ model = {model}
 optimizer = torch.optim.SGD(model.parameters(), {lr})
 job = Trainer(model, optimizer, DataLoader({data}, 8), save_every={save_every}, {more})
 print("@began", job.step, flush=True)
-for step in job.steps(until=8):
+for step in {steps}:
     {body}
     for x in step:
         step.backward({loss})
@@ -60,6 +60,7 @@ PARTS = dict.fromkeys(["before", "initialise", "more", "body", "after"], "") | {
     "lr": "0.01",
     "data": "rows",
     "save_every": "3",
+    "steps": "job.steps(until=8)",
     "loss": LOSS,
     "interruption": "sigterm()",
 }
@@ -299,9 +300,8 @@ CLAMPS = {
 }
 
 
-@pytest.mark.parametrize(
-    ("weight", "interruption"), [*((name, "sigterm()") for name in CLAMPS), ("a temperature", "break")]
-)
+@pytest.mark.parametrize("interruption", ["sigterm()", "break"])
+@pytest.mark.parametrize("weight", CLAMPS)
 def test_a_loop_that_clamps_a_weight_saves_and_resumes(python, tmp_path, weight, interruption):
     zeros = "for weight in model.parameters(): nn.init.zeros_(weight)"
     parts = {"model": "nn.Linear(8, 16)", "initialise": zeros, "lr": "0.1", "body": CLAMPS[weight]}
@@ -310,6 +310,24 @@ def test_a_loop_that_clamps_a_weight_saves_and_resumes(python, tmp_path, weight,
     second = python(tmp_path, **slurm(1))
     assert int(second.printed("began")[0]) >= 5, second.output
     assert (second.status, second.printed("model")) == (0, calm.printed("model"))
+
+
+BAR = "__import__('tqdm').tqdm(job.steps(until=8))"
+
+
+@pytest.mark.parametrize("steps", [PARTS["steps"], BAR, f"(kept := {BAR})"], ids=["plain", "bar", "kept bar"])
+@pytest.mark.parametrize("end", ["break", "return", "raise ValueError"])
+def test_only_a_save_after_an_error_is_a_candidate(python, tmp_path, steps, end):
+    write(tmp_path, "def main():\n{}\nmain()", steps=steps, interruption=end, after="raise KeyError")
+    python(tmp_path, SLURM_STEPS_LEFT="5")
+    (saved,) = tmp_path.glob("checkpoints-*/*/step-4-*")
+    assert saved.name.endswith("-candidate") == (saved / "suspect").exists() == end.startswith("raise")
+
+
+def test_weights_that_an_export_has_changed_after_a_break_are_not_saved(python, tmp_path):
+    parts = {"model": "nn.Linear(8, 16)", "steps": f"(kept := {BAR})", "after": "model.weight.data.zero_()"}
+    python(write(tmp_path, "def main():\n{}\nmain()", **parts, interruption="break"), SLURM_STEPS_LEFT="5")
+    assert [path.parent.name[:6] for path in tmp_path.glob("*/*/step-*/recorded.json")] == ["step-3"]
 
 
 def test_a_repeated_error_does_not_cost_the_save_after_a_break(python, tmp_path):

@@ -136,7 +136,7 @@ def test_a_candidate_from_which_the_job_has_trained_on_is_not_withdrawn(tmp_path
     assert [failed_at(later, False), failed_at(later, True), failed_at(earlier, True)] == [False, True, False]
 
 
-def test_a_candidate_that_was_saved_at_a_break_is_never_withdrawn(tmp_path):
+def test_a_candidate_that_is_not_suspect_is_never_withdrawn(tmp_path):
     path = candidate(tmp_path / "run", "aa")
     assert not any(failed_at(path, True) for _ in range(3))
 

@@ -9,8 +9,9 @@ from __future__ import annotations
 import hashlib
 import threading
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -80,7 +81,7 @@ class RankState:
         self._before_change: list[Callable[[], object]] = []
         self._sampled: SamplesState | None = None
         self._sample: StateSample | None = None
-        self.is_altered = self._was_altered = False
+        self.is_altered = self._was_altered = self.is_at_break = False
         self._record_change()
 
     def sample_commits(self) -> None:
@@ -129,6 +130,16 @@ class RankState:
 
         self.worker.put(Order(act, lambda: None))
 
+    @contextmanager
+    def at_break(self) -> Iterator[None]:
+        """Wrap the training thread's wait at a ``break``, which ends a step as far as a save is concerned."""
+        self.last_change = self.memory.mark()
+        self.is_at_break = True
+        try:
+            yield
+        finally:
+            self.is_at_break = False
+
     def begin_checked_copy(self, copy: StateCopy | None = None) -> Callable[[], Bytes | None]:
         """Return a function that makes ``copy`` or one for a save, and raises Uncommitted if the script
         has changed the state.
@@ -138,6 +149,7 @@ class RankState:
         with, so a save between two steps includes it.
         """
         is_save = copy is None
+        is_at_break = is_save and self.is_at_break
         copy, sample, last_change = copy or self.begin_copy(for_save=True), self._sample, self.last_change
         between_steps = threading.Event()
         may_last = is_save and self._was_altered
@@ -152,7 +164,7 @@ class RankState:
             self.worker.put(Order(hold, lambda: None))
 
         def make() -> Bytes | None:
-            is_lasting = may_last and between_steps.wait(STEP_END_S)
+            is_lasting = is_at_break or (may_last and between_steps.wait(STEP_END_S))
             if (data := copy.make()) is None or sample is None:
                 return data
             name = self._altered(data, sample, last_change)

@@ -61,7 +61,7 @@ class HandOver:
         is_under_way = self._writer.is_writing or self._has_written or self._was_cut_off
         return self._usual_s + (self._extra_s if is_under_way else 0.0)
 
-    def begin(self, damage: str = "", is_overdue: bool = False) -> None:
+    def begin(self, damage: str = "", is_overdue: bool = False, is_break: bool = False) -> None:
         """Tell the leader that this rank trains no more. ``damage`` says why its state must not be saved,
         and ``is_overdue`` that a rank has already missed a deadline."""
         self._is_overdue = is_overdue
@@ -74,13 +74,14 @@ class HandOver:
             self.end()
         if not self.over.done():
             self._give_up_after(waited_s=0.0)
-            self._parts.handle(e.TrainingStopped())
+            self._parts.handle(e.TrainingStopped(is_break))
 
     def saved(self, seconds: float = 0.0, is_written: bool = False) -> None:
         """Take in that a save has ended after ``seconds``, whether or not it has succeeded."""
         self._usual_s = max(self._usual_s, notice_seconds() + 2 * seconds)
         self._has_written = is_written and self._has_stopped  # other ranks may take longer
-        if self._writer.refusal or (self._has_stopped and self._parts.device.state.is_altered):
+        state = self._parts.device.state
+        if self._writer.refusal or (self._has_stopped and state.is_altered and not state.is_at_break):
             self.end()  # no retry could succeed
 
     def end(self) -> None:

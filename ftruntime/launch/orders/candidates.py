@@ -7,7 +7,7 @@ The state may have caused the error, as after one corrupt gradient, and every re
     it has just saved                                               the candidate is marked as suspect
     it has just saved, at a step whose candidate was withdrawn      nothing: the state was not the cause
     it has started from, and that is suspect                        the candidate is withdrawn
-    it has started from, and that is not, as after a ``break``      nothing
+    it has started from, and that is not, as after Ctrl-C           nothing
     it has gone back to, from one that was withdrawn                nothing: the job has trained on from it
 
 A rank applies this after an exception, and the launcher after an exit status, which the rank cannot see.

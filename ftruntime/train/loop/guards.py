@@ -9,8 +9,10 @@ warning.
 
 from __future__ import annotations
 
+import dis
 import functools
 import gc
+import inspect
 from collections.abc import Callable, Container, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
@@ -47,6 +49,18 @@ NO_DDP: Final = (
 def refuse_ddp(model: nn.Module) -> None:
     if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
         raise ConfigError(NO_DDP)
+
+
+def is_at_break() -> bool:
+    """Return whether a ``break`` or ``return`` is closing the calling generator. An exception closes it too,
+    but not in an instruction that only drops the loop's iterator."""
+    frame = inspect.currentframe()
+    while frame is not None and (frame := frame.f_back) is not None:
+        if dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER"):
+            return True
+        if not frame.f_code.co_flags & inspect.CO_GENERATOR:  # a progress bar may lie in between
+            break
+    return False
 
 
 def refuse_steps_before_loop(trainee: TorchTrainee) -> ExitStack:

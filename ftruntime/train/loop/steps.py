@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 
 from ftruntime.protocol.errors import ConfigError
 
+from .guards import is_at_break
 from .step import Step
 
 
@@ -15,9 +16,13 @@ class Steps(Iterator[Step]):
     It exists to notice a ``break``. Python closes a generator at a ``break`` only if nothing else, such as a
     progress bar, refers to it. So each ``for`` loop gets a private generator, which sets ``is_left`` when it
     is closed. ``attempts`` stays open, because the script may ask for more steps, as with ``islice``.
+    ``note_break`` is told whether the latest loop is known to have been left without an exception.
     """
 
-    def __init__(self, attempts: Generator[Step, None, None]) -> None:
+    def __init__(
+        self, attempts: Generator[Step, None, None], note_break: Callable[[bool], object] = bool
+    ) -> None:
+        self._note_break = note_break
         self._attempts = attempts
         self._is_closed = False
         self.is_left = False
@@ -27,7 +32,9 @@ class Steps(Iterator[Step]):
             raise ConfigError(
                 "the loop goes on after job.is_main has ended it: write one loop over job.steps()"
             )
-        self.is_left = False
+        if self.is_left:
+            self.is_left = False
+            self._note_break(False)
         return next(self._attempts)
 
     def __iter__(self) -> Iterator[Step]:
@@ -36,6 +43,7 @@ class Steps(Iterator[Step]):
                 yield step
         except GeneratorExit:
             self.is_left = True
+            self._note_break(is_at_break())
             raise
 
     def close(self) -> None:
