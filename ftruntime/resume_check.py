@@ -67,7 +67,7 @@ class ResumeCheck:
         self._variables = dict(os.environ)
         self._restarted_at = file_time()
         self._is_watching = True
-        self._is_guarding = earlier.must_resume and earlier.has_stepped
+        self._is_guarding = earlier.must_resume
         self._is_decided = False
         self._inside = threading.local()  # the check opens files too
         self._read: list[Path] = []
@@ -97,10 +97,11 @@ class ResumeCheck:
     def _exiting(self) -> None:
         """Settle the kept files of a script that ends before its first step."""
         self._is_watching = False
+        is_replaced = not hasattr(sys, "last_value") and any(map(os.path.exists, self._kept.copies))
         if not self._kept.copies:
             self._kept.discard()
-        elif self._read and not hasattr(sys, "last_value") and any(map(os.path.exists, self._kept.copies)):
-            # It may have resumed with nothing left to train, and have saved its result.
+        elif is_replaced and (self._read or not self._earlier.has_stepped):
+            # It may have resumed with nothing left to train, or it trains without torch.optim.
             _say(f"the script has replaced files without a step; the earlier ones are in {self._kept.folder}")
         else:
             self._put_back(replaces_small=False)
@@ -229,7 +230,7 @@ class ResumeCheck:
         if not has_resumed and not count and (loaded_at := _written_at(optimizer, read)):
             self._counter.note(loaded_at=loaded_at)
             has_resumed = True
-        if not self._is_guarding or self._agree(has_resumed):
+        if not (self._is_guarding and earlier.has_stepped) or self._agree(has_resumed):
             self.remove()
             return
         if earlier.saves > 1 and (count is not None or not optimizer.state):

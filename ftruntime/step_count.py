@@ -22,7 +22,7 @@ from .copies import callers, watch_until_joined
 
 VARIABLE: Final = "FTHSDP_STEP_COUNT"
 EARLIER: Final = "FTHSDP_EARLIER_WORK"
-SLOT: Final = struct.Struct("qqqddq???")
+SLOT: Final = struct.Struct("qqqddq????")
 CLOCK_REALTIME_COARSE: Final = 5
 STATE_MAKER: Final = "torch.distributed.checkpoint.state_dict"  # steps on zeros before it loads a state
 
@@ -40,6 +40,7 @@ class StepCount(NamedTuple):
     starts_over:  it was stopped because it did not resume (``resume_check.py``)
     has_trainer:  it has made a Trainer after all
     is_saving:    it has taken that state since its last step
+    is_watched:   its process has our hooks, which one that ``--no-python`` has started lacks
     """
 
     step: int = 0
@@ -51,6 +52,7 @@ class StepCount(NamedTuple):
     starts_over: bool = False
     has_trainer: bool = False
     is_saving: bool = False
+    is_watched: bool = False
 
 
 class Earlier(NamedTuple):
@@ -119,6 +121,7 @@ class StepCounter:
             self._hook = sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(self._stepped)
             watch_until_joined(self)
             self._is_counting = True
+            self.note(is_watched=True)
 
     def remove(self) -> None:
         self._hook.remove()

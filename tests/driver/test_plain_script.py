@@ -311,6 +311,26 @@ def test_all_ranks_of_an_unasked_restart_follow_rank_0(tmp_path, what, status):
     assert torch.load(tmp_path / "state.pt")[0] == 15
 
 
+FAILS_AT_FIRST = """
+import os, sys, torch
+restart = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
+torch.save(restart, "written.pt")
+if not restart:
+    raise ConnectionError
+if sys.argv[1] == "steps":
+    torch.optim.SGD([torch.ones(1, requires_grad=True)]).step()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("what", "kept"), [("steps", []), ("may train by hand", [0])])
+def test_a_first_start_that_fails_before_any_step_is_repeated_and_loses_no_checkpoint(tmp_path, what, kept):
+    (tmp_path / "train.py").write_text(FAILS_AT_FIRST)
+    done = run(tmp_path, what, script="train.py")
+    assert done.returncode == 0 and torch.load(tmp_path / "written.pt") == 1, done.stderr
+    assert list(map(torch.load, tmp_path.glob(".fthsdp-kept-*/*.pt"))) == kept
+
+
 @pytest.mark.real_time
 def test_a_long_evaluation_and_a_slow_save_are_no_hang(tmp_path):
     done = run(tmp_path, "works slowly", FTHSDP_HANG_SECONDS="1")

@@ -352,7 +352,7 @@ def test_the_same_in_as_many_histories_as_the_planted_bugs_get(machine):
         (ResumingScript, JobProgress, "see_steps", "> self._furthest", ">= self._furthest"),
         (ResumingScript, Supervisor, "failed", "end.of_plain_script()", "end"),
         (ResumingScript, Supervisor, "failed", "if self._only_restarts_count", "if False"),
-        (ResumingScript, PlainScript, "failed", "cause is not Cause.FAILURE", "False"),
+        (ResumingScript, PlainScript, "failed", "cause is Cause.FAILURE", "True"),
     ],
 )
 def test_the_search_catches_a_bug_in_each_rule(monkeypatch, machine, owner, method, take, put):

@@ -28,7 +28,7 @@ class PlainScript:
         self._is_asked = is_asked
         self._first = StepCount()  # of the first life that took a step
         self._saved = StepCount()  # of the newest life that has saved most often
-        self._has_resumed = self.has_trainer = False
+        self._has_resumed = self._is_watched = self.has_trainer = False
         self._failure = ""  # the one before the newest life
         self.count = StepCount()
 
@@ -38,6 +38,7 @@ class PlainScript:
 
     def see(self, count: StepCount) -> None:
         self.has_trainer |= count.has_trainer
+        self._is_watched |= count.is_watched
         self.count = StepCount() if self.has_trainer else count
         if count.saves >= self._saved.saves:
             self._saved = count
@@ -66,11 +67,8 @@ class PlainScript:
         before, self._failure = self._failure, end.reason
         if self.count.starts_over:
             return f"{before}; its restart was stopped, because the script did not resume: {REMEDY}"
-        if self._is_asked or self._has_resumed or self.count.step or not self.is_plain:
+        if self._is_asked or self._first.step or cause is Cause.JOB_ENDS or not self.is_plain:
             return ""
-        may_have_trained = (was_long or self.count.signs > 0) and not self._first.step
-        if cause is Cause.JOB_ENDS or (cause is not Cause.FAILURE and not may_have_trained):
-            return ""
-        if not self._first.step:
+        if was_long or (cause is Cause.FAILURE and not self._is_watched):
             return f"{end.reason}; it took no optimizer step, so nothing shows that it would resume: {REMEDY}"
         return ""
