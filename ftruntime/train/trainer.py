@@ -164,6 +164,7 @@ class Trainer(Job):
         forgotten = None
         # A dry run without replicas never restarts, and a whole replica has looked before any can shrink.
         if self.execution.resumes and not self.me.missing:
-            forgotten = ForgottenState(self.trainee, self._process.hooks._asdict(), self._buffers)
+            only_warns = self.me.replicas == 1 and self.me.checkpoints is None
+            forgotten = ForgottenState(self.trainee, self._process.hooks._asdict(), self._buffers, only_warns)
         alone = self.me.replicas == self.me.ranks == 1
         return Guards(self.trainee, self._body, alone, forgotten, self._process.entry.branched_at)

@@ -157,7 +157,7 @@ SOUND = {
     "noise through NumPy": {"body": "held.numpy()[:] = torch.randn(4, 4).numpy()" + NOISY},
     "a history of losses": {"body": "history.append(loss.detach())"},
 }
-# With the exit status, and what the output names.
+# With the exit status of a job that saves, and what the output names.
 UNSOUND = {
     "divided": ({"more": "accumulation=2", "body": "loss = loss / 2"}, 0, "divided by 2"),
     "a mean as a sum": ({"body": "loss.backward(); step.record(loss); continue"}, 0, "got a mean"),
@@ -189,8 +189,10 @@ def test_a_sound_loop_trains(python, tmp_path, name):
     assert ended.status == 0, ended.output
 
 
+@pytest.mark.parametrize("saves", [False, True])
 @pytest.mark.parametrize("name", UNSOUND)
-def test_an_unsound_loop_is_refused_or_gets_a_warning(python, tmp_path, name):
+def test_an_unsound_loop_is_refused_or_gets_a_warning(python, tmp_path, name, saves):
+    """What a restart would reset does no harm to a job that cannot resume."""
     parts, status, named = UNSOUND[name]
-    ended = run_loop(python, tmp_path, **parts)
-    assert ended.status == status and named in ended.output, ended.output
+    ended = run_loop(python, tmp_path, **parts | {"more": f"save_last={saves}, {parts.get('more', '')}"})
+    assert ended.status == (status if saves else 0) and named in ended.output, ended.output

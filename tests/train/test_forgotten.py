@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import re
 from collections import namedtuple
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -17,6 +18,11 @@ from fthsdp import ConfigError, Trainer
 from ftruntime.train.loop.forgotten import FOLLOWED, ForgottenState
 from ftruntime.train.state.buffers import Buffers
 from ftruntime.train.state.reachable import reachable_tensors
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
 
 
 def train(body, after=lambda it: None, state=lambda it: None, **arguments):
@@ -77,9 +83,11 @@ def baseline(it, x):
         ((queued,), r"it\.held\['queue'\]"),
     ],
 )
-def test_a_tensor_on_which_training_depends_is_refused_by_name(script, name):
+def test_a_tensor_on_which_training_depends_is_refused_only_if_the_job_can_resume(script, name, capfd):
+    train(*script)
+    assert re.search(rf"WARNING.*training changes .*{name}.*state=", capfd.readouterr().err)
     with pytest.raises(ConfigError, match=rf"^training changes {name}.*state="):
-        train(*script)
+        train(*script, save_every=100)
 
 
 def test_a_tensor_that_the_step_writes_before_it_uses_it_gets_a_warning(capfd):
@@ -135,7 +143,7 @@ def test_a_tensor_that_a_state_dict_copies_is_not_forgotten(copied, after, capfd
 
 def test_a_tensor_that_a_registered_object_leaves_out_is_refused():
     with pytest.raises(ConfigError, match=r"^training changes it\.held\['queue'\]"):
-        train(queued, state=lambda it: {"centre": SavesACopyOfTheCentre(it.held, torch.clone)})
+        train(queued, state=lambda it: {"centre": SavesACopyOfTheCentre(it.held, torch.clone)}, save_every=100)
 
 
 @pytest.mark.parametrize("batches", [[1, 1], [0]], ids=["computed twice", "without samples"])

@@ -1,7 +1,7 @@
 """Detects, in a process's first steps, tensors that training changes but a restart would not restore.
 
-It raises ConfigError in two cases. The first is a parameter outside the saved state that is changed by a
-hook, or changes although it is frozen (a teacher model). The second is a tensor that changes in every step
+If the job can be restored, two cases raise ConfigError. The first is an unsaved parameter that is changed by
+a hook, or changes although it is frozen (a teacher model). The second is a tensor that changes in every step
 and that enters the loss before the step has written to it (a queue of features).
 
 It ignores scalars, and tensors that are overwritten before the step reads them (an input buffer).
@@ -82,9 +82,15 @@ class _CopyRecorder(TorchFunctionMode):
 
 class ForgottenState:
     """Detects tensors that training changes but a restart would not restore. It searches the script's
-    variables and the objects in ``roots``. Tensors that ``buffers`` declares "local" are exempt."""
+    variables and the objects in ``roots``. Tensors that ``buffers`` declares "local" are exempt.
 
-    def __init__(self, trainee: TorchTrainee, roots: Mapping[str, object], buffers: Buffers) -> None:
+    A job without checkpoints and peers trains as a plain loop does, so for that it ``only_warns``.
+    """
+
+    def __init__(
+        self, trainee: TorchTrainee, roots: Mapping[str, object], buffers: Buffers, only_warns: bool = False
+    ) -> None:
+        self._only_warns = only_warns
         self._trainee = trainee
         self._model = trainee.model
         self._roots = roots
@@ -147,10 +153,12 @@ class ForgottenState:
         self._changing = changed & self._changing if number > 1 else changed
         self._seen = {name: _Seen(tensor) for name, tensor in found.items()}
         if number == FOLLOWED + 1 and (used := sorted(self._changing & self._flow.used)):
-            if certain := [name for name in used if name not in self._flow.written]:
+            certain = [name for name in used if name not in self._flow.written]
+            if certain and not self._only_warns:
                 raise _forgotten(certain, "and the next step's loss depends on it")
             self._kept |= dict.fromkeys(used)
-        names = [name for name in self._kept if name not in self._flow.overwritten | self._mentioned]
+        exempt = (self._flow.overwritten - self._flow.used) | self._mentioned
+        names = [name for name in self._kept if name not in exempt]
         if number > FOLLOWED and names and self._trainee.address[1] == 0:
             self._mentioned.update(names)
             say(f"training changes {some(names)}, which a restart resets: {REMEDY}")
@@ -197,7 +205,7 @@ class ForgottenState:
             self._kept[name] = None
             if not ((in_body and tensor.requires_grad) or self._is_copy(tensor, seen.elements)):
                 refused.append(name)
-        if refused:
+        if refused and not self._only_warns:
             raise _forgotten(refused, "which is in no state")
 
     def _is_copy(self, tensor: Tensor, elements: Tensor) -> bool:
