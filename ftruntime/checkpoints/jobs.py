@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from itertools import dropwhile
 from pathlib import Path
+from typing import Final
 
 from ftruntime.protocol.config import Origin
 from ftruntime.protocol.errors import ConfigError
@@ -19,19 +20,21 @@ from .notes import read_note, write_note
 from .phase_ends import earlier_ends
 from .runs import INITIAL, SKIPS, read_run, run_of
 
+_FORMAT: Final = 3  # in 2, a description has its ``values`` among its ``settings``
+
 
 def job_notes(place: Path) -> dict[str, JobNote]:
     """Return the notes in ``place`` by the id of their job. Raises OSError and ConfigError."""
-    notes = {file.name[4:-5]: read_note(file, JobNote) for file in sorted(place.glob("job-*.json"))}
+    notes = {file.name[4:-5]: read_note(file, JobNote, _FORMAT) for file in sorted(place.glob("job-*.json"))}
     return {job_id: note for job_id, note in notes.items() if note is not None}
 
 
 def job_note(place: Path, job_id: str) -> JobNote | None:
-    return read_note(place / f"job-{job_id}.json", JobNote)
+    return read_note(place / f"job-{job_id}.json", JobNote, _FORMAT)
 
 
 def note_job(place: Path, job_id: str, note: JobNote) -> None:
-    write_note(place / f"job-{job_id}.json", note)
+    write_note(place / f"job-{job_id}.json", note, _FORMAT)
 
 
 def stored_jobs(place: Path, notes: Mapping[str, JobNote], initial: bool = False) -> list[StoredJob]:

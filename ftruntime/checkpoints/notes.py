@@ -21,9 +21,9 @@ class _Note(msgspec.Struct):
     value: msgspec.Raw
 
 
-def write_note(file: Path, value: object) -> None:
+def write_note(file: Path, value: object, format: int = FORMAT) -> None:
     """Store ``value`` in ``file``, atomically and with a checksum. Raises OSError."""
-    durable(file, with_checksum({"format": FORMAT, "value": value}))
+    durable(file, with_checksum({"format": format, "value": value}))
 
 
 def create_note(file: Path, value: object) -> None:
@@ -31,13 +31,13 @@ def create_note(file: Path, value: object) -> None:
     create_once(file, with_checksum({"format": FORMAT, "value": value}))
 
 
-def read_note(file: Path, kind: type[T]) -> T | None:
+def read_note(file: Path, kind: type[T], format: int = FORMAT) -> T | None:
     """Return the value in ``file``, or None if there is no such file. Raises OSError and ConfigError."""
     try:
         content = file.read_bytes().removeprefix(codecs.BOM_UTF8)
     except (FileNotFoundError, NotADirectoryError):
         return None
-    if why := refusal_of_json(content, FORMAT):
+    if why := refusal_of_json(content, format):
         raise ConfigError(f"{file}: {why}")
     try:
         if kind is str and not content.lstrip().startswith(b"{"):  # a path without a number has format 1

@@ -44,6 +44,7 @@ from .deadline import JOIN_S, within
 from .notes import read_note, write_note
 
 FORMAT: Final = 2  # 1 has no checksum
+_CARRY_FORMAT: Final = 3  # only for a stream with "carry", which earlier releases would read in another order
 INITIAL: Final = "initial"  # the name of the checkpoint that holds the state with which a run begins
 SKIPS: Final = "skips.json"
 NOTED_REPLICAS: Final = (0, 1)  # two show whether a script always makes the same weights
@@ -81,7 +82,8 @@ class Run(msgspec.Struct, frozen=True):
 def write_run(folder: Path, digest: str, run: Run) -> None:
     """Store ``run`` in its ``folder``, unless it is there already. Raises OSError."""
     file = folder / f"settings-{digest}.json"
-    content = with_checksum(msgspec.structs.replace(run, format=FORMAT))
+    number = _CARRY_FORMAT if "carry" in run.feed else FORMAT
+    content = with_checksum(msgspec.structs.replace(run, format=number))
     if not (file.exists() and file.read_bytes() == content):
         durable(file, content)
 
@@ -96,7 +98,7 @@ def read_run(folder: Path, digest: str = "*") -> Run | None:
             return None
         file = files[-1]
         content = file.read_bytes().removeprefix(codecs.BOM_UTF8)
-        if why := refusal_of_json(content, FORMAT):
+        if why := refusal_of_json(content, _CARRY_FORMAT):
             raise ConfigError(f"{file}: {why}")
         run = msgspec.json.decode(checked(content), type=Run)
         named = re.fullmatch(r"settings-([0-9a-f]{16})\.json", file.name)
@@ -114,6 +116,8 @@ def run_of(checkpoint: Path) -> Run | None:
     else from the run's folder. Raises BadCheckpoint and ConfigError."""
     with contextlib.suppress(BadCheckpoint):  # reported if the checkpoint is used
         if settings := read_seal(checkpoint).settings:
+            if why := refusal_of_json(settings.encode(), _CARRY_FORMAT):
+                raise ConfigError(f"{checkpoint}: the settings' {why}")
             return msgspec.json.decode(settings, type=Run)
     return read_run(checkpoint.parent)
 

@@ -13,6 +13,8 @@ from click.testing import CliRunner
 from conformance.checker import LogReader
 from fthsdp.cli import main
 from fthsdp.selftest.fuzz.replay import read_case
+from ftruntime.checkpoints.jobs import job_notes, note_job
+from ftruntime.checkpoints.runs import read_run, write_run
 from tests.released import training_e153df53 as script
 from tests.released.store_2782de28 import updates
 from tests.released.store_e153df53 import (
@@ -118,6 +120,25 @@ def test_the_status_of_a_stored_job_keeps_its_step_rollback_and_lost_time(stored
     assert then.keys() <= now.keys()
     for key in ("step", "lineage", "rollback", "update", "lost_seconds", "goodput"):
         assert now.get(key) == then.get(key), key
+
+
+def test_job_notes_are_read_with_all_their_values_and_written_with_a_higher_number(stored, tmp_path):
+    files = list(stored.rglob("job-*.json"))
+    assert any("sweep" in file.parts for file in files)
+    for file in files:
+        job_id = file.stem.removeprefix("job-")
+        note_job(tmp_path, job_id, job_notes(file.parent)[job_id])
+        then, now = read_json(file), read_json(tmp_path / file.name)
+        assert_contains(now["value"], then["value"])
+        assert (then["format"], now["format"]) == (2, 3)
+
+
+@pytest.mark.parametrize(("more", "number"), [({}, 2), ({"carry": 1}, 3)])
+def test_only_a_stream_in_the_new_order_gets_a_higher_number(stored, tmp_path, more, number):
+    then = read_run(next(stored.glob("stream/**/settings-*.json")).parent)
+    write_run(tmp_path, then.config.digest(), msgspec.structs.replace(then, feed=then.feed | more))
+    now = read_run(tmp_path)
+    assert then.feed["shards"] and (now.format, now.feed) == (number, then.feed | more)
 
 
 @pytest.mark.slow
