@@ -19,7 +19,7 @@ from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.object_path import is_url
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.device.gradient_blocks import GradientBlocks, takes_scales
-from ftruntime.driver.process import FOR_GOOD, exit_at_once
+from ftruntime.driver.process import FOR_GOOD
 from ftruntime.driver.worker import Purpose
 from ftruntime.launch.orders.candidates import candidate_of, failed_at, replica_failed
 from ftruntime.log.noted_config import CONFIG
@@ -46,6 +46,7 @@ from .feeds.damage import SampleError, is_storage_error
 from .feeds.iterated import IteratedFeed
 from .loop.body import Body
 from .loop.seeking import Seeker
+from .membership._late_failure import fail_last
 from .membership.environment import Environment, under_torchrun
 from .membership.failure_report import final_refusals
 from .membership.main_rank import is_last_to_leave, trained_last
@@ -293,7 +294,7 @@ class RankProcess:
             say_error(f"replica {self._me.replica}: {describe_saved(head)}")
         if failure := "the last step was not saved in time" if is_unsaved else describe_skipping(head):
             say_error(f"replica {self._me.replica}: {failure}; the script goes on, and then fails")
-            atexit.register(exit_at_once, FOR_GOOD)
+            atexit.register(fail_last, FOR_GOOD)
         elif RankProcess.is_main(self) and not (self._script.standalone and self._me.checkpoints is None):
             inform(f"replica {self._me.replica}: the training has ended, and {describe_saved(head)}")
 

@@ -103,3 +103,25 @@ def test_torchrun_restarts_a_killed_replica_and_all_exit_cleanly(job):
     applied = [e for e in LogReader(job.folder / "0-0-0.log") if e[0] == "applied"]
     assert {e[11] for e in applied} == {8, 16}, "meanwhile the other replica trained alone"
     assert end_equal(job.folder / "p.0", job.folder / "p.1")
+
+
+EXPORTS_LATE = """
+import os, time, torch, fthsdp
+model = torch.nn.Linear(1, 1)
+data = torch.utils.data.DataLoader(torch.ones(16, 1))
+job = fthsdp.Trainer(model, torch.optim.SGD(model.parameters()), data)
+for step in job.steps(until=2):
+    for x in step:
+        step.backward(model(x).mean() * torch.nan)
+time.sleep(5 * job.me.position)
+os.mkdir(f"export-{job.me.position}")
+"""
+
+
+@pytest.mark.slow
+def test_a_job_that_fails_after_its_loop_lets_all_ranks_export(tmp_path):
+    (tmp_path / "train.py").write_text(EXPORTS_LATE)
+    line = "-m torch.distributed.run --standalone --local-addr=127.0.0.1 --nproc-per-node=2 train.py"
+    ran = subprocess.run([sys.executable, *line.split()], cwd=tmp_path, capture_output=True, timeout=400)
+    assert ran.returncode and b"goes on, and then fails" in ran.stderr, ran.stderr
+    assert len(list(tmp_path.glob("export-*"))) == 2
