@@ -49,6 +49,7 @@ class Description(msgspec.Struct, frozen=True):
     may_repeat:  whether the script may make this Trainer several times, in a loop or through a library
     is_testable: whether a step can be repeated, to compare its gradient
     is_unread:   whether it is made in a loop that has no variable which could be read
+    weights:     a digest of a seeded script's initial weights, by one of the libraries that have made them
     """
 
     command: dict[str, str] = {}
@@ -59,6 +60,7 @@ class Description(msgspec.Struct, frozen=True):
     may_repeat: bool = False
     is_testable: bool = False
     is_unread: bool = False
+    weights: dict[str, str] = {}
 
     def changes(self, other: Description) -> list[str]:
         loops = {f"{LOOP} {name}": text for name, text in other.command.items()}  # as 0.5 has stored them
@@ -82,6 +84,22 @@ class Description(msgspec.Struct, frozen=True):
         return self.may_repeat and not (self.is_named or has_loop or self.hints.get(OUTPUT_DIR))
 
 
+class HookEffect(enum.IntEnum):
+    """What a job's update hooks have changed. No gradient shows whether a restart's hooks do the same."""
+
+    NONE = 0
+    STATE = 1  # only tensors in ``state=``, such as an average
+    MODEL = 2  # weights, gradients, or options of the optimizer
+
+
+class TrialStep(msgspec.Struct, frozen=True):
+    """A late step of a job, whose weights lie in ``folder`` (``admission/_trial_step.py``)."""
+
+    gradient: Result
+    folder: str
+    hooks: HookEffect
+
+
 class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     """Says how a job was last started. It is stored as ``job-ID.json`` beside the job's checkpoints.
 
@@ -93,10 +111,10 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     key:       ``Job.key``; "" for a job of release 0.4, which derives it from its initial state
     exported:  the last step that a framework has saved in its own format, into ``folder``
     number:    how many jobs that process had made before
-    gradient:  that of its last step's samples at its final state (``admission/_last_gradient.py``)
+    step:      one that a restart repeats if the loop has ended, also by ``break``
     offered:   the ``number`` of the Trainer whose refusal has named this job as a candidate
     parent:    the checkpoint from which FTHSDP_BEGIN_WITH has made it begin
-    is_left:   whether the script has left the training loop early, by ``break`` or an exception
+    left:      how the script has left the training loop early
     """
 
     host: str = ""
@@ -112,10 +130,10 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     exported: int = 0
     started_unix_s: float = 0.0
     number: int = 0
-    gradient: Result | None = None
+    step: TrialStep | None = None
     offered: int | None = None
     parent: str = ""
-    is_left: bool = False
+    left: Literal["", "break", "error"] = ""
 
     def has_process_of(self, other: JobNote) -> bool:
         return bool(self.process) and (self.process, self.attempts) == (other.process, other.attempts)
@@ -207,7 +225,7 @@ class Choice(NamedTuple):
     ``message`` is the reason for a refusal, and otherwise a warning or "".
 
     candidates:   the jobs that a start without a launcher may be, first the one that it takes
-    gradient:     one that it must compute too, or else it is refused after all
+    step:         one whose gradient it must compute too, or else it is refused after all
     needs_proof:  whether it is also refused if its gradients turn out to be random
     """
 
@@ -216,7 +234,7 @@ class Choice(NamedTuple):
     own: Sequence[StoredJob] = ()
     message: str = ""
     candidates: Sequence[StoredJob] = ()
-    gradient: Result | None = None
+    step: TrialStep | None = None
     needs_proof: bool = False
 
 
@@ -328,7 +346,8 @@ def _named(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     left = [job._replace(saved=start.given[0].saved) if job is named else job for job in trials]
     left = [job for job in left if _newest([job]) not in taken]
     is_first = not here.number and branch.checkpoint not in taken
-    if is_first and len(family) == 1 and not named.note.number and (left or not theirs.may_repeat):
+    is_meant = bool(left) or not theirs.may_repeat or named.note.offered == 0  # then it may have got a name
+    if is_first and len(family) == 1 and not named.note.number and is_meant:
         return branch
     found = _recognised(start, left, trials)
     if found.action is not Action.BEGIN:
@@ -377,17 +396,27 @@ def _taken(here: JobNote, job: StoredJob, alike: Sequence[StoredJob]) -> Choice:
     """Continue ``job``, in which no difference shows another trial, if that is known or can be tested."""
     own, theirs = here.description, job.note.description
     names = own.changes(theirs)
-    gradient = _gradient_of(job, own)
-    may_be_passed_over = bool(alike) or (theirs.is_anonymous and job.is_finished and job.note.loop == "ended")
-    needs_proof = may_be_passed_over and not _keeps_order(here, job)
-    if needs_proof and gradient is None:
+    step = _step_of(job, own)
+    is_in_doubt = not _keeps_order(here, job) and (bool(alike) or theirs.is_anonymous)
+    is_last = job.note.loop == "ended" or here.number != job.note.number
+    needs_proof = is_in_doubt and (
+        bool(alike) or (job.is_finished and is_last) or (own.is_unread and job.note.left == "break")
+    )
+    if needs_proof and step is None:
         return cannot_tell(ALIKE, [job])
+    # The script may have ended it to be requeued, or as a trial that it now passes over.
+    has_ended_early = not job.is_finished and (job.note.left == "break" or job.note.loop == "ended")
+    if needs_proof or (is_in_doubt and has_ended_early and not own.is_edit_of(theirs)):
+        if differing(own.weights, theirs.weights):
+            return cannot_tell(f"it differs from the earlier start in {WEIGHTS}", [job])
+        if step is not None and step.hooks >= (HookEffect.STATE if needs_proof else HookEffect.MODEL):
+            return cannot_tell("another trial may differ only in what a hook changes", [job])
     warning = ""
     if names or job.is_finished or own.is_anonymous:
         verb = "takes the finished" if job.is_finished else "continues the"
         although = f", although it differs in {some(names)}" if names else ""
         warning = f"this restart {verb} job of {_newest([job])}{although}; if that is another, {NAME_TRIALS}"
-    return Choice(*_continued([job])[:3], warning, [job, *alike], gradient, needs_proof)
+    return Choice(*_continued([job])[:3], warning, [job, *alike], step, needs_proof)
 
 
 def _keeps_order(here: JobNote, job: StoredJob) -> bool:
@@ -395,13 +424,12 @@ def _keeps_order(here: JobNote, job: StoredJob) -> bool:
     return here.number == job.note.number > 0
 
 
-def _gradient_of(job: StoredJob, own: Description) -> Result | None:
-    """Return the gradient that a start of ``job`` must compute at its newest checkpoint, if one is known."""
-    gradient, theirs = job.note.gradient, job.note.description
+def _step_of(job: StoredJob, own: Description) -> TrialStep | None:
+    """Return the step that a start of ``job`` must repeat, if any. One that was interrupted just goes on."""
+    theirs = job.note.description
     may_differ = RANKS in own.changes(theirs) or (own.is_edit_of(theirs) and not job.is_finished)
-    if gradient is None or may_differ or not (own.is_testable and job.saved):
-        return None
-    return gradient if gradient.step + 1 == job.saved[-1].step else None
+    has_ended = job.note.loop != "open" or job.note.left == "break"
+    return job.note.step if has_ended and own.is_testable and job.saved and not may_differ else None
 
 
 def _relation(here: JobNote, job: StoredJob, trials: Sequence[StoredJob]) -> _Relation:
@@ -442,10 +470,11 @@ def _relation_to_open(
     swept = {name for names in differences if decisive.keys().isdisjoint(names) for name in names}
     if SEED in hints & swept:
         return _Relation.OTHER
-    if own.may_repeat and not own.is_named and (job.note.is_left or _newest([job]).endswith(CANDIDATE)):
-        # It may be a trial that has ended with ``break``, which leaves no gradient to test.
+    if own.may_repeat and not own.is_named and (job.note.left or _newest([job]).endswith(CANDIDATE)):
+        # It may be a trial that has ended early, which the script now passes over.
         has_same_folder = own.hints.get(OUTPUT_DIR) and OUTPUT_DIR not in hints
-        if own.is_unread and len(trials) == 1 and not (has_same_folder or _keeps_order(here, job)):
+        can_tell = has_same_folder or _keeps_order(here, job) or _step_of(job, own)
+        if own.is_unread and len(trials) == 1 and not can_tell:
             return _Relation.UNSURE
         swept |= {name for name in hints if name.startswith((SEED, LOOP))}
     if swept.isdisjoint(hints - {OUTPUT_DIR}) or _keeps_order(here, job):
@@ -467,7 +496,7 @@ def _relation_to_ended(own: Description, job: StoredJob, hints: set[str], is_swe
     if differs_in(LOOP) and not is_told_apart:
         return _Relation.OTHER
     if job.is_finished or is_swept:
-        is_same = _gradient_of(job, own) is not None and not (is_swept and differs_in(VARIABLE))
+        is_same = _step_of(job, own) is not None and not (is_swept and differs_in(VARIABLE))
     else:
         is_same = own.is_named or not differs_in(SEED, OUTPUT_DIR)
     if is_same:

@@ -344,9 +344,12 @@ class Job:
 
         The loop ends when all replicas have the last state, or when ``timeouts.linger`` has passed.
         """
-        steps = Steps(self._attempts(until), partial(setattr, self, "_is_break"))
+        steps = Steps(self._attempts(until), self._note_break)
         self._steps = weakref.ref(steps)  # or a break would never close them
         return steps
+
+    def _note_break(self, is_break: bool) -> None:
+        self._is_break = is_break
 
     def _attempts(self, until: int | None) -> Generator[Step, None, None]:
         if until is None and not self._ends:
@@ -430,7 +433,7 @@ class Job:
         has noticed it, which must not wait."""
         if self._is_released:
             return
-        if how is Left.END or (self._process.has_ended and not is_garbage):
+        if how is Left.END:
             self._release(has_ended=True)
             self._restore_random_state()  # the script's next draw must not depend on what this life trained
             self._mode.lead_on(partial(self._process.entry.phase.following, self._process.head))
@@ -444,11 +447,11 @@ class Job:
                 self.driver.hand_over(at_exit=how is Left.EXIT, is_break=self._is_break)
         finally:  # also after a second Ctrl-C
             self._mode.left(self._release, is_settled=not (is_garbage or may_save_later))
+        if how in (Left.BODY, Left.WARM_UP) and not is_garbage:
+            self._process.note_left(self._is_break)
         if how is not Left.BODY or self._left_early:
             return
         self._left_early = True
-        if self._mode.standalone is not None and not is_garbage:
-            self._mode.standalone.left()
         self.refuse_next_phase("a break, which ends only one replica's loop: use job.stop()")
         self._process.pause(True, final=True)
         if not (is_garbage or self._is_released):  # other replicas can still fetch the state

@@ -15,6 +15,7 @@ import msgspec
 from torch.profiler import record_function
 
 from ftruntime.checkpoints.catalogue import durable
+from ftruntime.checkpoints.choice import NAME_TRIALS
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.object_path import is_url
 from ftruntime.driver import Driver, Settings, Work
@@ -38,7 +39,7 @@ from ftruntime.protocol.skips import Gaps
 from ftruntime.seams import Ranges
 from ftruntime.stores.query import Connect, Unreachable
 
-from .admission._last_gradient import LastGradient
+from .admission._trial_step import StepRecorder, StepTest
 from .configure import fallbacks
 from .execution import Execution
 from .feeds import Share
@@ -48,7 +49,7 @@ from .loop.body import Body
 from .loop.seeking import Seeker
 from .membership._late_failure import fail_last
 from .membership.environment import Environment, under_torchrun
-from .membership.failure_report import final_refusals
+from .membership.failure_report import BAD_INPUT, final_refusals
 from .membership.main_rank import is_last_to_leave, trained_last
 from .membership.save_clock import SaveClock
 from .membership.standalone import Standalone
@@ -64,14 +65,14 @@ class RankProcess:
     updated, hooks:  the module that the optimizer updates, and the script's update hooks
     drivers:         one driver for each position that this process runs, the lowest first; empty if the job
                      has already finished this Trainer's phase of the script
-    has_ended:       whether a job without a launcher has trained its last step
     """
 
     body: Body
     entry: Entry
     config: JobConfig
     drivers: list[Driver]
-    has_ended = False
+    _recorder: StepRecorder | None = None
+    _is_testing = False
 
     def __init__(self, me: Environment, script: Script) -> None:
         self._me = me
@@ -144,18 +145,36 @@ class RankProcess:
 
     def _works_alone(self, standalone: Standalone, until: int) -> Iterator[Work]:
         begun = standalone.begun
-        gradient = LastGradient(standalone, self.body, self.trainee, self._first_work)
-        if begun.gradient is not None:
-            yield from gradient.testing(begun.gradient)
-        last = None
-        for work in self._works(begun.until or until):
-            if work.purpose is Purpose.STEP:
+        until = begun.until or until
+        if begun.step is not None:
+            self._is_testing = True
+            test = StepTest(standalone, self.body, self.trainee, begun.step)
+            yield from test.works(self.drivers[0].device.state, self._first_work)
+            self._is_testing = False
+        if begun.records_step:
+            self._recorder = StepRecorder(standalone, self.trainee, until)
+        for work in self._works(until):
+            is_step = work.purpose is Purpose.STEP
+            if is_step:
                 standalone.trains_on()
-                last = work
-            yield work
-        self.has_ended = True
-        if begun.notes_gradient and last is not None:
-            yield from gradient.noting(last)
+            yield from self._recorder.watching(work) if self._recorder and is_step else [work]
+        if self._recorder is not None:
+            self._recorder.close(stores=True)
+
+    def note_left(self, is_break: bool) -> None:
+        """Note for a restart without a launcher that the script has left its loop early."""
+        if (standalone := self._script.standalone) is None:
+            return
+        if self._recorder is not None:
+            self._recorder.close(stores=is_break)
+        if not self._is_testing:
+            standalone.amend(left="break" if is_break else "error")
+        elif is_break and not self._me.position:  # an exception cannot be raised at a break
+            say_error(
+                f"the script leaves its loop at a step that the job of {standalone.begun.begin_with} has "
+                f"trained, so that may be another trial's: {NAME_TRIALS}; the script goes on, and then fails"
+            )
+            atexit.register(fail_last, BAD_INPUT)
 
     def _works(self, until: int) -> Iterator[Work]:
         branched_at = self.entry.branched_at

@@ -180,7 +180,7 @@ def test_steps_are_counted_on_from_a_restored_optimizer_and_not_while_its_state_
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.Adam(model.parameters())
     get_optimizer_state_dict(model, optimizer)
-    assert optimizer.state and step_count.read_slot(3) == StepCount()
+    assert optimizer.state and step_count.read_slot(3) == StepCount(is_watched=True)
     optimizer.state[model.weight]["step"].fill_(40)
     model(torch.ones(1)).sum().backward()
     optimizer.step()

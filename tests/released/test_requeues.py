@@ -162,7 +162,7 @@ def saved_step(ended):
     ("name", "interruption"),
     [(name, "sigterm()") for name in ONE_TRAINER]
     + [(name, end) for name in ALSO_WHEN_ENDED for end in ("job.stop()", "pass")]
-    + [(name, "job.stop()") for name in ("another DATA_DIR", "Hydra and weights from NumPy")],
+    + [("another DATA_DIR", "job.stop()")],
 )
 def test_a_script_with_one_trainer_continues(python, tmp_path, name, interruption):
     write(tmp_path, **ONE_TRAINER[name], interruption=interruption)
@@ -232,12 +232,91 @@ def test_an_unreadable_trial_after_a_break_stops_until_it_is_named(python, tmp_p
 
 @pytest.mark.parametrize(
     ("parts", "interruption"),
-    [({"around": TENSORS}, "sigterm()"), (NUMPY, "break"), (HYDRA | NUMPY, "break")],
+    [({"around": TENSORS}, "sigterm()"), (NUMPY, "break"), (HYDRA | NUMPY, "raise OSError")],
 )
 def test_a_preempted_trial_or_one_trainer_after_a_break_continues(python, tmp_path, parts, interruption):
     python(write(tmp_path, **parts, interruption=interruption), **slurm(0), SLURM_STEPS_LEFT="5")
     second = python(tmp_path, **slurm(1))
     assert second.status == 0 and int(second.printed("began")[0]) >= 4, second.output
+
+
+# The first start ends between two trials, and the requeue passes over the first.
+PASSES_OVER = HYDRA | {
+    "before": "if Path(f'done{cfg.p}').exists(): return\n"
+    "if cfg.p == 2 and os.environ['SLURM_RESTART_COUNT'] == '0': os._exit(1)",
+    "after": "Path(f'done{cfg.p}').touch()",
+}
+DIFFERENCES = {
+    "a late penalty": {"loss": LOSS + " + cfg.p * (step.number > 1) * model.weight.abs().sum()"},
+    "initial weights": {"initialise": "model.weight.data *= cfg.p"},
+    "an initialiser": {"initialise": "if cfg.p == 2: nn.init.normal_(model.weight)"},
+    "after_update": {"more": "after_update=lambda update: model.weight.data.mul_(1 - cfg.p / 9)"},
+    "before_update": {"more": "before_update=lambda update: model.bias.grad.mul_(cfg.p)"},
+}
+
+
+@pytest.mark.parametrize("end", ["break", "job.stop()", "pass"])
+@pytest.mark.parametrize("difference", DIFFERENCES)
+def test_hydras_next_trial_stops_or_begins_anew_however_the_first_has_ended(
+    python, tmp_path, difference, end
+):
+    write(tmp_path, **PASSES_OVER | DIFFERENCES[difference], interruption=end)
+    python(tmp_path, "-m", "+p=1,2", **slurm(0), SLURM_STEPS_LEFT="5")
+    assert (tmp_path / "done1").exists()
+    second = python(tmp_path, "-m", "+p=1,2", **slurm(1))
+    has_stopped = second.status and "job=" in second.output and not second.printed("model")
+    assert has_stopped or (second.status, second.printed("began")) == (0, ["0"]), second.output
+
+
+def test_a_trial_that_breaks_before_the_step_that_it_must_repeat_fails(python, tmp_path):
+    write(tmp_path, **PASSES_OVER, body="if step.number >= 6 // cfg.p: break")
+    python(tmp_path, "-m", "+p=1,2", **slurm(0))
+    second = python(tmp_path, "-m", "+p=1,2", **slurm(1))
+    assert second.status == 2 and "job=" in second.output, second.output
+
+
+RICH = HYDRA | {
+    "model": "nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Dropout())",
+    "initialise": "ema = torch.optim.swa_utils.AveragedModel(model).eval()",
+    "lr": "0.01, momentum=0.9",
+    "more": "state={'ema': ema}, after_update=lambda update: ema.update_parameters(model)",
+    "body": "print('@body', step.number)",
+    "loss": "(1 + job.step) * (model(x) - ema(x).detach() - 1).square().mean()",
+}
+
+
+@pytest.mark.parametrize("end", ["break", "job.stop()"])
+def test_a_possible_trial_runs_no_further_body_and_continues_exactly(python, tmp_path, end):
+    calm = python(write(tmp_path / "calm", **RICH), **slurm(0))
+    assert calm.printed("body") == list("001234567")
+    write(tmp_path, **RICH, interruption=end)
+    saved = "0"
+    for count, steps in enumerate(["2", "3", "-1"]):
+        ended = python(tmp_path, **slurm(count), SLURM_STEPS_LEFT=steps)
+        assert (ended.status, ended.printed("began")) == (0, [saved]), ended.output
+        assert "has not tested" not in ended.output
+        saved = saved_step(ended)
+    assert ended.printed("model") == calm.printed("model")
+
+
+@pytest.mark.parametrize(("end", "status"), [("break", 0), ("pass", 1)])
+def test_without_the_recorded_step_only_an_unfinished_job_is_taken(python, tmp_path, end, status):
+    python(write(tmp_path, **HYDRA, interruption=end), **slurm(0), SLURM_STEPS_LEFT="5")
+    os.truncate(*tmp_path.glob("*/trial-*/*"), 100)
+    second = python(tmp_path, **slurm(1))
+    assert second.status == status and "missing or damaged" in second.output, second.output
+
+
+@pytest.mark.parametrize("end", ["break", "job.stop()"])
+def test_one_trainer_that_looks_like_the_next_trial_loses_nothing_by_the_remedy(python, tmp_path, end):
+    """This row conflicts with that of a sweep over initial weights."""
+    first = python(write(tmp_path, **HYDRA | NUMPY, interruption=end), **slurm(0), SLURM_STEPS_LEFT="3")
+    (named,) = re.findall(r"\((checkpoints-\S+)\): .*job=", python(tmp_path, **slurm(1)).output)
+    write(tmp_path, **HYDRA | NUMPY, interruption=end, more="job='mine'")
+    second = python(tmp_path, **slurm(0, 8), SLURM_STEPS_LEFT="3", FTHSDP_BEGIN_WITH=named)
+    third = python(tmp_path, **slurm(1, 8), FTHSDP_BEGIN_WITH=named)
+    assert second.printed("began") == [saved_step(first)], second.output
+    assert (third.status, third.printed("began")) == (0, [saved_step(second)]), third.output
 
 
 def test_a_sweep_outside_slurm_can_follow_the_printed_remedy_twice(python, tmp_path):

@@ -143,7 +143,9 @@ def test_a_tensor_that_a_state_dict_copies_is_not_forgotten(copied, after, capfd
 
 def test_a_tensor_that_a_registered_object_leaves_out_is_refused():
     with pytest.raises(ConfigError, match=r"^training changes it\.held\['queue'\]"):
-        train(queued, state=lambda it: {"centre": SavesACopyOfTheCentre(it.held, torch.clone)}, save_every=100)
+        train(
+            queued, state=lambda it: {"centre": SavesACopyOfTheCentre(it.held, torch.clone)}, save_every=100
+        )
 
 
 @pytest.mark.parametrize("batches", [[1, 1], [0]], ids=["computed twice", "without samples"])

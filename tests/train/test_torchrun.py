@@ -118,7 +118,6 @@ os.mkdir(f"export-{job.me.position}")
 """
 
 
-@pytest.mark.slow
 def test_a_job_that_fails_after_its_loop_lets_all_ranks_export(tmp_path):
     (tmp_path / "train.py").write_text(EXPORTS_LATE)
     line = "-m torch.distributed.run --standalone --local-addr=127.0.0.1 --nproc-per-node=2 train.py"

@@ -93,7 +93,8 @@ class Sketch:
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Record whether the block's backward passes use less than float32. On a GPU that is assumed."""
-        is_looked_for = self._works[0].discarded and self._place.on_cpu
+        work = self._works[0]
+        is_looked_for = (work.discarded or not work.is_ordered) and self._place.on_cpu
         looking = before_backward(lambda root: self._precisions.append(has_coarse_nodes(root)))
         with looking if is_looked_for else nullcontext():
             yield

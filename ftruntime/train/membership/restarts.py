@@ -37,6 +37,7 @@ from ftruntime.checkpoints.choice import (
     Saved,
     Start,
     StoredJob,
+    TrialStep,
     cannot_tell,
     choose,
 )
@@ -60,10 +61,9 @@ from ftruntime.protocol.description import LAYOUT, Program, differing
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Checkpoint
 from ftruntime.protocol.milestones import kept_candidates
-from ftruntime.protocol.proof import Result
 from ftruntime.train.model.replica_collectives import gathered
 
-from .script_inputs import CHOSEN_SEED, ScriptInputs, is_setting
+from .script_inputs import CHOSEN_SEED, SYSTEM_SEED, ScriptInputs, is_setting
 
 DEFAULT_PREFIX: Final = "checkpoints-"  # of the folders that jobs make in the working directory
 IN_OUTPUT: Final = "_fthsdp"  # Hugging Face's push_to_hub leaves out names that begin like this
@@ -87,15 +87,15 @@ class Request(NamedTuple):
 
 class Begun(NamedTuple):
     """The job that a start has become. ``until`` is the step at which its script has ended it, or 0.
-    ``notes_gradient`` says that a restart may need its last gradient. For the rest, see ``Choice``."""
+    ``records_step`` says that a restart may need a ``TrialStep``. For the rest, see ``Choice``."""
 
     place: str = ""
     job_id: str = ""
     begin_with: str = ""
     key: str = ""
     until: int = 0
-    notes_gradient: bool = False
-    gradient: Result | None = None
+    records_step: bool = False
+    step: TrialStep | None = None
     needs_proof: bool = False
 
 
@@ -197,8 +197,8 @@ class Restarts:
             choice.checkpoint,
             job.note.key,
             until=taken.stopped_at if is_restarted and taken.note.loop == "followed" else 0,
-            notes_gradient=bool(job.place) and self._may_restart and own.may_repeat and is_testable,
-            gradient=choice.gradient,
+            records_step=bool(job.place) and self._may_restart and own.may_repeat and is_testable,
+            step=choice.step,
             needs_proof=choice.needs_proof,
         )
         self._note_followed()
@@ -209,7 +209,8 @@ class Restarts:
             exported=job.note.exported,
             parent=parent or job.note.parent,
             loop=taken.note.loop,
-            gradient=taken.note.gradient,
+            left=taken.note.left,
+            step=choice.step,
         )
         _rotate(job)
         return self._begun
@@ -231,15 +232,16 @@ class Restarts:
 
     def trains_on(self) -> None:
         """Note that a job whose loop had ended has got another step."""
-        if self._note.loop != "open":
-            self.note(loop="open", gradient=None)
+        if self._note.loop != "open" or self._note.left:
+            self.note(loop="open", left="")
 
-    def left(self) -> None:
-        """Note that a possible trial has left its loop early. A later Trainer may have changed its note."""
+    def amend(self, **changes: Any) -> None:
+        """Change the note of a possible trial, which a later Trainer may have changed too."""
         if self._begun.place and self._note.description.may_repeat:
+            self._note = replace(self._note, **changes)
             place, job_id = location(self._begun.place), self._begun.job_id
             if (note := job_note(place, job_id)) is not None:
-                note_job(place, job_id, replace(note, is_left=True))
+                note_job(place, job_id, replace(note, **changes))
 
     def note(self, **changes: Any) -> None:
         """Store the job's note, with ``changes``."""
@@ -355,6 +357,7 @@ def _with_script(own: Description, output_dir: str) -> Description:
     hints = own.hints | whole_loops | all_of_loss | of_model | {OUTPUT_DIR: output_dir}
     if inputs.renews_seed():
         hints.pop(SEED, None)
+        own = replace(own, weights={})
     return replace(
         own,
         command=own.command | loops,
@@ -386,7 +389,10 @@ def _of_trainer(script: Mapping[str, str], program: Program | None, ranks: int) 
         # One job makes the same weights again only from the same random numbers, layout and libraries.
         made = checksum_of(repr((program.draws, ranks, sorted(program.versions.items()))).encode())[-6:]
         hints[f"{WEIGHTS} ({made})"] = program.weights
-    return Description(settings=settings, hints=hints, values=values | program.data)
+    weights = {}
+    if program.seed < SYSTEM_SEED and program.weights:
+        weights[checksum_of(repr((ranks, sorted(program.versions.items()))).encode())] = program.weights
+    return Description(settings=settings, hints=hints, values=values | program.data, weights=weights)
 
 
 def _rotate(job: StoredJob) -> None:

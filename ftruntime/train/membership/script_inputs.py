@@ -31,6 +31,7 @@ from ftruntime.copies import PACKAGES
 from .own_code import is_own_module
 
 CHOSEN_SEED: Final = 100_000  # a larger seed may come from the clock or from the system
+SYSTEM_SEED: Final = 1 << 40  # the system's seeds have 53 bits or more
 MOST_PARTS: Final = 6  # of a name such as ``config.loss.penalty``
 MOST_ITEMS: Final = 64
 MOST_NODES: Final = 40_000  # of syntax trees, after which no further module is read
@@ -153,7 +154,7 @@ class ScriptInputs:
 
     def unseeded_draw(self) -> str:
         """Return the function that has drawn a DataLoader's data from a generator without a seed, or ""."""
-        lacks_seed = bool(torch.initial_seed() >> 40)  # the system's seeds have 53 bits or more
+        lacks_seed = torch.initial_seed() >= SYSTEM_SEED
         code = _Code(self._frames, follows_calls=lacks_seed)  # every recovery waits for this
         seeds = code.calls(SEEDING)
         for call in code.inputs(code.calls(r"\w*DataLoader"), deep=True)[1]:

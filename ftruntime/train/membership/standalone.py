@@ -87,9 +87,9 @@ class Standalone:
         with contextlib.suppress(OSError):
             self._restarts.trains_on()
 
-    def left(self) -> None:
+    def amend(self, **changes: Any) -> None:
         with contextlib.suppress(OSError, BadCheckpoint):
-            self._restarts.left()
+            self._restarts.amend(**changes)
 
     def refuse(self, why: str, is_other_trial: bool = False) -> None:
         """Give back the job that this start has taken, and raise ConfigError. All ranks must call it."""

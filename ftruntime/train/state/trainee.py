@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -124,6 +125,7 @@ class TorchTrainee:
         self.last_update: Update | None = None
         self.updating = False
         self.logging_replica = 0  # the main one in the hooks of that update
+        self.around_hook: Callable[[], AbstractContextManager[None]] = nullcontext
         self.on_contributed: Callable[[int, Collection[str]], object] = lambda step, names: None
 
     def _offloaded(self) -> Offload:
@@ -334,7 +336,8 @@ class TorchTrainee:
                 self._buffers.apply(changes, min(with_samples, self._shares(plan)))
         if self._hooks.before is not None:
             free(ALL_VIEWS)
-            self._hook_values.run(self._hooks.before, update, watches=not self.address[1])
+            with self.around_hook():
+                self._hook_values.run(self._hooks.before, update, watches=not self.address[1])
             update = self._describe(plan, totals, update.grad_norm)  # it may have set the rate
         if not update.skipped:
             self._check_outside()
@@ -349,7 +352,8 @@ class TorchTrainee:
         self.content.last_update = stored_update(update)
         if self._hooks.after is not None:
             free(ALL_VIEWS)
-            self._hook_values.run(self._hooks.after, update, watches=not self.address[1])
+            with self.around_hook():
+                self._hook_values.run(self._hooks.after, update, watches=not self.address[1])
         free(self._values_view)
         self.content.commit()
         self.updating = False
