@@ -330,7 +330,10 @@ def test_a_sweep_outside_slurm_can_follow_the_printed_remedy_twice(python, tmp_p
     assert ended.printed("model") == calm.printed("model")
 
 
-def test_two_ranks_with_fsdp_test_a_trial_together(python, tmp_path):
+@pytest.mark.parametrize(
+    ("model", "end"), [("fully_shard(nn.Linear(8, 4), mesh=mesh)", "8"), ("nn.Linear(8, 4)", "5")]
+)
+def test_two_ranks_test_a_trial_together(python, tmp_path, model, end):
     ranks = """
 from torch.distributed.fsdp import fully_shard
 import fthsdp
@@ -341,7 +344,7 @@ for scale in torch.tensor([1.0, 2.0])[Path("passes-over").exists() :]:
 if os.environ["RANK"] == "0":
     os.wait()
 """
-    write(tmp_path, ranks, model="fully_shard(nn.Linear(8, 4), mesh=mesh)", loss="scale * " + LOSS)
+    write(tmp_path, ranks, model=model, loss="scale * " + LOSS, body=f"if step.number == {end}: break")
 
     def start(requeues):
         group = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "GLOO_SOCKET_IFNAME": "lo"}
@@ -350,7 +353,7 @@ if os.environ["RANK"] == "0":
         )
 
     first, second = start(0), start(1)
-    assert (second.status, second.printed("began")) == (0, ["8"] * 4), second.output
+    assert (second.status, second.printed("began")) == (0, [end] * 4), second.output
     assert sorted(first.printed("model")) == sorted(second.printed("model"))
     (tmp_path / "passes-over").touch()
     assert "50% apart" in start(2).output
