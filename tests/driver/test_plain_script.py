@@ -185,7 +185,7 @@ def test_steps_are_counted_on_from_a_restored_optimizer_and_not_while_its_state_
     model(torch.ones(1)).sum().backward()
     optimizer.step()
     optimizer.step()
-    assert step_count.read_slot(3)._replace(began_at=0.0) == StepCount(42, 2, began=40)
+    assert step_count.read_slot(3)._replace(began_at=0.0) == StepCount(42, 2, began=40, is_watched=True)
 
 
 @pytest.mark.slow

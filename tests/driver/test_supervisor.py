@@ -8,6 +8,7 @@ import pytest
 
 from ftruntime.failure_record import FailureRecord
 from ftruntime.launch.rules.supervisor import Backoff, Ended, LifeEnd, Limits, ProcessState, Supervisor
+from ftruntime.step_count import StepCount
 
 BROKEN_GPU = LifeEnd("uncorrectable ECC", Ended.ERROR, node="a", gpu_error=True)
 BAD_SCRIPT = LifeEnd("ImportError", Ended.ERROR, node="a")
@@ -153,3 +154,11 @@ def test_only_a_job_that_cannot_train_gives_up_waiting_for_hosts():
 def test_a_script_whose_steps_are_not_seen_survives_only_the_preemption_of_its_start(seconds, state):
     made = Supervisor([0], Backoff(1.0, 1.0, 300.0), Limits(is_plain=True))
     assert live(made, 0, LifeEnd("lost", Ended.KILLED, lost_host=True), seconds=seconds).state is state
+
+
+@pytest.mark.parametrize(("is_watched", "state"), [(True, ProcessState.RESTING), (False, ProcessState.AWAY)])
+def test_a_script_that_fails_before_any_step_is_restarted_if_its_files_can_be_guarded(is_watched, state):
+    made = Supervisor([0], Backoff(1.0, 1.0, 300.0), Limits(is_plain=True))
+    made.started(0, 0.0)
+    made.see_steps(0, StepCount(is_watched=is_watched))
+    assert made.failed(0, LifeEnd("exited with 1", Ended.ERROR), 5.0).state is state
