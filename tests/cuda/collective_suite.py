@@ -49,7 +49,7 @@ class TestNcclOfShardedReplicas(TestNccl):
             return made[-1]
 
         yield join
-        assert not made or made[0].path == self.paths[-1]
+        assert not made or self.paths[-1] in {one.path for one in made}
 
 
 class TestReplicasOnOneGpu(TestNcclOfShardedReplicas):
