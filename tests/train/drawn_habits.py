@@ -36,7 +36,7 @@ STEADY = (
 # These begin at step SURPRISE, for only some samples, after a bucket has left.
 SURPRISES = ["late_pass", "late_own_pass", "late_reentry", "late_write"]
 HABITS = [*STEADY, *SURPRISES, "collective", "write"]
-# These are only given by name: bfloat16, inner_branches, late_collective, late_nan, layer_drop.
+# These are only given by name: bfloat16, idle_expert, inner_branches, late_collective, late_nan, layer_drop.
 
 
 class Synchronized(torch.autograd.Function):
@@ -53,6 +53,19 @@ class Synchronized(torch.autograd.Function):
         return grad * (ranks / dist.get_world_size())
 
 
+class Expert(torch.autograd.Function):
+    """Adds a bias, and gives it None for a gradient if it has no tokens."""
+
+    @staticmethod
+    def forward(context, x, bias, has_tokens):
+        context.has_tokens = has_tokens
+        return x + bias * has_tokens
+
+    @staticmethod
+    def backward(context, grad):
+        return grad, grad.sum(0) if context.has_tokens else None, None
+
+
 class Model(nn.Module):
     def __init__(self, habits, is_plain):
         super().__init__()
@@ -62,7 +75,7 @@ class Model(nn.Module):
         self.experts = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(3 * ("branches" in habits)))
         if "unused" in habits:
             self.unused = nn.Linear(WIDTH, WIDTH)
-        if "late_nan" in habits:
+        if "late_nan" in habits or "idle_expert" in habits:
             self.gate = nn.Parameter(torch.ones(WIDTH))
         if "tied" in habits:
             self.layers[3].weight = self.layers[0].weight
@@ -100,6 +113,8 @@ class Model(nn.Module):
             x = x + fourth(x)
         if "late_nan" in habits:
             x = x + (self.gate * (number < SURPRISE)).sqrt()
+        if "idle_expert" in habits:
+            x = Expert.apply(x, self.gate, draw.random() < 0.4)
         return last(x)
 
     @staticmethod

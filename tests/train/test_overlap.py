@@ -68,6 +68,7 @@ def test_overlap_on_gpus_changes_no_bit_of_a_weight_or_of_a_ranks_own_gradient(t
 
 def test_a_late_collective_meets_no_bucket_of_a_gpu_with_other_branches(tmp_path):
     names = ["layer_drop+late_collective", "inner_branches+late_collective", "late_reentry+late_own_pass"]
+    names.append("idle_expert+collective")
     assert all(row["early"] for row in counts_of(tmp_path, *MOCK, "--", SCRIPT, *names).values())
 
 

@@ -70,11 +70,11 @@ class OverlappedOnOneGpu(OverlappedOnDevice):
             super()._take_early(bucket)
             return
         assert self._work is not None and self._work.scales is not None
+        flat = self._floats(self._work, bucket)  # first, because the script may go on if this fails
         self._early.add(bucket)
         self._unused_elements += self._unused_in(bucket)
         self._work.scales[bucket] = self._final_unit
         self._copy(bucket, 1.0, 1.0)
-        flat = self._floats(self._work, bucket)
         for param, start, numel in self._groups[bucket].pieces:
             if param.grad is not None:
                 param.grad = flat[start : start + numel].view_as(param).data  # with its own version counter

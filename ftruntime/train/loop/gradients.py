@@ -211,7 +211,7 @@ class Gradients(SubmittedGradients):
         return nullcontext()
 
     def arrived(self, param: Tensor) -> None:
-        """Note that a backward pass has added to ``param.grad``."""
+        """Note that a backward pass has reached ``param``, perhaps without a gradient."""
 
     def close(self) -> None:
         """Release what only the training loop needs."""

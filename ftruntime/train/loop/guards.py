@@ -205,6 +205,7 @@ class Guards(StateGuards):
             if param not in self._grads and param not in self._collected and _is_part(param.grad):
                 param.grad = param.grad.data  # the same memory with a version counter of its own
             self._remember(param)
+        if self._step is not None:  # also if a custom function gave None, as it may at only one rank (!)
             self._gradients.arrived(param)
 
     def _remember(self, param: Any) -> None:
