@@ -14,6 +14,11 @@ TCP = [ucx.Transport("tcp", "eth0"), ucx.Transport("ud_verbs", "mlx5_0:1")]
 RDMA = [*TCP, ucx.Transport("rc_mlx5", "mlx5_0:1"), ucx.Transport("dc_mlx5", "mlx5_0:1")]
 
 
+def add_nic(devices, name, driver):
+    (devices / name / "device" / driver).mkdir(parents=True)
+    (devices / name / "device/driver").symlink_to(driver)
+
+
 @pytest.mark.skipif(find_spec("nixl") is None, reason="needs nixl")
 def test_the_real_ucx_lists_the_transports_that_its_settings_allow(monkeypatch):
     library = ucx_library()
@@ -41,7 +46,7 @@ def test_a_rank_without_rdma_is_warned_with_the_reason(
     monkeypatch.setattr(ucx, "_may_lock_all", lambda: False)
     monkeypatch.setattr(ucx, "reaches_gpus", lambda library: True)
     if has_card:
-        (tmp_path / "mlx5_0").mkdir()
+        add_nic(tmp_path, "mlx5_0", "mlx5_core")
     warning = ucx.warning(found, None, tmp_path)
     assert said in warning and bool(warning) == bool(said)
     assert ucx.describe(found) == ("RDMA on mlx5_0:1" if found is RDMA else "TCP on eth0")
@@ -59,10 +64,51 @@ def test_a_rank_whose_nics_cannot_reach_gpu_memory_is_warned(monkeypatch, driver
     assert os.environ[ucx.GPU_DIRECT] == setting
 
 
+@pytest.mark.parametrize(
+    ("has_peermem", "gpu_exports", "setting", "reaches"),
+    [
+        (False, False, None, False),
+        (True, False, None, True),
+        (False, True, None, True),
+        (False, True, "n", False),
+    ],
+)
+def test_gpu_direct_needs_peermem_or_a_gpu_that_exports_dma_bufs(
+    tmp_path, monkeypatch, has_peermem, gpu_exports, setting, reaches
+):
+    def transports(library):
+        has_cuda = gpu_exports or os.environ.get(ucx.DMA_BUF) != "yes"
+        return [*RDMA, ucx.Transport("cuda_copy", "cuda")] if has_cuda else RDMA
+
+    monkeypatch.setattr(os, "environ", {ucx.DMA_BUF: setting} if setting else {})
+    monkeypatch.setattr(ucx, "transports", transports)
+    monkeypatch.setattr(ucx, "PEER_MEMORY_MODULES", [tmp_path if has_peermem else tmp_path / "absent"])
+    assert ucx.reaches_gpus(None) == reaches
+    assert os.environ.get(ucx.DMA_BUF) == setting
+
+
+@pytest.mark.parametrize(
+    ("driver", "from_wheel", "preloaded", "advised"),
+    [
+        ("bnxt_en", True, "", True),
+        ("mlx5_core", True, "", False),
+        ("bnxt_en", False, "", False),
+        ("bnxt_en", True, "libibverbs.so.1", False),
+    ],
+)
+def test_a_nic_without_a_provider_in_the_wheel_is_named_with_the_remedy(
+    tmp_path, monkeypatch, driver, from_wheel, preloaded, advised
+):
+    monkeypatch.setenv("LD_PRELOAD", preloaded)
+    add_nic(tmp_path / "nics", "roce0", driver)
+    if from_wheel:
+        (tmp_path / "libibverbs-0123.so.1").touch()
+    reason = ucx.why_no_gpu_direct(TCP, tmp_path / "libucp.so", tmp_path / "nics")
+    assert ("roce0" in reason and "LD_PRELOAD=libibverbs.so.1" in reason) == advised
+
+
 def test_a_rank_whose_efa_devices_are_not_used_is_sent_to_libfabric_or_nccl(tmp_path):
-    (tmp_path / "rdmap0/device").mkdir(parents=True)
-    (tmp_path / "efa").mkdir()
-    (tmp_path / "rdmap0/device/driver").symlink_to("../../efa")
+    add_nic(tmp_path, "rdmap0", "efa")
     assert "FTHSDP_NIXL_BACKEND=libfabric" in ucx.warning([ucx.Transport("tcp", "eth0")], None, tmp_path)
 
 

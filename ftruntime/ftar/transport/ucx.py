@@ -30,6 +30,12 @@ RDMA_DEVICES: Final = Path("/sys/class/infiniband")
 PCI_ADDRESS: Final = re.compile(r"\w{4,}:\w\w:\w\w\.\d")
 RAILS: Final = "UCX_MAX_RMA_RAILS"
 GPU_DIRECT: Final = "UCX_IB_GPU_DIRECT_RDMA"
+DMA_BUF: Final = "UCX_CUDA_COPY_DMABUF"
+PEER_MEMORY_MODULES: Final = (  # where UCX looks for nvidia-peermem and its predecessor
+    Path("/sys/module/nvidia_peermem/version"),
+    Path("/sys/module/nv_peer_mem/version"),
+    Path("/sys/kernel/mm/memory_peers/nv_mem/version"),
+)
 LEAST_LOCKED_BYTES: Final = 64 << 20  # a rough floor for the queues and registered buffers of one rank
 
 # Values of ucp.h.
@@ -124,16 +130,31 @@ def transports(library: Path) -> list[Transport]:
 
 def reaches_gpus(library: Path) -> bool:
     """Return whether an RDMA NIC can write to GPU memory. Otherwise UCX copies through the host."""
-    before = os.environ.get(GPU_DIRECT, "try")
-    if before.lower() in ("n", "no", "0"):
+    if not any(transport.is_rdma for transport in _transports_with(GPU_DIRECT, library)):
         return False
-    os.environ[GPU_DIRECT] = "yes"  # UCX then leaves out the NICs that cannot
+    if any(module.exists() for module in PEER_MEMORY_MODULES):
+        return True
+    # The NIC passes that test if its driver can import a dma-buf, but the GPU must also export one (!).
+    of_gpus = {transport for transport in transports(library) if transport.name == "cuda_copy"}
+    return of_gpus <= set(_transports_with(DMA_BUF, library))
+
+
+def _transports_with(feature: str, library: Path) -> list[Transport]:
+    """Return the transports that remain if UCX must have the ``feature`` that this variable switches, and
+    none if the user has turned it off."""
+    before = os.environ.get(feature)
+    if before is not None and before.lower() in ("n", "no", "off", "0"):
+        return []
+    os.environ[feature] = "yes"
     try:
-        return any(transport.is_rdma for transport in transports(library))
+        return transports(library)
     except ConfigError:
-        return False
+        return []
     finally:
-        os.environ[GPU_DIRECT] = before
+        if before is None:
+            del os.environ[feature]
+        else:
+            os.environ[feature] = before
 
 
 def _best_ports(gpu: Gpu) -> list[str]:
@@ -193,7 +214,10 @@ def warning(found: list[Transport], library: Path, devices: Path = RDMA_DEVICES)
 def why_no_gpu_direct(found: list[Transport], library: Path, devices: Path = RDMA_DEVICES) -> str:
     """Return why none of the transports ``found`` writes to GPU memory by RDMA, or "" if one does."""
     if any(transport.is_rdma for transport in found):
-        remedy = f"load nvidia-peermem, or use a driver with dma-buf, and leave {GPU_DIRECT} unset"
+        remedy = (
+            "load nvidia-peermem, or use drivers with dma-buf for both GPU and NIC, "
+            f"and leave {GPU_DIRECT} and {DMA_BUF} unset"
+        )
         return "" if reaches_gpus(library) else f"GPUDirect RDMA is off: {remedy}"
     if disables_rdma(nccl_settings()):
         return "NCCL_IB_DISABLE or NCCL_NET turns RDMA off"
@@ -201,8 +225,23 @@ def why_no_gpu_direct(found: list[Transport], library: Path, devices: Path = RDM
         return "the host or container has no RDMA NIC"
     if any(driver.resolve().name == "efa" for driver in devices.glob("*/device/driver")):
         return "UCX does not use the host's EFA, for which FTAR needs FTHSDP_NIXL_BACKEND=libfabric"
+    if nics := _without_provider(library, devices):
+        remedy = "install the NIC's provider, and set LD_PRELOAD=libibverbs.so.1 to use the system's"
+        return f"the libibverbs in nixl's wheel drives only mlx5 NICs, and not {', '.join(nics)}: {remedy}"
     unused = "UCX uses none of the host's RDMA NICs: check /dev/infiniband, UCX_TLS and UCX_NET_DEVICES"
     return _lock_limit() or unused
+
+
+def _without_provider(library: Path, devices: Path) -> list[str]:
+    """Return the host's NICs if the UCX in ``library`` has a verbs provider for none of them.
+
+    nixl's wheel has a renamed copy of libibverbs, and the system's providers register with the original.
+    """
+    nics = sorted(devices.glob("*"))
+    if any((nic / "device/driver").resolve().name.startswith("mlx5") for nic in nics):
+        return []
+    is_preloaded = "libibverbs" in os.environ.get("LD_PRELOAD", "")
+    return [nic.name for nic in nics] if any(library.parent.glob("libibverbs-*")) and not is_preloaded else []
 
 
 def _lock_limit() -> str:
