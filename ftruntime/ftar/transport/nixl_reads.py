@@ -10,6 +10,7 @@ Observed behaviour of nixl 1.5.1 with its UCX back end, and how it is handled (s
   mapped. So an offered block stays in its pool for as long as a request may be under way.
 * The progress thread of nixl's Python class never sleeps. So the agent is made from the bindings.
 * A new key for known memory is refused. So a reader forgets a peer before the peer registers a block anew.
+* A connection that broke once refuses all later reads. So a reader forgets that peer too, and connects again.
 """
 
 from __future__ import annotations
@@ -161,6 +162,8 @@ class NixlReads:
                 self._agent.releaseXferReq(handle)
         if failure:
             self._draining.append((read.into, time.monotonic() + DRAIN_S))
+            if all(other.peer != read.peer for other in self._reads.values()):
+                self._forget(read.peer)
         else:
             self._deregister(read.into)
         read.done(failure)
@@ -179,6 +182,9 @@ class NixlReads:
             self._pool.withdraw(block)
         self._peers.update((read.peer, now) for read in self._reads.values())
         for peer in [peer for peer, used in self._peers.items() if used + DRAIN_S <= now]:
-            del self._peers[peer]
-            with suppress(Exception):
-                self._agent.invalidateRemoteMD(peer)
+            self._forget(peer)
+
+    def _forget(self, peer: str) -> None:
+        del self._peers[peer]
+        with suppress(Exception):
+            self._agent.invalidateRemoteMD(peer)
