@@ -46,3 +46,13 @@ jobs:
         run: sudo --preserve-env env "PATH=$PATH" .ci/full quick slow
       - if: matrix.part != 'gate' && matrix.part != 'slow'
         run: .ci/full ${{ matrix.part }}
+
+  # Its guest is made from Debian's packages.
+  verbs:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    container: python:3.11-bookworm
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - run: .ci/full verbs
