@@ -2,6 +2,8 @@
 
 import os
 import resource
+import subprocess
+import sys
 from importlib.util import find_spec
 
 import pytest
@@ -9,6 +11,8 @@ import pytest
 from ftruntime.ftar.transport import ucx
 from ftruntime.ftar.transport.nixl_wire import ucx_library
 from ftruntime.protocol.errors import ConfigError
+from tests.processes import ROOT
+from tests.verbs.guest import library_path
 
 TCP = [ucx.Transport("tcp", "eth0"), ucx.Transport("ud_verbs", "mlx5_0:1")]
 RDMA = [*TCP, ucx.Transport("rc_mlx5", "mlx5_0:1"), ucx.Transport("dc_mlx5", "mlx5_0:1")]
@@ -27,6 +31,15 @@ def test_the_real_ucx_lists_the_transports_that_its_settings_allow(monkeypatch):
     monkeypatch.setenv("UCX_TLS", "rc")
     with pytest.raises(ConfigError, match="no transport with UCX_TLS=rc and UCX_NET_DEVICES=lo"):
         ucx.transports(library)
+
+
+@pytest.mark.skipif(find_spec("nixl") is None, reason="needs nixl")
+def test_a_process_that_has_used_ucx_beside_the_systems_verbs_exits_without_a_crash(monkeypatch):
+    if not (packages := ROOT / ".venv/verbs/packages").exists():
+        pytest.skip("needs Debian's verbs providers: .ci/verbs download")
+    monkeypatch.setenv("LD_LIBRARY_PATH", library_path(packages))
+    program = f"from {ucx.__name__} import *; configure(); transports({str(ucx_library())!r})"
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
 
 
 @pytest.mark.parametrize(

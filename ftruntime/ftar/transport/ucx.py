@@ -7,6 +7,7 @@ import os
 import re
 import resource
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -71,11 +72,19 @@ def configure(address: str = "", gpu: Gpu | None = None) -> None:
     """
     for name, value in DEFAULTS.items():
         os.environ.setdefault(name, value)
+    _load_system_verbs()
     hard_limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1]
     resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard_limit, hard_limit))
     if address:
         _choose_devices(address, gpu)
         limit_rails()
+
+
+def _load_system_verbs() -> None:
+    """Load the system's libibverbs, if there is one, before the UCX in nixl's wheel does so for its EFA
+    module. That would bind the system's libnl to the wheel's copy, which then crashes at exit (!)."""
+    with suppress(OSError):
+        ctypes.CDLL("libibverbs.so.1")
 
 
 def _choose_devices(address: str, gpu: Gpu | None) -> None:
