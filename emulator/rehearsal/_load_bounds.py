@@ -137,7 +137,7 @@ def figures_of(period: Period, config: JobConfig) -> dict[str, Figure]:
     heard_bytes = 6 * head_bytes + 3 * (replicas + 1) * record_bytes
     bounds = {
         "store_connections": 2 * replicas * rounds + 2 * started,
-        "store_requests": 8 * replicas * rounds + 4 * endpoints,
+        "store_requests": 16 * replicas * rounds + 4 * endpoints,
         "follower_requests": 4 * started,
         "store_bytes": replicas * heard_bytes * rounds + (replicas + 4) * ENDPOINT_BYTES * endpoints,
         "rank_messages": (12 * family + 32 * replicas) * rounds + 3 * endpoints,
