@@ -25,7 +25,8 @@ def train(name, rows, dtype=torch.float32):
         torch.empty((torch.cuda.mem_get_info()[0] - BUCKET_BYTES // 2) // 4, **options)
     for step in job.steps(3):
         for _ in step:
-            step.backward(model(torch.ones(rows, WIDTH, **options)).mean())
+            is_long = name.startswith("longer") and step.number == 2 and job.me.position == 1
+            step.backward(model(torch.ones(rows * (1 + is_long), WIDTH, **options)).mean())
         early = len(getattr(job._body.gradients, "_early", ()))
     return torch.cuda.max_memory_allocated(), early
 
@@ -34,6 +35,7 @@ CASES = {
     "large batch": (4 * WIDTH,),
     "bfloat16": (8 * WIDTH, torch.bfloat16),
     "medium batch": (5 * WIDTH // 4,),
+    "longer batch": (4 * WIDTH,),
     "small batch": (8,),
     "full GPU": (4 * WIDTH,),
 }

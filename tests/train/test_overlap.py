@@ -82,7 +82,7 @@ def test_early_buckets_leave_the_peak_of_memory_as_it_is(tmp_path):
     assert all(row["growth"] < 1 << 20 for row in counts.values()), counts  # a bucket has 64 MiB
     early = {name: row["early"] for name, row in counts.items()}
     assert early["large batch"] == early["bfloat16"] == 6 > early["medium batch"] > 0, early
-    assert early["small batch"] == early["full GPU"] == 0, early
+    assert early["small batch"] == early["full GPU"] == early["longer batch"] == 0, early
 
 
 WIDE_MODEL = """

@@ -66,6 +66,7 @@ class OverlappedGradients(Gradients):
         self._most_passes = 0  # that any rank has run for the last microbatch of a step
         self._withdrawals = 0
         self._is_off = False
+        self._has_grown = False  # a GPU's activations, beyond what was measured; after ``_agree``, any rank's
         self._in_pass = self._is_watching = self._is_taking = False
         self._is_last_microbatch = self._is_first_loss = False
 
@@ -278,8 +279,9 @@ class OverlappedGradients(Gradients):
         """Learn from this step with all ranks, and return whether any has taken a bucket too early."""
         is_written = any(map(bool, self._writes))
         is_stale = self.is_stale or (is_written and bool(self._early))
-        facts = [int(is_stale), int(is_written), self._passes, *self._queue.finished_at]
-        stale, unsafe, passes, *finished_at = self._largest(facts)
+        facts = [int(is_stale), int(is_written), int(self._has_grown), self._passes, *self._queue.finished_at]
+        stale, unsafe, grown, passes, *finished_at = self._largest(facts)
+        self._has_grown = bool(grown)
         self._queue.reorder(finished_at)
         self._most_passes = max(self._most_passes, passes)
         self._withdrawals += stale

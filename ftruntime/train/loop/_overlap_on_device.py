@@ -114,11 +114,12 @@ class OverlappedOnDevice(OverlappedGradients):
         self._awaited = Counter[int]()  # the gradients of the graph itself, by bucket
         try:
             with super()._watched_pass(root, takes):
-                self._planned = self._first_ticks if self._is_taking else {}
+                self._has_grown |= self._memory.begin_pass(
+                    self._is_measured, self._steps < FIRST_MEASURED_STEPS
+                )
+                self._planned = self._first_ticks if self._is_taking and not self._has_grown else {}
                 if takes and self._first_ticks and self._layout.ranks > 1:
                     self._compare_graphs(root)
-                if self._is_measured:
-                    self._memory.begin_pass()
                 yield
         except Exception:
             if self._layout.ranks > 1:  # the script may go on, with a collective
@@ -133,7 +134,7 @@ class OverlappedOnDevice(OverlappedGradients):
     def _compare_graphs(self, root: Any) -> None:
         uses = graph_uses(root, self._numbers)
         self._awaited.update(self._queue.bucket_of[self._plain[use]] for use in set(uses) if use >= 0)
-        digest = zlib.crc32(repr(uses).encode()) if self._is_taking else None
+        digest = zlib.crc32(repr(uses).encode()) if self._planned else None
         self._comparison = _Comparison(digest, self._device)
 
     def arrived(self, param: Tensor) -> None:
@@ -153,8 +154,7 @@ class OverlappedOnDevice(OverlappedGradients):
         self._tick += 1
         self._memory.end_stretch()
         super()._advance()
-        if self._is_measured:
-            self._memory.begin_stretch(self._copied_bytes)
+        self._memory.begin_stretch(self._copied_bytes)
 
     # -- buckets -------------------------------------------------------------------------------
 
@@ -209,9 +209,10 @@ class OverlappedOnDevice(OverlappedGradients):
         before = self._queue.order
         is_stale = super()._agree()
         order = self._queue.order
-        if is_stale or self._is_measured or order != before:
+        if is_stale or self._has_grown or self._is_measured or order != before:
             fitting = self._memory.first_ticks(4 * self._groups[bucket].elements for bucket in order)
             ticks = self._largest(list(map(max, fitting, (self._nested_ticks[bucket] for bucket in order))))
             self._first_ticks = dict(zip(order, takewhile(lambda tick: tick < NEVER, ticks), strict=False))
         self._steps += 1
+        self._has_grown = False
         return is_stale

@@ -22,15 +22,28 @@ class PassMemory:
         self.peak_bytes = 0
         self._needed_bytes: list[int] = []  # from each tick to the next, without the buckets
         self._offset_bytes: int | None = None
+        self._start_bytes = 0  # that were allocated when the measured pass began
+        self._is_measuring = False
 
-    def begin_pass(self) -> None:
-        self._needed_bytes = []
+    def begin_pass(self, is_due: bool, may_be_smaller: bool) -> bool:
+        """Return whether this pass has more activations than the measured one, whose ticks then do not suit
+        it. Such a pass is always measured, and another if that ``is_due``."""
+        start_bytes = self._allocated_bytes()[0]
+        slack_bytes = max(1 << 20, start_bytes // 100)
+        is_larger = start_bytes > self._start_bytes + slack_bytes
+        is_smaller = start_bytes < self._start_bytes - slack_bytes
+        self._is_measuring = is_larger or (is_due and (may_be_smaller or not is_smaller))
+        if self._is_measuring:
+            self._start_bytes = start_bytes
+            self._needed_bytes = []
         self.begin_stretch(0)
+        return is_larger
 
     def begin_stretch(self, bucket_bytes: int) -> None:
         """Begin to measure. ``bucket_bytes`` of the allocated memory are due to early buckets."""
-        current_bytes, total_bytes = self._allocated_bytes()
-        self._offset_bytes = current_bytes - total_bytes - bucket_bytes
+        if self._is_measuring:
+            current_bytes, total_bytes = self._allocated_bytes()
+            self._offset_bytes = current_bytes - total_bytes - bucket_bytes
 
     def end_stretch(self) -> None:
         if self._offset_bytes is not None:
