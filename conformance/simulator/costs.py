@@ -133,6 +133,7 @@ NOTES: Final = f"""\
   that the job has not got past, and a start after {GIVE_UP_S:g} s without hosts or a store.
 - The measured steps leave out a start, its first step, a pause, the code after the loop, and the second try
   after a hang. Each further hang there doubles the bound. Without `fthsdp launch`, nothing ends a freeze.
+  Within `job.pause()` only a freeze is ended, and the script's own work has no limit.
 - A last save may fail if faults delay it for {LAST_SAVE_S:g} s. After SIGTERM, and before the job's first
   save, a step and two saves count towards that time. A paused replica may leave at SIGTERM without a save.
 - If other hosts can take over, an outage of over {GRACE_S:g} s may lose the unsaved steps, and so may one of
