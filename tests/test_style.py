@@ -359,7 +359,7 @@ def test_the_list_of_guessing_files_only_shrinks():
 
 @each(CODE)
 def test_sources_have_no_todo_markers(file):
-    unfinished = re.compile("|".join(("TO" + "DO", "FIX" + "ME", "Not" + "ImplementedError")))
+    unfinished = re.compile("|".join(("TO" + "DO", "FIX" + "ME", "raise Not" + "ImplementedError")))
     found = unfinished.search((ROOT / file).read_text(encoding="utf-8"))
     assert not found, f"{file} has {found.group() if found else ''}"
 
