@@ -97,11 +97,12 @@ class ResumeCheck:
     def _exiting(self) -> None:
         """Settle the kept files of a script that ends before its first step."""
         self._is_watching = False
-        is_replaced = not hasattr(sys, "last_value") and any(map(os.path.exists, self._kept.copies))
+        # It may have resumed with nothing left to train, and have saved its result. Or it trains without
+        # torch.optim, and then its newer checkpoints must stay even if it fails.
+        may_have_saved = not self._earlier.has_stepped or (self._read and not hasattr(sys, "last_value"))
         if not self._kept.copies:
             self._kept.discard()
-        elif is_replaced and (self._read or not self._earlier.has_stepped):
-            # It may have resumed with nothing left to train, or it trains without torch.optim.
+        elif may_have_saved and any(map(os.path.exists, self._kept.copies)):
             _say(f"the script has replaced files without a step; the earlier ones are in {self._kept.folder}")
         else:
             self._put_back(replaces_small=False)

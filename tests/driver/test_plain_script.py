@@ -331,6 +331,26 @@ def test_a_first_start_that_fails_before_any_step_is_repeated_and_loses_no_check
     assert list(map(torch.load, tmp_path.glob(".fthsdp-kept-*/*.pt"))) == kept
 
 
+TRAINS_BY_HAND = """
+import os, torch
+from pathlib import Path
+step, weight = 0, torch.zeros(1)
+if os.path.exists("step.txt"):
+    step, weight = int(Path("step.txt").read_text()), torch.load("weight.pt")
+torch.save(weight + 1, "weight.pt")
+Path("step.txt").write_text(str(step + 1))
+if step < 2:
+    raise ConnectionError
+"""
+
+
+@pytest.mark.slow
+def test_a_failed_restart_without_an_optimizer_keeps_its_newer_checkpoint(tmp_path):
+    (tmp_path / "train.py").write_text(TRAINS_BY_HAND)
+    done = run(tmp_path, "", script="train.py")
+    assert done.returncode == 0 and torch.load(tmp_path / "weight.pt") == 3, done.stderr
+
+
 @pytest.mark.real_time
 def test_a_long_evaluation_and_a_slow_save_are_no_hang(tmp_path):
     done = run(tmp_path, "works slowly", FTHSDP_HANG_SECONDS="1")
