@@ -199,6 +199,7 @@ def train(habits, loader, accumulation, name, norms):
                 param.grad.to("cpu", copy=True) for param in model.parameters() if param.grad is not None
             ]
     counts["withdrawals"] = getattr(gradients, "_withdrawals", 0)
+    counts["overlaps"] = getattr(gradients, "_overlaps", False)  # and so uses a group without a timeout
     return [param.cpu() for param in model.parameters()], seen, counts
 
 

@@ -38,6 +38,7 @@ def test_overlap_changes_no_bit_and_only_a_surprise_repeats_an_all_reduce(tmp_pa
     assert [(counts[name]["early"], counts[name]["withdrawals"]) for name in steady] == [(STEPS, 0)] * 2
     assert all(counts[name]["withdrawals"] for name in surprises)
     assert counts["write"]["early"] == counts["write"]["withdrawals"] == 0
+    assert not (counts["write"]["overlaps"] or counts["weights+late_write"]["overlaps"])
 
 
 def test_drawn_models_train_like_the_plain_loop(tmp_path):

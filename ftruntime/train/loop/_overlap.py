@@ -86,7 +86,7 @@ class OverlappedGradients(Gradients):
 
     def begin(self, work: Work) -> None:
         super().begin(work)
-        self._overlaps = self._allows_overlap(work)
+        self._overlaps = self._allows_overlap(work) and not self._is_off
         self._passes = 0
         self._early: set[int] = set()  # the buckets that were taken in a pass
         self._checksums: dict[Tensor, Tensor | None] = {}
