@@ -135,3 +135,17 @@ def test_a_spinning_script_without_a_trainer_is_ended_only_if_it_may_be_restarte
     supervisor.started(0, 0.0)
     supervisor.see_steps(0, StepCount(step=25, signs=25))
     assert any(supervisor.look(0, works=True, has_store=True) for _ in range(61)) == bool(max_restarts)
+
+
+@pytest.mark.parametrize(("held", "state"), [("9", ProcessState.DONE), ("4", ProcessState.RESTING)])
+def test_a_hung_start_is_not_repeated_once_another_replica_has_exited_with_the_unsaved_end(held, state):
+    supervisor = Supervisor([0, 1], BACKOFF, Limits())
+    for replica in (0, 1):
+        supervisor.started(replica, 0.0)
+    supervisor.registered(0, 1)
+    supervisor.holds(0, held)  # an earlier state, if it has left its loop with break
+    supervisor.see_head(replace(FIRST, until=9, chain=(FIRST.chain[0], Commit(9, "9", 9, lives(0)))), 0.0)
+    supervisor.gone(0)
+    assert not any(supervisor.look(1, works=False, has_store=True) for _ in range(2))
+    assert bool(supervisor.poll(1, Vitals())) == (state is ProcessState.DONE)
+    assert supervisor.failed(1, HUNG, 240.0).state is state

@@ -16,7 +16,7 @@ so the fuzzer runs the rules that real jobs run.
              AWAY       the launcher closes
     ENDING   RESTING    all of its processes are gone
              AWAY       the same, after a rank left for good or the replica was given up
-             DONE       the same, if it hung while the others have saved and exported the job
+             DONE       the same, if it hung while the others have finished and exported the job
     AWAY     RESTING    an operator revives it
 
 A replica is given up after ``tries`` failures in a row at its start (``restart_policy.py``), or that the
@@ -365,10 +365,13 @@ class Supervisor:
         )
 
     def _is_superfluous(self, number: Replica) -> bool:
-        """Whether the job is saved and exported without this replica, which lacks its last state."""
+        """Whether the job has ended without this replica, which lacks its last state. No rollback can follow
+        once that state is saved, or another replica has exited with it (``protocol/ending.py``)."""
         head = self._head
-        lacks_state = head is not None and self[number].life.lineage != head.end.lineage
-        return lacks_state and self._is_saved and self.is_needless(number)
+        if head is None or not head.finished or self[number].life.lineage == head.end.lineage:
+            return False
+        exited_with = (one.life.lineage for one in self._replicas.values() if one.state is ProcessState.DONE)
+        return self.is_needless(number) and (self._is_saved or head.end.lineage in exited_with)
 
     def is_awaited_in_vain(self, number: Replica, now: float) -> bool:
         """Whether a rollback or the job's end waits for a replica that has died with its state."""
