@@ -421,3 +421,22 @@ def test_a_script_without_a_trainer_takes_the_next_folder_that_is_free(tmp_path)
     with contextlib.closing(Claim(tmp_path / "run-2")):
         done = run(tmp_path, "", script="run")
     assert done.returncode == 0 and "folder run-3" in done.stderr, done.stderr
+
+
+TRAINS_IN_A_CHILD = """
+import os, subprocess, sys
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    work = "import time\\nend = time.monotonic() + 16\\nwhile time.monotonic() < end: pass"
+    subprocess.run([sys.executable, "-c", work], check=True)
+    open("trained", "w").close()
+    while True:
+        pass
+"""
+
+
+@pytest.mark.real_time
+def test_with_max_restarts_work_in_a_child_is_spared_and_spinning_is_ended(tmp_path):
+    (tmp_path / "train.py").write_text(TRAINS_IN_A_CHILD)
+    done = run(tmp_path, "", "--max-restarts=1", script="train.py", FTHSDP_HANG_SECONDS="1")
+    assert done.returncode == 0 and "still computing after 12 s" in done.stderr, done.stderr
+    assert (tmp_path / "trained").exists(), done.stderr

@@ -149,3 +149,15 @@ def test_a_hung_start_is_not_repeated_once_another_replica_has_exited_with_the_u
     assert not any(supervisor.look(1, works=False, has_store=True) for _ in range(2))
     assert bool(supervisor.poll(1, Vitals())) == (state is ProcessState.DONE)
     assert supervisor.failed(1, HUNG, 240.0).state is state
+
+
+@pytest.mark.parametrize(("is_plain", "ended_at"), [(True, 160), (False, 60)])
+def test_uncounted_work_of_a_script_without_a_trainer_is_spared_while_it_advances(is_plain, ended_at):
+    supervisor = Supervisor([0], BACKOFF, Limits(max_restarts=3, is_plain=is_plain))
+    supervisor.started(0, 0.0)
+
+    def is_ended(look):
+        supervisor.poll(0, Vitals(advances=min(look, 100)))
+        return supervisor.look(0, works=True, has_store=True)
+
+    assert next(filter(is_ended, range(200))) == ended_at

@@ -63,9 +63,11 @@ class Heartbeats:
         for rank in self._ranks.values():
             rank.slot.order_stop()
 
-    def poll(self) -> Vitals:
+    def poll(self, is_plain: bool) -> Vitals:
+        """``is_plain`` says that the script has no Trainer, so that only the kernel can show an advance."""
         vitals = combined([rank.poll()._replace(position=p) for p, rank in self._ranks.items()])
-        is_quiet = vitals == self._reported and vitals.condition in (Condition.BUSY, Condition.SILENT)
+        may_work = is_plain or vitals.condition in (Condition.BUSY, Condition.SILENT)
+        is_quiet = vitals == self._reported and may_work
         self._reported = vitals
         self._quiet_polls = self._quiet_polls + 1 if is_quiet else 0
         if not is_quiet:

@@ -180,6 +180,7 @@ class LocalRanks:
         self._failure_files: dict[tuple[Replica, Position], Path] = {}
         self._xid_watches: dict[tuple[Replica, Position], XidWatch] = {}
         self._counted: set[Position] = set()
+        self._is_plain = False  # the script is expected to have no Trainer
         self._heartbeats: dict[Replica, Heartbeats] = {}
 
     def start(
@@ -234,6 +235,7 @@ class LocalRanks:
             if earlier is not None:
                 environment[EARLIER] = json.dumps(earlier)
             self._counted = (self._counted | {position}) - set(missing)
+            self._is_plain = job.is_plain
         if job.torchrun is not None and meeting == job.torchrun.master:
             environment["MASTER_ADDR"] = job.torchrun.master_name
         sink: Callable[[str], object] = write
@@ -251,7 +253,11 @@ class LocalRanks:
 
     def vitals(self, replica: Replica) -> heartbeat.Vitals:
         """Return whether the newest life's ranks on this machine advance. Call it once a second."""
-        return self._heartbeats[replica].poll() if replica in self._heartbeats else heartbeat.Vitals()
+        if replica not in self._heartbeats:
+            return heartbeat.Vitals()
+        count = self.steps(replica)
+        is_plain = (self._is_plain or count.signs > 0) and not count.has_trainer
+        return self._heartbeats[replica].poll(is_plain)
 
     def order_stop(self, replica: Replica) -> None:
         """Tell the ranks of a replica that hangs to save and exit."""

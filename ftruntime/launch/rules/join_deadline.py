@@ -8,8 +8,9 @@ does a wait for a GPU, so work only postpones the deadline:
     neither computes nor moves data            ``hang_s`` of that
     computes, and no life has joined yet       12 times ``hang_s``
     computes                                   3 times ``hang_s``, or twice the longest start so far
-    has no Trainer, and computes               12 times ``hang_s`` if the user has asked for restarts.
-                                               Otherwise only the timeout of its collectives ends it
+    has no Trainer, and computes               12 times ``hang_s`` without an advance (``stalls.py``), if
+                                               the user has asked for restarts. Otherwise only the
+                                               timeout of its collectives ends it
 
 Each missed deadline doubles the replica's next one, so a start that is merely slow succeeds in the end. For
 a script without a Trainer, which never joins, the doubling begins anew with a hang at another step. Once the
@@ -42,6 +43,7 @@ class JoinDeadlines:
         self.interval_s = hang_s / LOOKS
         self._looks: dict[Replica, int] = {}
         self._idle = Counter[Replica]()  # looks in a row without work
+        self._advanced_at: dict[Replica, int] = {}  # the look after which a rank or child last advanced
         self._missed = Counter[Replica]()
         self._longest: int | None = None
         self._counts: dict[Replica, StepCount] = {}  # of lives that have stepped without joining
@@ -70,7 +72,7 @@ class JoinDeadlines:
         return "has taken no optimizer step" if is_plain else "has not joined the job"
 
     def started(self, replica: Replica) -> None:
-        self._looks[replica] = 0
+        self._looks[replica] = self._advanced_at[replica] = 0
         self._idle[replica] = 0
         self._counts[replica] = StepCount()
 
@@ -79,6 +81,9 @@ class JoinDeadlines:
         if count != self._counts.get(replica, StepCount()):
             self.started(replica)
             self._counts[replica] = count
+
+    def advanced(self, replica: Replica) -> None:
+        self._advanced_at[replica] = self._looks.get(replica, 0)
 
     def joined(self, replica: Replica) -> None:
         if (looks := self._looks.pop(replica, None)) is None:  # it has ended meanwhile
@@ -103,10 +108,11 @@ class JoinDeadlines:
             most = FIRST_WORK * patience
         else:
             most = max(LATER_WORK * patience, 2 * self._longest)
+        busy = self._looks[replica] - (self._advanced_at[replica] if is_plain else 0)
         # The first look may come at any time after the start, so it counts for nothing.
         if self._idle[replica] > patience:
             what = f"has been idle for {patience * self.interval_s:g} s"
-        elif self._looks[replica] > most and (self._wants_restarts or not is_plain):
+        elif busy > most and (self._wants_restarts or not is_plain):
             what = f"is still computing after {most * self.interval_s:g} s"
         else:
             return ""

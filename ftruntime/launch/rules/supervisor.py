@@ -145,6 +145,7 @@ class Life:
     unleased_looks: int = 0  # in a row, while another replica had a lease
     idle_looks: int = 0  # in a row, since the script has left its loop
     waiting_looks: int = 0  # in a row in its loop without a commit, since another replica has exited
+    advances: int = 0  # of its last ``Vitals``
     end: LifeEnd | None = None
     cause: Cause | None = None  # of its end
     failure: OpenFailure | None = None  # its end, if that was counted
@@ -345,6 +346,9 @@ class Supervisor:
         life = self[number].life
         if self.is_ending:
             return None
+        if vitals.advances != life.advances:
+            life.advances = vitals.advances
+            self._deadlines.advanced(number)
         is_cut_off = vitals.condition is Condition.UNREACHABLE and not self[number].is_leased
         if self._is_superfluous(number) and (is_cut_off or self._deadlines.is_overdue(number)):
             return Stuck("it shows no sign of life, and the others have finished the job", can_save=False)
