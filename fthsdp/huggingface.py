@@ -348,10 +348,14 @@ class _DryReplica(_Replica):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        self._use_scratch()
+
+    def _use_scratch(self) -> None:
         self.args.output_dir = str(Job.execution.scratch)
         os.makedirs(self.args.output_dir, exist_ok=True)
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+        self._use_scratch()  # the script may have named another folder since
         return super().train(None, *args, **kwargs)
 
     def _save(self, output_dir: str | None = None, *args: Any, **kwargs: Any) -> None:

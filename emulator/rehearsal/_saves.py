@@ -1,14 +1,17 @@
 """Keeps the placeholders of a dry run out of the user's checkpoints.
 
-The script's ``dcp.save`` writes nothing, and a Trainer saves only into the dry run's folder.
+The script's ``dcp.save`` and Megatron's ``dist_checkpointing.save`` write nothing, and a Trainer saves only
+into the dry run's folder.
 """
 
 from __future__ import annotations
 
 import contextlib
+import inspect
 import os
 import sys
 from collections.abc import Callable
+from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -22,6 +25,7 @@ from ..gpu.cuda_module import replace
 from ..gpu.machine import Machine
 
 DCP: Final = "torch.distributed.checkpoint"
+MEGATRON: Final = "megatron.core.dist_checkpointing"
 CHECKPOINTS: Final = "FTHSDP_CHECKPOINTS"
 FOLDER_EVENTS: Final = frozenset({"os.rename", "os.listdir", "os.scandir", "shutil.rmtree"})
 DESTROYED_PATHS: Final = {"shutil.rmtree": 1, "os.remove": 1, "os.rename": 2}  # of an event's first arguments
@@ -29,7 +33,7 @@ WEIGHTS: Final = (".distcp", ".metadata", ".safetensors")
 
 
 class SkippedSaves:
-    """Stands in for ``dcp.save`` and ``dcp.async_save``, and for a later ``dcp.load`` of what they skipped.
+    """Stands in for the saves of DCP and Megatron, and for a later load of what they skipped.
 
     Even an empty folder would count as the newest checkpoint, and make a script delete an older one. So the
     folder appears only when the script itself writes into it, lists it or renames it. A script that then
@@ -41,21 +45,52 @@ class SkippedSaves:
         self._machine = machine
         self._skipped: set[str] = set()
         when_imported(DCP, self._adapt)
+        when_imported(f"{MEGATRON}.serialization", self._adapt_megatron)
 
     def _adapt(self) -> None:
         saver, loader = sys.modules[f"{DCP}.state_dict_saver"], sys.modules[f"{DCP}.state_dict_loader"]
         replace(saver, _save_state_dict=partial(self._save, saver._save_state_dict))
         replace(loader, _load_state_dict=partial(self._load, loader._load_state_dict))
+        replace(saver, _ThreadBasedAsyncCheckpointExecutor=_SaveAtOnce)
+        replace(saver, _ProcessBasedAsyncCheckpointExecutor=_SaveAtOnce)
+
+    def _adapt_megatron(self) -> None:
+        """Megatron writes DCP's files with code of its own."""
+        module = sys.modules[f"{MEGATRON}.serialization"]
+        signature, load = inspect.signature(module.save), module.load
+
+        def skip_save(*args: Any, **options: Any) -> Any:
+            given = signature.bind(*args, **options).arguments
+            self._skip("Megatron's dist_checkpointing.save", given["checkpoint_dir"])
+            dist.barrier()
+            return module.AsyncRequest(None, (), []) if given.get("async_sharded_save") else None
+
+        def unwrapped(value: Any) -> Any:
+            mapping = sys.modules[f"{MEGATRON}.mapping"]
+            if isinstance(value, mapping.LocalNonpersistentObject):
+                return value.unwrap()
+            return value.data if isinstance(value, mapping.ShardedBase) else value
+
+        def skip_load(sharded_state_dict: Any, checkpoint_dir: Any, *args: Any, **options: Any) -> Any:
+            if _absolute(checkpoint_dir) not in self._skipped:
+                return load(sharded_state_dict, checkpoint_dir, *args, **options)
+            self._machine.substitute("Megatron's load of a skipped save", "the state stayed as it was")
+            return sys.modules[f"{MEGATRON}.dict_utils"].dict_list_map_outplace(unwrapped, sharded_state_dict)
+
+        replace(module, save=skip_save, load=skip_load)
+
+    def _skip(self, function: str, path: object) -> None:
+        self._machine.substitute(function, "the script's checkpoints and exports were not written")
+        if not self._skipped:
+            self._watch_files()
+        self._skipped.add(_absolute(path))
 
     def _save(
         self, save: Callable[..., Any], state_dict: Any, storage_writer: Any, *args: Any, **options: Any
     ) -> Any:
         if type(storage_writer).__module__.startswith("ftruntime."):
             return save(state_dict, storage_writer, *args, **options)
-        self._machine.substitute("dcp.save", "the script's checkpoints and exports were not written")
-        if not self._skipped:
-            self._watch_files()
-        self._skipped.add(_path_of(storage_writer))
+        self._skip("dcp.save", _path_of(storage_writer))
         options.update(zip(("process_group", "coordinator_rank", "no_dist"), args, strict=False))
         if dist.is_initialized() and not options.get("no_dist"):  # a save that a rank misses still hangs
             dist.barrier(options.get("process_group"))
@@ -120,8 +155,23 @@ class SkippedSaves:
                 os.makedirs(folder, exist_ok=True)
 
 
+class _SaveAtOnce:
+    """Stands in for the thread or process of ``dcp.async_save``. A thread would mix its barrier with the
+    collectives of training, and a process would not tell the script's which checkpoint was skipped."""
+
+    def execute_save(self, staged: Any, **options: Any) -> Future[Any]:
+        state_dict = staged.result() if isinstance(staged, Future) else staged
+        saved = Future[Any]()
+        saved.set_result(sys.modules[DCP].save(state_dict, **options))
+        return saved
+
+
 def _path_of(storage: object) -> str:
-    path = str(getattr(storage, "path", None) or getattr(storage, "checkpoint_id", ""))
+    return _absolute(getattr(storage, "path", None) or getattr(storage, "checkpoint_id", ""))
+
+
+def _absolute(given: object) -> str:
+    path = str(given)
     return os.path.abspath(path) if path and "://" not in path else path
 
 

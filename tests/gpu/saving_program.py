@@ -9,6 +9,7 @@ from pathlib import Path
 import torch
 import torch.distributed.checkpoint as dcp
 from safetensors.torch import save_file
+from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
 from torch.distributed.fsdp import fully_shard
 
 from fthsdp import Sharded, Trainer, replica_mesh
@@ -23,6 +24,12 @@ job = Trainer(model, torch.optim.SGD(model.parameters()), data, save_every=1)
 for step in job.steps(until=2):
     for x in step:
         step.backward(model(x).mean())
+for kind in AsyncCheckpointerType:  # training goes on beside the save, and its folder is then written into
+    saving = dcp.async_save(model.state_dict(), checkpoint_id=kind.value, async_checkpointer_type=kind)
+    for _ in range(20):
+        torch.distributed.all_reduce(torch.ones(1).cuda())
+    saving.result()
+    torch.save({}, f"{kind.value}/scheduler.pt")
 dcp.save(model.state_dict(), checkpoint_id=folder / "step-9")
 dcp.async_save(model.state_dict(), storage_writer=dcp.FileSystemWriter(folder / "step-10")).result()
 dcp.load(model.state_dict(), checkpoint_id=folder / "step-10")

@@ -54,3 +54,14 @@ def test_buckets_leave_during_backward_and_one_that_is_finalized_later_is_withdr
     command += ["-m", "tests.gpu.megatron_overlap_program", *layouts]
     done = subprocess.run(command, capture_output=True, text=True, timeout=900, cwd=ROOT)
     assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-3000:]
+
+
+@pytest.mark.slow
+def test_an_export_in_a_dry_run_leaves_a_trained_model_alone(tmp_path):
+    trained = tmp_path / ".metadata"
+    trained.write_bytes(b"trained")
+    command = [sys.executable, "-m", "fthsdp", "run", "--mock-gpu=h100:2", "--"]
+    command += ["-m", "tests.gpu.megatron_saving_program", str(tmp_path)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=500, cwd=ROOT)
+    assert list(tmp_path.iterdir()) == [trained] and trained.read_bytes() == b"trained"
+    assert done.returncode == 0, done.stderr[-3000:]

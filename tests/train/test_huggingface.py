@@ -454,6 +454,7 @@ def test_a_dry_run_stores_no_weights_and_leaves_output_dir_alone(tmp_path, monke
     trainer = trainer_of(
         fault_tolerant(transformers.Trainer), "out", max_steps=2, save_total_limit=1, **given
     )
+    trainer.args.output_dir = str(tmp_path / "out")
     trainer.train(resume_from_checkpoint=True)
     trainer.save_model(trained.parent)
     trainer.save_state()
