@@ -94,8 +94,9 @@ def periods_of(
 ) -> list[Period]:
     """Divide a job into its start, steps and recoveries.
 
-    The start lasts until all ranks have applied a round. A step is a later round without a fault, if all
-    ranks have applied both it and the one before. Other rounds in a row are one recovery.
+    The start lasts until all ranks have applied a round. A step is a later round, if all ranks have applied
+    both it and the one before, and neither had a fault: one that is injected after a commit, such as an
+    emptied store, costs only the next round. Other rounds in a row are one recovery.
     """
     by_round = defaultdict[int, list[Window]](list)
     for window in windows:
@@ -103,7 +104,7 @@ def periods_of(
     last = by_round.pop(LAST, [])
     periods: list[Period] = []
     lives: dict[int, int] = {}
-    previous, was_whole = 0, False
+    previous, was_whole, had_faults = 0, False, False
     for round, group in sorted(by_round.items()):
         period = _of_round(group, faults)
         period.rounds = round - previous
@@ -112,15 +113,16 @@ def periods_of(
             period.starts += max(0, window.life - known)
             lives[window.replica] = max(known, window.life)
         is_whole = sum(window.ranks for window in group) == shape.ranks
+        is_calm = not (period.starts or period.faults or had_faults)
         if not periods or (periods[-1].phase == "start" and not was_whole):
             period.phase = "start"
-        elif is_whole and was_whole and period.rounds == 1 and not (period.starts or period.faults):
+        elif is_whole and was_whole and period.rounds == 1 and is_calm:
             period.phase = "step"
         if periods and periods[-1].phase == period.phase != "step" and not was_whole:
             periods[-1].extend(period)
         else:
             periods.append(period)
-        previous, was_whole = round, is_whole
+        previous, was_whole, had_faults = round, is_whole, bool(period.faults)
     for window in last:  # the final save counts as a part of the last period
         if lives.get(window.replica) == window.life:
             periods[-1].totals.update({name: window.totals[name] for name in EXACT if name in window.totals})

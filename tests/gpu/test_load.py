@@ -71,6 +71,16 @@ def test_a_job_is_divided_into_its_start_steps_and_recoveries():
     assert files_of_a_save(windows) == 7
 
 
+def test_a_store_that_is_emptied_after_a_commit_may_be_refilled_in_the_next_round():
+    windows = [
+        Window(replica, 0, round, 512, round - 1, round) for round in range(1, 5) for replica in (0, 1)
+    ]
+    windows[4].totals = {"store_requests": 512}  # in round 3
+    periods = periods_of(windows, JobShape(replicas=2, ranks_per_replica=512), [(1.99, 1.99)])
+    assert [period.phase for period in periods] == ["start", "recovery", "recovery", "step"]
+    assert not any(load_of(periods, Figure(0, 0), CONFIG).problems())
+
+
 @pytest.mark.parametrize(
     ("name", "count", "limit"),
     [
