@@ -24,6 +24,7 @@ from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.launch.command import run_job
 from ftruntime.launch.job import Options
 from ftruntime.launch.nodes._own_folder import OWN_FOLDER
+from ftruntime.memory import host_bytes
 from ftruntime.protocol.errors import ConfigError
 
 from ..gpu.models import COMPUTE_BYTES, MIB, parse_gpus
@@ -213,7 +214,7 @@ def check_memory(ranks: int, nodes: int = 1, light: int = 0, replicas: int = 2) 
     """Raise ConfigError, with the estimate, if so many ranks and nodes cannot fit into this machine."""
     light_mib = LIGHT_MIB + (replicas - 1) * PEER_MIB
     needed_gib = (ranks * RANK_MIB + nodes * NODE_MIB + light * light_mib) / 1024
-    free_gib = psutil.virtual_memory().available / 2**30
+    free_gib = min(psutil.virtual_memory().available, host_bytes()) / 2**30
     if needed_gib > free_gib:
         raise ConfigError(
             f"{ranks + light:,} ranks need about {needed_gib:.1f} GiB ({RANK_MIB} MiB with the script, "

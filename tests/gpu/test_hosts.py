@@ -61,6 +61,12 @@ def test_a_size_that_cannot_fit_is_refused_with_the_estimate():
         check_memory(10**7)
 
 
+def test_a_size_beyond_the_limit_of_the_control_group_is_refused(monkeypatch):
+    monkeypatch.setattr("emulator.rehearsal.hosts.host_bytes", lambda: 1 << 28)
+    with pytest.raises(ConfigError, match=r"0\.2 GiB are free"):
+        check_memory(1)
+
+
 @pytest.mark.parametrize(
     ("words", "line"),
     [
