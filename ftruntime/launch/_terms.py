@@ -1,7 +1,7 @@
 """Decides which launcher owns a job whose checkpoints are in an object store.
 
 Launchers on different hosts may share no folder, and so no lock. Each one that comes with a new folder
-begins the next *term*, by creating one object. A launcher that sees a later term ends, with its store.
+begins the next *term*, by creating one object. One that sees a later term of its job ends, with its store.
 
     PLACE/launchers-KEY/TERM.json     KEY is a hash of --folder and --job
 
@@ -35,7 +35,7 @@ State = Literal["open", "saving", "ended"]
 
 
 class TermNote(msgspec.Struct, frozen=True):
-    """Describes a term. ``job_ids`` are those of all terms so far. Once it has "ended", it has no ranks."""
+    """Describes a term. ``job_ids`` are those of its job so far. Once it has "ended", it has no ranks."""
 
     job_ids: tuple[str, ...]
     host: str
@@ -57,7 +57,10 @@ class Term:
         self.number = max((int(stem) for stem in stems if stem.isdecimal()), default=-1)
         newest = self._read(self.number)
         earlier = newest.job_ids if newest else ()
+        has_run = (folder / "lives").exists()
         if self.job_id not in earlier:
+            if has_run:  # it is another job, which was moved to this path or has it on another file system
+                earlier = ()
             self.number += 1
             create_note(self._file(self.number), TermNote((*earlier, self.job_id), socket.gethostname()))
             newest = self._read(self.number)
@@ -71,9 +74,10 @@ class Term:
         self._note = TermNote(newest.job_ids, socket.gethostname())
         if self._note != newest:
             write_note(self._file(self.number), self._note)
-        if not (folder / "lives").exists() and (here := job_note(place, self.job_id)):
+        if not has_run and (here := job_note(place, self.job_id)):
             for job_id in earlier:  # one may store its first run only later, and would then be another job
-                note_job(place, job_id, here)
+                if (job_note(place, job_id) or here).folder == here.folder:  # unless it has moved away
+                    note_job(place, job_id, here)
         self.identity = PeerIdentity("launcher", job, life=self.number, lane=newest.job_ids[0])
         self._state: State = "open"
         self.confirmed_s = time.monotonic()
@@ -112,7 +116,7 @@ class Term:
             self._watcher.join(JOIN_S)
 
     def _poll(self, superseded: Callable[[str], object]) -> None:
-        is_last = False
+        is_last, next_number = False, self.number + 1
         while not is_last:
             self._wake.wait(POLL_S)
             self._wake.clear()
@@ -121,10 +125,12 @@ class Term:
                 if (note := msgspec.structs.replace(self._note, state=self._state)) != self._note:
                     write_note(self._file(self.number), note)
                     self._note = note
-                if not is_last and (later := self._read(self.number + 1)):
+                if is_last or (later := self._read(next_number)) is None:
+                    self.confirmed_s = time.monotonic()
+                elif self.job_id in later.job_ids:
                     superseded(later.host)
                 else:
-                    self.confirmed_s = time.monotonic()
+                    next_number += 1
 
 
 class Isolation:

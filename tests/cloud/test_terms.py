@@ -4,14 +4,22 @@ from __future__ import annotations
 
 import contextlib
 import queue
+import shutil
 
+import msgspec
 import pytest
 
+from ftruntime.checkpoints import Manifest
+from ftruntime.checkpoints.catalogue import RECORDED, durable
+from ftruntime.checkpoints.inventory import choose_checkpoints
+from ftruntime.checkpoints.runs import Run, write_run
 from ftruntime.launch import _terms
 from ftruntime.launch._terms import Term
+from ftruntime.launch.first_checkpoint import first_checkpoint
 from ftruntime.launch.nodes import node
 from ftruntime.launch.nodes.node_pool import NodePool
 from ftruntime.launch.ranks.local_ranks import JobSpec
+from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import EmbeddedStore, StoreCallbacks, connect, where
 from ftruntime.wire import Endpoint, Loop, PeerIdentity
@@ -51,6 +59,48 @@ def test_of_two_launchers_that_begin_a_term_together_one_is_refused(tmp_path, mo
     monkeypatch.setattr(_terms, "create_note", lose_race)
     with pytest.raises(ConfigError, match="quicker-host"):
         term_in(tmp_path)
+
+
+def launch(folder, place):
+    """Do what a launcher does before it starts ranks, and return its term and its first checkpoint."""
+    choose_checkpoints(folder, str(place))
+    term = Term(folder, place, "job")
+    first = first_checkpoint(folder, place, None)
+    durable(folder / "lives/replica-0.lives")
+    return term, first
+
+
+def save(place, term, step, run_number=0):
+    path = place / term.job_id / f"step-{step}-a"
+    write_run(path.parent, JobConfig().digest(), Run(JobConfig(), number=run_number, job_id=term.job_id))
+    durable(path / RECORDED, msgspec.json.encode(Manifest(step, "a", (1,))))
+    return str(path)
+
+
+def test_a_new_job_takes_no_checkpoint_of_one_that_has_moved_away_from_its_path(tmp_path):
+    folder, moved, place = tmp_path / "run", tmp_path / "moved", tmp_path / "bucket"
+    save(place, launch(folder, place)[0], 4)
+    launch(folder.rename(moved), place)
+    assert launch(folder, place)[1] == ""
+
+
+def test_a_folder_that_has_run_without_terms_takes_over_no_job_with_the_same_path(tmp_path, monkeypatch):
+    monkeypatch.setattr(_terms, "POLL_S", 0.01)
+    folder, place, hosts = tmp_path / "run", tmp_path / "bucket", queue.SimpleQueue()
+    first = launch(folder, place)[0]
+    folder.rename(tmp_path / "first disk")
+    durable(folder / "lives/replica-0.lives")
+    monkeypatch.setattr("socket.gethostname", lambda: "other-job")
+    assert launch(folder, place)[0].identity.lane != first.identity.lane
+    shutil.rmtree(folder)
+    (tmp_path / "first disk").rename(folder)
+    monkeypatch.setattr("socket.gethostname", lambda: "own-job")
+    launch(folder, place)
+    shutil.rmtree(folder)
+    assert launch(folder, place)[0].identity.lane == first.identity.lane
+    with contextlib.closing(first):
+        first.watch(hosts.put)
+        assert hosts.get(timeout=60) == "own-job"
 
 
 @pytest.mark.parametrize(("path", "is_served"), [("", True), ("/" + "a" * 16, True), ("/" + "b" * 16, False)])
