@@ -35,11 +35,17 @@ State = Literal["open", "saving", "ended"]
 
 
 class TermNote(msgspec.Struct, frozen=True):
-    """Describes a term. ``job_ids`` are those of its job so far. Once it has "ended", it has no ranks."""
+    """Describes a term. ``job_ids`` are those of its job so far. Once it has "ended", it has no ranks.
+
+    given:     the --begin-with with which it began
+    given_to:  the last ``job_ids``, as far as all have begun with that
+    """
 
     job_ids: tuple[str, ...]
     host: str
     state: State = "open"
+    given: str = ""
+    given_to: tuple[str, ...] = ()
 
 
 class Term:
@@ -47,9 +53,10 @@ class Term:
 
     identity:  tells nodes the term's ``number`` as its ``life``, and the job's first id as its ``lane``
     confirmed_s:  the monotonic time at which the bucket last showed no later term
+    given_to:  the ids under which the job has already had the --begin-with that is ``given`` now
     """
 
-    def __init__(self, folder: Path, place: Path, job: str) -> None:
+    def __init__(self, folder: Path, place: Path, job: str, given: str = "") -> None:
         key = checksum_of(msgspec.json.encode([str(folder.resolve()), job]))[-16:]
         self._terms = place / f"launchers-{key}"
         self.job_id = job_id_of(folder)
@@ -62,7 +69,10 @@ class Term:
             if has_run:  # it is another job, which was moved to this path or has it on another file system
                 earlier = ()
             self.number += 1
-            create_note(self._file(self.number), TermNote((*earlier, self.job_id), socket.gethostname()))
+            before = newest.given_to if newest and earlier and newest.given == given else ()
+            given_to = (*before, self.job_id) if given else ()
+            note = TermNote((*earlier, self.job_id), socket.gethostname(), "open", given, given_to)
+            create_note(self._file(self.number), note)
             newest = self._read(self.number)
         if newest is None:
             raise OSError(f"{self._file(self.number)} is missing, although it was just written")
@@ -71,7 +81,8 @@ class Term:
                 f"a launcher on {newest.host} has taken over the job in {place}, so {folder} is out of date: "
                 "to take the job back, delete that folder"
             )
-        self._note = TermNote(newest.job_ids, socket.gethostname())
+        self.given_to = newest.given_to if newest.given == given else ()
+        self._note = msgspec.structs.replace(newest, host=socket.gethostname(), state="open")
         if self._note != newest:
             write_note(self._file(self.number), self._note)
         if not has_run and (here := job_note(place, self.job_id)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
@@ -21,13 +22,15 @@ from ftruntime.protocol.errors import ConfigError
 OF_THE_STORE: Final = ("lives", "journals", "store")
 
 
-def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str:
+def first_checkpoint(
+    folder: Path, checkpoints: Path, given: Path | None, given_to: Collection[str] = ()
+) -> str:
     """Return the checkpoint that the job in ``folder`` begins with, or "" if it begins with none.
 
     That is the checkpoint ``given``, or the last one in ``checkpoints`` if only checkpoints are left of the
     job. The choice is made once, because every life must begin with the same checkpoint even if newer ones
-    exist by then. Ranks read it only until the job has stored its own initial state. Raises ConfigError and
-    OSError.
+    exist by then. Ranks read it only until the job has stored its own initial state. ``given_to`` are the
+    ids under which the job has already begun with ``given``. Raises ConfigError and OSError.
     """
     launch = read_launch(folder)
     first = launch.begins_with
@@ -46,7 +49,7 @@ def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str
     if repeated and (folder / "lives").exists() and not chooses_again:
         return first
     try:
-        first = _choose(folder, checkpoints, given)
+        first = _choose(folder, checkpoints, given, given_to)
     except BadCheckpoint as error:
         raise ConfigError(str(error)) from None
     path = location(first)
@@ -57,13 +60,16 @@ def first_checkpoint(folder: Path, checkpoints: Path, given: Path | None) -> str
     return first
 
 
-def _choose(folder: Path, checkpoints: Path, given: Path | None) -> str:
+def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Collection[str]) -> str:
     start, jobs = launch_facts(folder, checkpoints)
     if not has_config(folder / "journals") and any(checkpoints.glob("*/unlisted-*.json")):
         own = choose(start, jobs).own
         seal_unlisted(checkpoints, [job.id for job in jobs if job.note.host and job not in own])
         start, jobs = launch_facts(folder, checkpoints)
-    if given is not None:
+    begun = [job for job in choose(start, jobs).own if job.id in given_to]
+    if any(saved.has_begun for job in begun for saved in job.saved):
+        jobs = begun  # or each replacement of a lost launcher would go back to ``given`` again
+    elif given is not None:
         # The checkpoint with which the job once began need not exist any more.
         if (
             choose(start, jobs).action is not Action.CONTINUE

@@ -216,7 +216,7 @@ class LaunchedJob:
         self._token = os.environ.get("FTHSDP_TOKEN") or earlier_token or secrets.token_hex(16)
         key = checked_token(self._token)
         if options.ranks_per_node and is_url(self._checkpoints):
-            self._term = Term(folder, self._checkpoints, options.job)
+            self._term = Term(folder, self._checkpoints, options.job, str(options.begin_with or ""))
             if self._term.number and not lives.exists():
                 self._roll_call().await_last_saves(self._term, self._notice_s + MARGIN_S)
         # The ranks of a script without a Trainer do not outlive those on the launcher's host.
@@ -228,7 +228,8 @@ class LaunchedJob:
         self._settle_lost_store(view, has_token=earlier_token in ("", self._token))
         (folder / "journals").mkdir(exist_ok=True)
         given = None if options.begin_with is None else location(options.begin_with)
-        begin_with = first_checkpoint(folder, self._checkpoints, given)
+        given_to = self._term.given_to if self._term else ()
+        begin_with = first_checkpoint(folder, self._checkpoints, given, given_to)
         if view and view.head and not lives.exists():
             count_lives_from(view.head, lives)
         return begin_with

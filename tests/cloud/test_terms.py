@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import queue
 import shutil
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -61,11 +62,11 @@ def test_of_two_launchers_that_begin_a_term_together_one_is_refused(tmp_path, mo
         term_in(tmp_path)
 
 
-def launch(folder, place):
+def launch(folder, place, given=""):
     """Do what a launcher does before it starts ranks, and return its term and its first checkpoint."""
     choose_checkpoints(folder, str(place))
-    term = Term(folder, place, "job")
-    first = first_checkpoint(folder, place, None)
+    term = Term(folder, place, "job", given)
+    first = first_checkpoint(folder, place, Path(given) if given else None, term.given_to)
     durable(folder / "lives/replica-0.lives")
     return term, first
 
@@ -101,6 +102,24 @@ def test_a_folder_that_has_run_without_terms_takes_over_no_job_with_the_same_pat
     with contextlib.closing(first):
         first.watch(hosts.put)
         assert hosts.get(timeout=60) == "own-job"
+
+
+def test_a_replaced_launcher_goes_back_to_its_begin_with_only_until_the_job_has_saved(tmp_path, monkeypatch):
+    monkeypatch.setattr("ftruntime.checkpoints.jobs.is_restorable", bool)  # these checkpoints have no tensors
+    folder, place = tmp_path / "run", tmp_path / "bucket"
+
+    def replace(given=""):
+        shutil.rmtree(folder)
+        return launch(folder, place, given)
+
+    term = launch(folder, place)[0]
+    good = save(place, term, 4)
+    save(place, term, 9)
+    assert replace(good)[1] == good
+    term, first = replace(good)
+    assert first == good
+    newest = save(place, term, 6, run_number=1)
+    assert [replace(given)[1] for given in (good, good, "", good)] == [newest, newest, newest, good]
 
 
 @pytest.mark.parametrize(("path", "is_served"), [("", True), ("/" + "a" * 16, True), ("/" + "b" * 16, False)])
