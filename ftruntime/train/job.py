@@ -313,6 +313,7 @@ class Job:
         """Whether this is the one rank of the job that should log, save and export now.
 
         Ask each time, in a hook, in the loop or after it, because another rank takes over after a failure.
+        It is false in a warm-up, whose weights may be the initial ones.
         If the script has left the loop with ``break``, the result is false when other replicas train on.
         Reading this property may then wait for up to one step, to find out whether they do.
         """
@@ -320,6 +321,8 @@ class Job:
             return (self.me.replica, self.me.position) == (self.trainee.logging_replica, 0)
         if self._steps is not None and (steps := self._steps()) is not None and steps.is_left:
             steps.close()
+        if self._in_warm_up:
+            return False
         if self._work is not None and self._work.plan is not None:  # as ``step.due`` has chosen
             main = self._work.plan.main_member()
             return main is not None and (self.me.replica, self.me.position) == (main.replica, 0)

@@ -25,7 +25,7 @@ model = torch.nn.Linear(1, 1)
 data = torch.utils.data.DataLoader(torch.ones(99, 1))
 job = Trainer(model, torch.optim.SGD(model.parameters()), data, batch="constant", before_update=hook)
 for step in job.steps(8):
-    if not step.warm_up and job.is_main != step.main_replica:
+    if job.is_main != step.main_replica:  # both are false in a warm-up
         note("differs", step.number)
     if step.due(every=1) and job.is_main:
         note("evaluates", step.number)
