@@ -57,6 +57,13 @@ def test_drawn_models_train_like_the_plain_loop_through_a_kill(tmp_path, monkeyp
     assert any(row["withdrawals"] for row in rows)
 
 
+def test_replicas_name_the_parameter_whose_late_gradient_holds_back_the_other_buckets(tmp_path):
+    with Processes(tmp_path) as job:
+        job.fthsdp("launch", "--replicas=2", "--", SCRIPT, "reversed")
+        assert job.statuses() == [0], job.diagnosis()
+        assert job.output.count("waits for the gradient of layers.4.") == 2, job.output
+
+
 @pytest.mark.parametrize(
     ("steady", "late"),
     [("collective+weights+reentrant", "unused+late_pass"), ("bfloat16+weights+tied", "weights+late_write")],

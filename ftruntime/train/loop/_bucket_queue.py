@@ -12,7 +12,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Any
+from itertools import accumulate
+from typing import Any, Final
 
 from torch import Tensor
 from torch.autograd.function import BackwardCFunction
@@ -20,6 +21,8 @@ from torch.autograd.function import BackwardCFunction
 from ftruntime.train.model.bucket_groups import Group
 
 from .loss_graphs import nodes_of
+
+LONG_DELAY: Final = 0.1  # of a pass, for the mean element; it is 0.5 if all buckets wait for the pass's end
 
 
 def graph_uses(root: Any, numbers: Mapping[Tensor, int]) -> list[int]:
@@ -46,6 +49,8 @@ class BucketQueue:
         self.bucket_of: dict[Tensor, int] = {p.param: at for at, one in enumerate(groups) for p in one.pieces}
         self.order = list(range(len(groups)))
         self.finished_at = [0] * len(groups)
+        self._elements = [group.elements for group in groups]
+        self._last_of: dict[int, Tensor] = {}  # the parameter that has last added to each bucket
         self._operators: set[str] = set()
         self._nested = Counter[Tensor]()  # the most gradients that a parameter has had from nested passes
         self._awaited = Counter[Tensor]()
@@ -75,6 +80,7 @@ class BucketQueue:
         else:
             self._nested[param] += 1
         self._arrivals += 1
+        self._last_of[bucket] = param
         self.finished_at[bucket] = max(self.finished_at[bucket], self._arrivals)
 
     def is_full(self, bucket: int) -> bool:
@@ -83,3 +89,18 @@ class BucketQueue:
     def reorder(self, finished_at: Sequence[int]) -> None:
         """Sort the buckets by the largest ``finished_at`` of all ranks."""
         self.order = sorted(range(len(finished_at)), key=finished_at.__getitem__)
+
+    def blocker(self) -> Tensor | None:
+        """Return a parameter whose gradient comes so late that it delays many full buckets, or None.
+
+        Only a replica's own ranks follow ``order``. Buckets go to other replicas in the order of their
+        numbers, because a round's plan has no other.
+        """
+        leaves_at = accumulate(self.finished_at, max)
+        delays = Counter[int]()  # by the bucket that is awaited
+        for elements, finished, leaves in zip(self._elements, self.finished_at, leaves_at, strict=True):
+            if finished:
+                delays[self.finished_at.index(leaves)] += elements * (leaves - finished)
+        if delays.total() <= LONG_DELAY * sum(self._elements) * max(self.finished_at):
+            return None
+        return self._last_of[delays.most_common(1)[0][0]]

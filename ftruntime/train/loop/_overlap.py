@@ -66,6 +66,7 @@ class OverlappedGradients(Gradients):
         self._most_passes = 0  # that any rank has run for the last microbatch of a step
         self._withdrawals = 0
         self._is_off = False
+        self._has_checked_order = False
         self._has_grown = False  # a GPU's activations, beyond what was measured; after ``_agree``, any rank's
         self._in_pass = self._is_watching = self._is_taking = False
         self._is_last_microbatch = self._is_first_loss = False
@@ -95,6 +96,20 @@ class OverlappedGradients(Gradients):
     def set_last(self, last: bool) -> None:
         super().set_last(last)
         self._passes = 0
+
+    def complete(self, work: Work) -> None:
+        """Also say, once, if the order of the parameters costs the overlap between replicas."""
+        super().complete(work)
+        has_peers = work.plan is not None and len(work.plan.contributors) > 1
+        if self._has_checked_order or self._layout.position or not (self._early and has_peers):
+            return
+        self._has_checked_order = True
+        if (late := self._queue.blocker()) is not None:
+            name = next(name for name, param, _ in self._params if param is late)
+            inform(
+                f"the all-reduce between replicas waits for the gradient of {name}, which is defined after "
+                "modules that run later: in a new job, define modules in the order in which they run"
+            )
 
     # -- backward passes -----------------------------------------------------------------------
 
