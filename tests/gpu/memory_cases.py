@@ -89,6 +89,7 @@ def peak_without_fsdp(widths, rows, accumulation):
 
 
 def case_buckets_that_leave_during_backward_take_no_more_memory():
+    sum_as_several_replicas_do()
     rounds._has_all_reduce = lambda config: True
     bucket_groups.PLAIN_BYTES = 1 << 18
     large_head = [256] * 12 + [1024, 1024, 8]
