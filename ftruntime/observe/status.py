@@ -163,9 +163,10 @@ def _orders(head: Head) -> dict[str, Any]:
 
 
 def _restart(launcher: Report | None, incarnation: int) -> dict[str, int]:
-    """Number a replica's start as the launcher's log does. The head knows only starts that have joined."""
-    starts = max(incarnation, 0 if launcher is None else launcher.incarnation)
-    return {"restart": starts - 1} if starts else {}
+    """Number a start that has not joined, and which the head therefore lacks, as the launcher's log does."""
+    if launcher is None or launcher.incarnation <= incarnation:
+        return {}
+    return {"restart": launcher.incarnation - 1}
 
 
 def _placement(launcher: Report | None, leader: Report | None) -> dict[str, Any]:

@@ -153,5 +153,6 @@ def _replica_row(replica: Found, job_status: str) -> list[str]:
     step = "" if replica["state"] in ("down", "absent") else str(replica["step"])
     hosts = hosts_text(replica.get("hosts", []), replica.get("host_count", 0))
     cause = "" if state in OVER else replica["cause"]
-    restart = str(replica.get("restart", ""))
+    joined = replica["incarnation"] - 1 if replica["incarnation"] else ""
+    restart = str(replica.get("restart", joined))
     return [str(replica["replica"]), restart, state, step, hosts, doing, cause]
