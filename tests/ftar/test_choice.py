@@ -233,6 +233,7 @@ class Network:
         self.cards, self.calls = {}, []
         self.silence_s = 0
         self.accused = ()
+        self.before_failure = lambda: None
 
     def join(self, me, dtype, timeout_s=60.0):
         config = JobConfig(replicas=self.replicas, timeouts=Timeouts(chunk=timeout_s))
@@ -249,6 +250,7 @@ class Network:
             self.calls.append(path)
             if wanted.members[1:] and any((path, one.replica) in self.cut for one in wanted.members):
                 time.sleep(self.silence_s)
+                self.before_failure()
                 raise failure(ErrorClass.PEER_LOST, f"no route in round {wanted.round}", self.accused)
             plain(wanted)
             if (path, me.replica) in self.spoilt:
@@ -342,9 +344,12 @@ def test_a_member_that_the_back_end_keeps_accusing_is_tried_and_then_counts_as_c
     with network.ring() as ring:
         ring.check([0, 1, 2], (8,))
         network.cut, network.accused = {("ftar", 1)}, (1,)
+        # A member that began after the suspect's failure would await its trial, as no driver ends the round.
+        network.before_failure = partial(threading.Barrier(3).wait, 60)
         for _ in range(2):
             ring.reduce(ring.whole([0, 1, 2], (8,)))
             ring.check([0, 2], (8,))
+        network.before_failure = lambda: None
         for is_confirmed in (False, True):
             assert accusations(ring, [0, 1, 2], suspect=1) == {(1,)}
             assert [one.is_cut_off for one in ring.all.values()] == [False, is_confirmed, False]
