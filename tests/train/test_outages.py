@@ -67,6 +67,7 @@ def test_an_event_loop_goes_on_while_nobody_reads_its_messages():
 def test_without_any_store_a_checkpoint_noted_by_0_4_counts_only_if_nothing_has_undone_it(tmp_path, since):
     path = tmp_path / "root/step-9-ab"
     path.mkdir(parents=True)
+    (path / ".metadata").touch()  # an empty folder is no checkpoint
     known = Rollback(3, 2, 0, "root", "initial")
     write_note(path.parent / "unlisted-1.json", Unlisted(Checkpoint(path.name, 9, "ab", (9,)), known))
     write_note(
