@@ -9,7 +9,7 @@ from .advance import Next, accused, advance
 from .blame import culprits
 from .config import JobConfig, Timeouts
 from .head import Fate, Head, Status
-from .ids import MemberId
+from .ids import MemberId, Replica
 from .plan import Catcher, Kind
 from .planner import Members
 from .record import Stance
@@ -61,13 +61,17 @@ def _nobody_can_finish(head: Head, members: Members) -> bool:
     A contributor that the others blame need not have voted (!). Its leader may hang and still keep its lease,
     so that vote might never come.
     """
-    plan = head.plan
-    out = [m for m in plan.contributors if not members.live(head, m) or members.said_no(m, head.round)]
-    if not out:
+    if not is_disturbed(head, members):
         return False
-    silent = {m.replica for m in plan.contributors if m not in out and not _said_yes(m, head, members)}
+    silent = unanswered(head, members)
     accused_by, live = accused(head, members)
     return not silent or silent <= culprits(accused_by, head.quarrels, live)
+
+
+def unanswered(head: Head, members: Members) -> set[Replica]:
+    """Return the live contributors of the open round whose records show no vote on it."""
+    live = (m for m in head.plan.contributors if members.live(head, m))
+    return {m.replica for m in live if not (members.said_no(m, head.round) or _said_yes(m, head, members))}
 
 
 def _said_yes(member: MemberId, head: Head, members: Members) -> bool:

@@ -268,6 +268,8 @@ class Leader(Orders):
         if name in ("close", "grace", "rest"):
             passed = {"close": self._due, "grace": self._grace_over, "rest": self._rested}
             return tag == opened and tag > passed[name]
+        if name == "silent" and run is not None and run.state in (RunState.KEPT, RunState.DROPPED):
+            return self._is_watched and run.round == tag == opened
         if name in ("round", "silent"):
             wanted = RunState.RUNNING if name == "round" else RunState.SEALING
             return run is not None and run.round == tag and run.state is wanted

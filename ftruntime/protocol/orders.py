@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from . import messages as m
 from .admission import Admission
-from .advice import is_disturbed
+from .advice import is_disturbed, unanswered
 from .batch import passes, stretch
 from .catch_up_path import CatchUpPath
 from .config import OUTAGE_S, JobConfig
@@ -29,7 +29,7 @@ from .record import Held, held_at
 from .replay_lag import ReplayLag
 from .run import WHOLE, Run, RunState
 from .session import Session
-from .step_time import StepTimes, lateness_s, round_growth
+from .step_time import StepTimes, lateness_s, longest_step_s, round_growth
 from .stragglers import Stragglers
 from .tap_lag import Lag, TapLag
 from .task import task_of
@@ -289,6 +289,18 @@ class Orders:
         if run is not None and run.round == round and run.state is RunState.SEALING:
             reason = f"a rank did not answer the seal of round {round}"
             self._overdue("silent", round, Exit(reason, restart=True), out)
+        elif run is not None:
+            self._accuse_silent_peers(run, out)
+
+    def _accuse_silent_peers(self, run: Run, out: list[Effect]) -> None:
+        """Accuse the contributors that have not answered this replica's no vote. Its ring has stopped at the
+        first failure, so nothing else would reveal a second one before the round's timeout."""
+        head, members = self.session.client.head, self.session.client.members
+        if head is None or not members.said_no(self.session.me, run.round):  # they could not see the vote
+            out.append(SetTimer("silent", run.round, self._config.timeouts.seal))
+        elif silent := unanswered(head, members):
+            accused = tuple(sorted({*run.accused, *silent}))
+            run.report = ErrorReport(ErrorClass.PEER_LOST, "a peer has not answered the no vote", accused)
 
     def _as_of(self, head: Head) -> Round:
         """Return the highest round such that all ranks have applied or dropped every earlier one (!)."""
@@ -544,7 +556,7 @@ class Orders:
         config = self._config
         layouts = self.session.client.members.layouts(plan.contributors)
         longer = stretch(config, plan.ranges_by_replica(), layouts) * passes(config, plan.base.step)
-        seconds = 2 * config.timeouts.chunk * (longer - 1)
+        seconds = longest_step_s(config.timeouts, self.step_times) * (longer - 1)
         is_ahead = head.closes > 0 or self.session.me not in plan.contributors
         seconds += longer * lateness_s(config.timeouts, self.session.client.members.step_s, is_ahead)
         if config.stragglers == "ignore":

@@ -6,6 +6,7 @@ nothing. A restarted replica goes by the records of the others.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from statistics import median_low
 from typing import Final, NamedTuple
@@ -51,6 +52,14 @@ def round_growth(timeouts: Timeouts, step_s: float | None) -> float:
     if (timeouts.round, timeouts.close) != (DEFAULT.round, DEFAULT.close):
         return 1.0
     return max(1.0, ROUND_STEPS * (UNTIMED_S if step_s is None else step_s) / timeouts.round)
+
+
+def longest_step_s(timeouts: Timeouts, times: StepTimes) -> float:
+    """Return the seconds that a peer gets for each further step's worth of work. A ``timeouts.chunk`` that
+    the user has changed is not shortened by the measured ``times``."""
+    if timeouts.chunk != DEFAULT.chunk:
+        return 2 * timeouts.chunk
+    return min(2 * timeouts.chunk, max(times.last, default=math.inf))
 
 
 def lateness_s(timeouts: Timeouts, step_s: float | None, is_ahead: bool) -> float:
