@@ -58,6 +58,21 @@ def test_a_frozen_replica_stays_out_of_the_ring_after_its_penalty(simulator):
     assert len(stalls_s(outcome, 0.2)) == 1
 
 
+@pytest.mark.parametrize("kill_s", [0.3, 19.0])
+def test_a_kill_during_a_freeze_does_not_make_the_survivor_wait_for_the_frozen_replica(simulator, kill_s):
+    kill = fault("crash", follows=True, at=kill_s, replica=1)
+    outcome = check(simulator, job(stuck("freeze", [0, 0]), kill, replicas=3))
+    assert sum(stalls_s(outcome, 1)) < kill_s + 11
+
+
+def test_a_constant_batch_that_lacks_a_replica_waits_no_longer_for_a_hang(simulator):
+    absent = fault("hang_at_start", rank=[2, 0])
+    hang = stuck("hang", [1, 0], follows=True, at=2.2)
+    shape = {"replicas": 3, "step_s": 0.5, "until": 12, "settings": {"batch": "constant"}}
+    outcome = check(simulator, job(absent, hang, **shape))
+    assert max(stalls_s(outcome, 1)) < 22
+
+
 def test_a_hang_at_a_later_step_is_ended_as_early_as_the_first(simulator):
     hangs = [stuck("hang", [0, 0], point="compute.launch", step=step) for step in (2, 5)]
     assert restart_s(check(simulator, job(*hangs)), number=2) < 90
@@ -108,6 +123,12 @@ def test_the_only_copy_is_kept_unless_spares_can_replace_all_of_its_silent_hosts
 def test_a_spare_replaces_one_silent_host_of_the_only_copy_within_a_minute(simulator):
     outage = fault("link_flap", host=[0, 0], duration=300)
     assert restart_s(check(simulator, job(outage, spares=1, until=4, **TWO_HOSTS))) < 60
+
+
+def test_no_host_is_blamed_for_an_outage_of_all(simulator):
+    outage = fault("link_flap", building=0, duration=150, at=14.0)
+    outcome = check(simulator, job(outage, spares=1, until=4, settings={"checkpoint_every": 1}, **TWO_HOSTS))
+    assert restarted(outcome) and not times_of(outcome, "attributed to host")
 
 
 def test_a_host_that_has_rebooted_is_not_awaited(simulator):

@@ -107,6 +107,7 @@ class _Part:
               here, so that a spare can take its place
     noticed:  whether its ranks were asked to leave, after which no failure is charged
     hung_up:  whether the node has closed its connection, as it does when it dies with its ranks
+    failed_unheard:  whether a rank failed while its node was cut off
     """
 
     assignment: Assignment
@@ -120,6 +121,7 @@ class _Part:
     seat: Host | None = None
     noticed: bool = False
     hung_up: bool = False
+    failed_unheard: bool = False
     is_lost: bool = False
     steps: StepCount = field(default_factory=StepCount)
     ranks: dict[Position, RemoteRank] = field(default_factory=dict)
@@ -319,6 +321,8 @@ class NodePool:
     def charge(self, replica: Replica, charge: Charge, reason: str) -> dict[str, Callable[[], None]]:
         """Record a failure against the hosts that ``charge`` blames, so spares replace them at the
         restart."""
+        if charge.cause == "hang" and any(part.failed_unheard for part in self._parts.get(replica, ())):
+            return {}  # to a host that is cut off, all others look silent
         parts = {self._part(replica, position): position for position in charge.positions}
         if charge.cause == "wrong bits" and len(parts) > MOST_SUSPECTS:
             say(f"the mismatch of replica {replica} may come from {len(parts)} hosts, so none is replaced")
@@ -592,8 +596,9 @@ class NodePool:
         self._note_own_folder(node)
         self._review(node)
         if (part := self._busy.get(report.name)) is not None:
-            part.seen_tick = self._tick
+            was_silent, part.seen_tick = part.seen_tick < self._tick - SILENT_TICKS, self._tick
             if part.assignment == report.assignment:
+                part.failed_unheard |= was_silent and any(ended.status for ended in report.exits)
                 self._update(part, node)
         self._send(node)
 
