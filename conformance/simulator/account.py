@@ -129,6 +129,7 @@ class Account:
             cost = charge.cost
             total_s += cost.stall_s * costs.scale(cost, history) + cost.stalls * charge.lasts_s
             total_s += costs.catch_up_stall_s(history)
+            total_s += costs.SECOND_FAULT_S * (cost.is_silent and charge is not self.charges[-1])
         return total_s
 
     def due_s(self) -> float:

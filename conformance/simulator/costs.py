@@ -28,6 +28,7 @@ FTAR_POLLS_S: Final = 0.5  # added to that, because the simulator slows FTAR's p
 RECONNECT_S: Final = 3.0  # an outage of the store is over only when all have connected again
 END_S: Final = 5.0  # for a script's export, and the exits of all processes
 SILENT_STALL_S: Final = 20.5  # a commit waits half a second for the silent replica, and the next round 20
+SECOND_FAULT_S: Final = 10.0  # until a replica that does not answer the abort of a round is left out
 GOODPUT_ERROR: Final = 0.05
 UNCOUNTED_S: Final = 5.0  # what a killed launcher may leave out of the goodput
 
@@ -127,6 +128,7 @@ NOTES: Final = f"""\
   three saves, four transfers of the state, and {CATCH_UP_STEPS} steps with their replays.
 - Survivors also wait for slow replays, for a fetch that outlasts `catch_up.window`, and for one step if they
   take over the missing samples.
+- A second fault that ends the round during a silent one adds {SECOND_FAULT_S:g} s to the stall.
 - The column for one replica applies whenever fewer than `min_replicas` survive.
 - Costs add up until all replicas have trained a step together. A replica that fails again by then, or within
   {STABLE_S:g} s, gets a backoff of up to {LONGEST_BACKOFF_S:g} s. It may be given up after {RETRIES} failures
@@ -135,12 +137,15 @@ NOTES: Final = f"""\
   after a hang. Each further hang there doubles the bound. Without `fthsdp launch`, nothing ends a freeze.
   Within `job.pause()` only a freeze is ended, and the script's own work has no limit.
 - A last save may fail if faults delay it for {LAST_SAVE_S:g} s. After SIGTERM, and before the job's first
-  save, a step and two saves count towards that time. A paused replica may leave at SIGTERM without a save.
+  save, a step and two saves count towards that time, as do {WITHOUT_STORE_S:g} s if the store is lost.
+  A paused replica may leave at SIGTERM without a save.
 - If other hosts can take over, an outage of over {GRACE_S:g} s may lose the unsaved steps, and so may one of
   {HOST_GRACE_S:g} s at one of the replica's hosts. A shorter freeze of the only replica restarts nothing.
-- Without a shared folder, the store counts as down while the launcher has lost both the bucket and a node.
+- A store that has died stays down while the launcher is. Without a shared folder, the store also counts as
+  down while the launcher has lost both the bucket and a node.
 - A step's all-reduce and commit may take {STEP_SLACK_S:g} s, and {FTAR_POLLS_S:g} s more with simulated FTAR.
   Clients reconnect to the store within {RECONNECT_S:g} s. A job ends within three saves and {END_S:g} s.
+  Without the launcher, a possible trial of a sweep needs a fourth.
 - The reported goodput is true to {100 * GOODPUT_ERROR:g} points and one step, and to {UNCOUNTED_S:g} s for
   each launcher that was killed. It can be too low after the launcher was frozen."""
 
@@ -171,6 +176,12 @@ def restart_s(history: History) -> float:
     warm_up_steps = WARM_UP_STEPS if history.script == "trainer" else 0
     start_s = history.start_s + history.compile_s + warm_up_steps * history.step_s
     return start_s + 3 * history.save_s + history.fetch_s
+
+
+def end_s(history: History) -> float:
+    """Return the time from the last commit to the job's exit."""
+    has_trials = history.script == "trainer" and any(launch.way == "alone" for launch in history.launches)
+    return (3 + has_trials) * history.save_s + END_S
 
 
 def replays_s(history: History) -> float:

@@ -345,7 +345,8 @@ class Effects:
     def store_restart(self, fault: Fault) -> None:
         if any(save.step >= self._launch.until for save in self._judge.witness.saves):
             self._faults.charge(costs.UNHEARD_EXIT)
-        self._faults.charge(costs.STORE_OUTAGE)
+        frozen = (one.over_s for one in self._account.charges if one.cost is costs.LAUNCHER_OUTAGE)
+        self._faults.charge(costs.STORE_OUTAGE, (), max([kernel.now, *frozen]) - kernel.now)
         self._cluster.kill(self._cluster.living("store"))
 
     def store_slow(self, fault: store.StoreSlow) -> None:

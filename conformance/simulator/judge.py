@@ -206,10 +206,12 @@ class Judge:
         account = self.account
         has_lost_quorum = self.ends_twice and self.history.settings.get("min_replicas", 1) > 1
         account.may_fail_job |= has_lost_quorum and rank in self._exports
-        if not rank.process.status or rank.is_replaced:
+        if rank.is_replaced:
             return
         is_unsaved = rank in self._exports and account.unsaveable_s > LAST_SAVE_S
         account.is_state_lost |= is_unsaved
+        if not rank.process.status:  # a bare driver exits with 0 also if its last save has failed
+            return
         # The ranks of an ended job or a new run do not wait for an operator to give up a damaged checkpoint.
         if is_unsaved or rank.has_met_damage:
             self.faults.charge(costs.ERROR, [rank.replica])

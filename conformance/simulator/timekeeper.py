@@ -38,7 +38,7 @@ class Timekeeper:
 
     def overdue_s(self, now: float) -> float:
         """Return the time since the job should have committed its next step, or ended."""
-        return now - self._next_commit_s() - 3 * self._history.save_s - costs.END_S
+        return now - self._next_commit_s() - costs.end_s(self._history)
 
     def _next_commit_s(self) -> float:
         account = self._account

@@ -220,6 +220,7 @@ class Witness:
                     writer.process.status
                     or account.may_fail(writer.replica, writer.started_s)
                     or account.unsaveable_s
+                    or self.refused_s >= save.whole_s
                 )
             )
 
