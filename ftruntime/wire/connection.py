@@ -141,7 +141,8 @@ class Connection:
         """Treat the connection as lost once the peer has acknowledged nothing for ``seconds``. The kernel's
         default is 15 minutes, which is too long unless another timeout already detects the loss of this
         peer."""
-        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1000 * seconds))
+        milliseconds = round(min(1000 * seconds, 2**31 - 1))  # the option is a C int
+        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
 
     def outlast(self, seconds: float) -> None:
         """Keep the connection through an outage of ``seconds``. The probes still find a rebooted host."""

@@ -125,6 +125,13 @@ def test_a_spare_replaces_one_silent_host_of_the_only_copy_within_a_minute(simul
     assert restart_s(check(simulator, job(outage, spares=1, until=4, **TWO_HOSTS))) < 60
 
 
+@pytest.mark.parametrize("outage_s", [55, 70])
+def test_a_replica_that_returns_from_an_outage_does_not_stall_the_ring_again(simulator, outage_s):
+    outage = fault("link_flap", host=[0, 0], duration=outage_s, point="compute.bucket", step=2)
+    outcome = check(simulator, job(outage, way="nodes", replicas=2, step_s=4, until=24, settings=ZEROS))
+    assert len(stalls_s(outcome, 4)) == 1 and not restarted(outcome)
+
+
 def test_no_host_is_blamed_for_an_outage_of_all(simulator):
     outage = fault("link_flap", building=0, duration=150, at=14.0)
     outcome = check(simulator, job(outage, spares=1, until=4, settings={"checkpoint_every": 1}, **TWO_HOSTS))

@@ -34,6 +34,8 @@ from ftruntime.wire import QUEUED, TURN, Connection, Dial, Frame, Loop, PeerIden
 REST_S: Final = 1.0  # before a peer that is away is tried again
 # The loss of a connection within a replica ends it, so the leader's timeouts decide that, and not TCP's.
 MATE_S: Final = 2 * OUTAGE_S
+# TCP doubles its pauses, so a connection that outlived a longer outage would stall the ring again after it.
+SILENT_S: Final = 30.0
 WAITING: Final = 4096  # frames kept for a connection that is being made
 
 
@@ -105,7 +107,8 @@ class KnownLives:
 
 class Link:
     """Keeps one outgoing connection to the rank at ``address``. The connection sends at most ``turn`` bytes
-    in one iteration of the event loop, and queues at most ``room`` bytes."""
+    in one iteration of the event loop, and queues at most ``room`` bytes. It is replaced once the host of
+    another replica has acknowledged nothing for ``silent_s``, unless that is 0."""
 
     def __init__(
         self,
@@ -116,6 +119,7 @@ class Link:
         callbacks: LinkCallbacks,
         turn: int = TURN,
         room: int = QUEUED,
+        silent_s: float = 0.0,
     ) -> None:
         self._loop = loop
         self.address = address
@@ -124,6 +128,7 @@ class Link:
         self._callbacks = callbacks
         self._turn = turn
         self._room = room
+        self._silent_s = silent_s
         self.state = LinkState.UNKNOWN
         self._endpoint: RankEndpoint | None = None
         self._connection: Connection | None = None
@@ -239,6 +244,8 @@ class Link:
         connection.room = self._room
         if self.mate:
             connection.outlast(MATE_S)
+        elif self._silent_s and connection.open:
+            connection.lose_after(self._silent_s)
         self._callbacks.lives.name(who.replica, who.life, who.incarnation)
         connection.on_message = lambda said, _: self._registered(who, said)
         connection.on_lost = lambda reason: self._ended(connection, reason)

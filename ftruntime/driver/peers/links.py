@@ -16,7 +16,7 @@ from ftruntime.protocol.ids import Address, Incarnation
 from ftruntime.stores import RankEndpoint
 from ftruntime.wire import QUEUED, TURN, Connection, Frame, Listener, Loop, PeerIdentity, decoder
 
-from .link import MATE_S, KnownLives, Link, LinkCallbacks, LinkState, Registration
+from .link import MATE_S, SILENT_S, KnownLives, Link, LinkCallbacks, LinkState, Registration
 
 
 class RangeOffer(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -84,6 +84,7 @@ class Links:
     on_guest:     gets each connection that is not from a rank, with the peer's identity
     on_redial:    is called when a peer has replaced the connection on which it sends catch-up data
     room:         the most bytes that may be queued per peer and lane; applies to later connections
+    silent_s:     how long a peer's host may leave the ring lane unanswered; applies to later connections
     card:         the card of this rank's external all-reduce; empty while there is none
     Raises OSError if it cannot listen on ``host``.
     """
@@ -120,6 +121,7 @@ class Links:
         self._bulk_lives: dict[Address, int] = {}  # of the peers that have connected for catch-up data
         self.on_redial: Callable[[Address], object] = lambda peer: None
         self.room = QUEUED
+        self.silent_s = SILENT_S
         self.on_guest: Callable[[Connection, PeerIdentity], object] = lambda connection, who: (
             connection.close()
         )
@@ -188,8 +190,8 @@ class Links:
         link = self._links.get((address, lane))
         if link is None:
             callbacks = self._callbacks[lane]
-            turn = _turn(lane)
-            link = Link(self._loop, address, self._token, lambda: self._in(lane), callbacks, turn, self.room)
+            limits = _turn(lane), self.room, self.silent_s if lane == "ring" else 0.0
+            link = Link(self._loop, address, self._token, lambda: self._in(lane), callbacks, *limits)
             self._links[address, lane] = link
             if address in self._endpoints:
                 self._aim(link, self._endpoints[address])
