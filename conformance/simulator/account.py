@@ -142,4 +142,6 @@ class Account:
             due_s += costs.catch_up_s(history)
             if cost.restarts or cost in (costs.LAUNCH, costs.RELAUNCH, costs.TAKEOVER, costs.STORAGE_OUTAGE):
                 due_s += costs.restart_s(history)
+            elif cost is costs.STORE_OUTAGE and any(one.cost.restarts for one in self.charges):
+                due_s += costs.restart_s(history)  # a restart may need the store before it begins its work
         return due_s
