@@ -43,7 +43,7 @@ from .plan import Plan
 from .proof import Result
 from .proximity import Place
 from .record import Record, Stance
-from .run import RunState
+from .run import GIVEN_UP, RunState
 from .save_turns import SaveLimits
 from .saving import Saving, Standing
 from .session import Phase
@@ -247,6 +247,8 @@ class Leader(Orders):
             self.tap_lag = self.tap_lag.timed_out()
         elif name == "silent":
             self._silent(tag, out)
+        elif name == "answers" and self.run is not None:
+            self._accuse_silent_peers(self._head(), self.run)
         elif name == "order":
             self._undone(tag, out)
         elif name == "linger":
@@ -268,8 +270,8 @@ class Leader(Orders):
         if name in ("close", "grace", "rest"):
             passed = {"close": self._due, "grace": self._grace_over, "rest": self._rested}
             return tag == opened and tag > passed[name]
-        if name == "silent" and run is not None and run.state in (RunState.KEPT, RunState.DROPPED):
-            return self._is_watched and run.round == tag == opened
+        if name == "answers":
+            return run is not None and run.round == tag == opened and run.state in GIVEN_UP
         if name in ("round", "silent"):
             wanted = RunState.RUNNING if name == "round" else RunState.SEALING
             return run is not None and run.round == tag and run.state is wanted
@@ -552,7 +554,11 @@ class Leader(Orders):
     def _watch_peers(self, head: Head, out: list[Effect]) -> None:
         """Begin to abort the round if a peer voted no or has ended. Sums that are complete here are kept."""
         run = self.run
-        if run is None or run.state is not RunState.RUNNING or run.round != head.round:
+        if run is None or run.round != head.round:
+            return
+        if run.state in GIVEN_UP:
+            self._await_answers(head, run, out)
+        if run.state is not RunState.RUNNING:
             return
         members = self.session.client.members
         for member in run.plan.ring():
@@ -634,7 +640,7 @@ class Leader(Orders):
     def _stance(self, head: Head) -> tuple[Stance, tuple[Replica, ...]]:
         run = self.run
         if run is not None and run.round == head.round:
-            if run.state in (RunState.KEPT, RunState.DROPPED):
+            if run.state in GIVEN_UP:
                 return Stance.NO, run.accused
             return (Stance.YES if run.state is RunState.COMPLETE else Stance.RUNNING), ()
         if self._paused and self.session.me in head.plan.contributors:

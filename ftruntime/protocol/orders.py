@@ -289,16 +289,19 @@ class Orders:
         if run is not None and run.round == round and run.state is RunState.SEALING:
             reason = f"a rank did not answer the seal of round {round}"
             self._overdue("silent", round, Exit(reason, restart=True), out)
-        elif run is not None:
-            self._accuse_silent_peers(run, out)
 
-    def _accuse_silent_peers(self, run: Run, out: list[Effect]) -> None:
-        """Accuse the contributors that have not answered this replica's no vote. Its ring has stopped at the
-        first failure, so nothing else would reveal a second one before the round's timeout."""
-        head, members = self.session.client.head, self.session.client.members
-        if head is None or not members.said_no(self.session.me, run.round):  # they could not see the vote
-            out.append(SetTimer("silent", run.round, self._config.timeouts.seal))
-        elif silent := unanswered(head, members):
+    def _await_answers(self, head: Head, run: Run, out: list[Effect]) -> None:
+        """Give the other contributors time to answer this replica's no vote, from when they can see it."""
+        members = self.session.client.members
+        if self._is_watched and not run.awaits_answers and members.said_no(self.session.me, run.round):
+            run.awaits_answers = True
+            seconds = self._config.timeouts.seal + self._patience_s(head, run.plan)
+            out.append(SetTimer("answers", run.round, seconds))
+
+    def _accuse_silent_peers(self, head: Head, run: Run) -> None:
+        """Accuse the contributors that have not answered. The ring has stopped at the first failure, so
+        nothing else would reveal a second one before the round's timeout."""
+        if silent := unanswered(head, self.session.client.members):
             accused = tuple(sorted({*run.accused, *silent}))
             run.report = ErrorReport(ErrorClass.PEER_LOST, "a peer has not answered the no vote", accused)
 

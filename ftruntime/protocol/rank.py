@@ -34,6 +34,7 @@ LEADER_TIMERS = frozenset(
         "round",
         "late",
         "silent",
+        "answers",
         "order",
         "roll",
         "recheck",

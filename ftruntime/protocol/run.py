@@ -49,6 +49,7 @@ MOVES: dict[RunState, frozenset[RunState]] = {
     RunState.DROPPING: frozenset(),
 }
 WHOLE = (RunState.KEPT, RunState.COMPLETE)  # every rank has every bucket
+GIVEN_UP = (RunState.KEPT, RunState.DROPPED)  # the replica votes no
 
 
 class Run:
@@ -58,16 +59,17 @@ class Run:
     yes:     all ranks have voted yes, which an abort that is under way does not undo
     late:    the limited wait for missing chunks, or for a catcher, is over
     waits:   the commit is left to another leader until the ``turn`` timer fires
+    awaits_answers:  the store shows its no vote, and the ``answers`` timer is set
     """
 
-    __slots__ = ("late", "plan", "report", "scalars", "state", "waits", "yes")
+    __slots__ = ("awaits_answers", "late", "plan", "report", "scalars", "state", "waits", "yes")
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.state = RunState.RUNNING
         self.scalars: Scalars = ()
         self.report: ErrorReport | None = None
-        self.yes = self.late = self.waits = False
+        self.yes = self.late = self.waits = self.awaits_answers = False
 
     @property
     def round(self) -> Round:
