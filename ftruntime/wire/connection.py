@@ -35,6 +35,7 @@ KEEPALIVE: Final = {
     socket.TCP_KEEPINTVL: 10,  # seconds between probes
     socket.TCP_KEEPCNT: 3,
 }
+PROBE_S: Final = 5  # between the probes of ``probe_often``
 MAX_PROBES: Final = 127  # that Linux allows
 
 Decode = Callable[[Buffer], Any]
@@ -143,6 +144,13 @@ class Connection:
         peer."""
         milliseconds = round(min(1000 * seconds, 2**31 - 1))  # the option is a C int
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
+
+    def probe_often(self, seconds: float) -> None:
+        """Like ``lose_after``, but probe an idle connection so often that no brief outage ends it."""
+        with contextlib.suppress(OSError):  # it is closed already
+            for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
+                self.sock.setsockopt(socket.IPPROTO_TCP, option, PROBE_S)
+            self.lose_after(seconds)
 
     def outlast(self, seconds: float) -> None:
         """Keep the connection through an outage of ``seconds``. The probes still find a rebooted host."""

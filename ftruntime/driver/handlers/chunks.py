@@ -61,7 +61,7 @@ class Chunks:
         self._joined_bytes = min(JOINED_BYTES, config.timeouts.chunk * SLOW_LINK)
         # An external all-reduce finishes all chunks of a round at once, and a catcher is sent them all (!).
         parts.links.room = max(parts.links.room, 2 * sum(config.ftar.buckets))
-        parts.links.silent_s = max(parts.links.silent_s, 3 * config.timeouts.chunk)  # the ring gives up first
+        parts.links.silent_s = max(parts.links.silent_s, 3 * config.timeouts.chunk)
         self.handlers: Handlers = {
             f.Post: self.post,
             Posts: lambda together: self._post(together.posts),

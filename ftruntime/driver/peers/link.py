@@ -244,8 +244,8 @@ class Link:
         connection.room = self._room
         if self.mate:
             connection.outlast(MATE_S)
-        elif self._silent_s and connection.open:
-            connection.lose_after(self._silent_s)
+        elif self._silent_s:
+            connection.probe_often(self._silent_s)
         self._callbacks.lives.name(who.replica, who.life, who.incarnation)
         connection.on_message = lambda said, _: self._registered(who, said)
         connection.on_lost = lambda reason: self._ended(connection, reason)
