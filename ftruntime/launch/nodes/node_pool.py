@@ -321,9 +321,10 @@ class NodePool:
     def charge(self, replica: Replica, charge: Charge, reason: str) -> dict[str, Callable[[], None]]:
         """Record a failure against the hosts that ``charge`` blames, so spares replace them at the
         restart."""
-        if charge.cause == "hang" and any(part.failed_unheard for part in self._parts.get(replica, ())):
-            return {}  # to a host that is cut off, all others look silent
         parts = {self._part(replica, position): position for position in charge.positions}
+        accusers = (part for part in self._parts.get(replica, ()) if part not in parts)
+        if charge.cause == "hang" and any(part.failed_unheard for part in accusers):
+            return {}  # to a host that is cut off, all others look silent
         if charge.cause == "wrong bits" and len(parts) > MOST_SUSPECTS:
             say(f"the mismatch of replica {replica} may come from {len(parts)} hosts, so none is replaced")
             return {}
