@@ -129,7 +129,9 @@ class Account:
             cost = charge.cost
             total_s += cost.stall_s * costs.scale(cost, history) + cost.stalls * charge.lasts_s
             total_s += costs.catch_up_stall_s(history)
-            total_s += costs.SECOND_FAULT_S * (cost.is_silent and charge is not self.charges[-1])
+            later = (one.cost for one in self.charges if charge.at_s < one.at_s < charge.over_s)
+            if cost.is_silent and any(one.restarts or one is costs.PAUSE for one in later):
+                total_s += costs.SECOND_FAULT_S
         return total_s
 
     def due_s(self) -> float:

@@ -209,9 +209,11 @@ class Judge:
         if rank.is_replaced:
             return
         is_unsaved = rank in self._exports and account.unsaveable_s > LAST_SAVE_S
-        account.is_state_lost |= is_unsaved
         if not rank.process.status:  # a bare driver exits with 0 also if its last save has failed
+            if is_unsaved and self.history.script == "driver":
+                account.is_state_lost |= self.witness.saved_step < self._exports[rank].step
             return
+        account.is_state_lost |= is_unsaved
         # The ranks of an ended job or a new run do not wait for an operator to give up a damaged checkpoint.
         if is_unsaved or rank.has_met_damage:
             self.faults.charge(costs.ERROR, [rank.replica])
