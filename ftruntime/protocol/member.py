@@ -368,6 +368,8 @@ class Member(Voter):
             self._forget_ballots(round)
         else:
             share.move(ShareState.APPLIED)
+            if self._config.revision > 4:
+                self._progress(share, out)  # its ring may have failed already, and then has no further event
 
     def _evict(self, source: Address, message: m.Evict, now: float, out: list[Effect]) -> None:
         if message.position == self.position:

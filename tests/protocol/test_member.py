@@ -386,6 +386,13 @@ def test_a_rank_stops_serving_a_neighbour_that_is_gone():
     assert state(floor) is None and Drop(2) in floor.log[A]
 
 
+def test_a_rank_frees_a_round_whose_neighbour_was_gone_before_the_update():
+    floor = serving()
+    lose(floor)
+    floor.applied(2, A)
+    assert state(floor) is None and Drop(2) in floor.log[A]
+
+
 def test_losing_a_neighbour_after_applying_causes_no_vote():
     floor = serving()
     floor.applied(2, A)
