@@ -134,7 +134,8 @@ NOTES: Final = f"""\
   {STABLE_S:g} s, gets a backoff of up to {LONGEST_BACKOFF_S:g} s. It may be given up after {RETRIES} failures
   that the job has not got past, and a start after {GIVE_UP_S:g} s without hosts or a store.
 - The measured steps leave out a start, its first step, a pause, the code after the loop, and the second try
-  after a hang. Each further hang there doubles the bound. Without `fthsdp launch`, nothing ends a freeze.
+  after a hang. Each further hang there doubles the bound. Without `fthsdp launch`, nothing ends a freeze,
+  and only torchrun ends a start that has lost a rank.
   Within `job.pause()` only a freeze is ended, and the script's own work has no limit.
 - A last save may fail if faults delay it for {LAST_SAVE_S:g} s. After SIGTERM, and before the job's first
   save, a step and two saves count towards that time, as do {WITHOUT_STORE_S:g} s if the store is lost.

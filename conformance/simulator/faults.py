@@ -9,7 +9,7 @@ from typing import Final
 
 from . import costs
 from .account import Charge
-from .cluster import Cluster, Rank
+from .cluster import TORCHRUN_GRACE_S, Cluster, Rank
 from .costs import Cost, Loss
 from .history import History
 from .system.kernel import kernel
@@ -67,6 +67,9 @@ class Faults:
                 self._quick_failures[replica] = 0
             charge.backoff_s = max(charge.backoff_s, 2.0 ** self._quick_failures[replica] - 1)
         charge.backoff_s = min(charge.backoff_s, costs.LONGEST_BACKOFF_S)
+        if self._cluster.launch.way == "alone":  # a rank cannot miss a peer that it has never met
+            is_starting = not all(rank.has_trained for rank in self._cluster.living_ranks())
+            charge.backoff_s += TORCHRUN_GRACE_S * (is_starting and self._cluster.launch.ranks > 1)
         self._quick_failures.update(replicas)
         self.failures.update(replicas)
         self.allow_restart(replicas, max(1, cost.waits) * charge.lasts_s)
