@@ -134,7 +134,9 @@ class Link:
         self._connection: Connection | None = None
         self._waiting: deque[Frame] = deque()
         self._reported = False  # that it is away
+        self._is_loss_unheeded = False  # the report lacked an incarnation, so rounds still wait for the peer
         self._source = ""
+        self._awaited_life = 0
         self.takes_joined = False  # of the peer on the present connection
         self._moves = 0
 
@@ -160,12 +162,22 @@ class Link:
         if was in (LinkState.UP, LinkState.REDIALLING) and former is not None:
             self._close()
             self._report(former, "a later life of it has begun")
-        self._reported = False
+        self._reported = self._is_loss_unheeded = False
         self._dial()
+
+    def await_life(self, life: int) -> None:
+        """Keep frames for the peer's ``life``, whose requests may come before its endpoint does."""
+        self._awaited_life = max(self._awaited_life, life)
+
+    @property
+    def _is_outdated(self) -> bool:
+        return self._endpoint is not None and self._endpoint.life < self._awaited_life
 
     def send(self, frame: Frame) -> None:
         """Send ``frame``, keep it until the connection is up, or report that the peer is away."""
-        if self.state is LinkState.UP and self._connection is not None:
+        if self._is_outdated and len(self._waiting) < WAITING:
+            self._waiting.append(frame)
+        elif self.state is LinkState.UP and self._connection is not None:
             self._connection.send(frame)
         elif self.state is LinkState.AWAY or (self.state is LinkState.UNKNOWN and not self.mate):
             self._loop.soon(self._refuse)
@@ -236,9 +248,9 @@ class Link:
         Dial(self._loop, endpoint.endpoint, self._token, self._me(), _decode, arrived, refused, self._source)
 
     def _up(self, connection: Connection, who: PeerIdentity) -> None:
-        reconnected = self.state is LinkState.REDIALLING
+        reconnected = self.state is LinkState.REDIALLING or self._is_loss_unheeded
         self._move(LinkState.UP)
-        self._reported = False
+        self._reported = self._is_loss_unheeded = False
         self._connection = connection
         connection.turn = self._turn
         connection.room = self._room
@@ -282,7 +294,8 @@ class Link:
         had = self.state is not LinkState.DIALLING or bool(self._waiting)
         self._close()
         self._move(LinkState.AWAY)
-        self._waiting.clear()
+        if not self._is_outdated:
+            self._waiting.clear()
         if had:
             self._report(endpoint, reason)
         self._loop.after(REST_S, lambda: self._try_again(endpoint))
@@ -300,8 +313,9 @@ class Link:
             self._callbacks.lost(self.address, 0, "it has never been there")
 
     def _report(self, endpoint: RankEndpoint, reason: str) -> None:
-        self._reported = True
-        self._callbacks.lost(self.address, self._callbacks.lives.of(endpoint.replica, endpoint.life), reason)
+        incarnation = self._callbacks.lives.of(endpoint.replica, endpoint.life)
+        self._reported, self._is_loss_unheeded = True, not (incarnation or self.mate)
+        self._callbacks.lost(self.address, incarnation, reason)
 
     def _close(self) -> None:
         connection = self._connection

@@ -239,6 +239,8 @@ class Links:
         connection.on_lost = lambda reason: self._left(number, reason)
         if me.incarnation:
             connection.send(Frame(Registration(me.incarnation, self.card, joined=True)))
+        if not mate and (bulk := self._links.get((source, "bulk"))) is not None:
+            bulk.await_life(who.life)
         if who.lane == "bulk":
             if self._bulk_lives.get(source) == who.life:
                 self.on_redial(source)
