@@ -152,6 +152,8 @@ class Witness:
         if (state := self._states.get((step, after.tobytes()))) is None:
             state = State(self._after(base, samples), (*base.batches, tuple(samples)))
             self._states[step, after.tobytes()] = state
+            if state.step == self.newest.step and state.batches != self.newest.batches:
+                self.newest = state  # no script has lived to see the rollback before it
             if not np.abs(after - state.expected[: len(after)]).max() < TOLERANCE:
                 self._report("weights", f"step {state.step} of {rank.process.name} is not the plain loop's")
             if max(state.samples.values(), default=0) > self._history.epochs:
