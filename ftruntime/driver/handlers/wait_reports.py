@@ -33,6 +33,7 @@ TICK_S: Final = 1.0
 LATE_TICKS: Final = 5  # before a wait is reported; a step gets its usual time on top
 REPEAT_TICKS: Final = 30
 HANG_TICKS: Final = 10  # after which a late rank is blamed for whatever ends its replica
+NAMING_TICKS: Final = 3  # from when a rank counts as late until the leader has named it
 
 
 class StartupWait:
@@ -170,7 +171,7 @@ class WaitReports:
             late_s = max(round_s / 2, 1.1 * self._earlier_steps_ticks[-1] * TICK_S)
         if (round_s, self._limit_s) == (Timeouts().round, HANG_S):  # the defaults grow with the steps
             return late_s
-        return min(late_s, round_s, self._limit_s / 2)
+        return min(late_s, max(round_s / 2, round_s - NAMING_TICKS * TICK_S), self._limit_s / 2)
 
     def _ranks_wait(self) -> str:
         """Return a line that names the ranks which hold the replica up, or "". If the hang lasts, also record
