@@ -53,7 +53,7 @@ def test_workers_exit_if_their_run_was_killed_while_they_started(tmp_path: Path)
 
 @pytest.mark.slow
 @pytest.mark.real_time
-def test_a_worker_stopped_past_its_lease_comes_back_as_a_zombie(tmp_path: Path) -> None:
+def test_a_worker_stopped_past_its_lease_catches_up_without_a_restart(tmp_path: Path) -> None:
     with RealRun(tmp_path, MANY) as run:
         run.runs_until(lambda: run.steps >= 3)
         stopped = set(run.workers()[2]["replicas"])
@@ -66,7 +66,7 @@ def test_a_worker_stopped_past_its_lease_comes_back_as_a_zombie(tmp_path: Path) 
         run.runs_until(lambda: run.count("installed", lambda entry: entry[2] in stopped) > 0)
         found = run.stop()
     assert found["faults_by_kind"]["pause"] >= len(stopped)
-    assert {entry[2] for entry in run.entries() if entry[0] == "exit"} == stopped
+    assert run.count("exit") == 0
 
 
 @pytest.mark.slow
