@@ -11,7 +11,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from .blame import accusations, culprits, punish, quarrels, reconsider
+from .blame import accusations, culprits, is_stalled, punish, quarrels, reconsider
 from .config import JobConfig
 from .ending import is_final, readable
 from .head import Commit, Fate, Head, Penalty, Quarrel, Status, successor
@@ -103,12 +103,14 @@ def _commit(config: JobConfig, head: Head, by: MemberId, members: Members, finit
 
 
 def _suspects(config: JobConfig, head: Head, members: Members) -> list[MemberId]:
-    """Return the blamed members that have not left the round which they failed. They may be frozen, and would
-    stall the ring again if their penalties were forgotten."""
+    """Return the blamed members that have not left the round which they failed, or still compute it. They
+    may be stuck, and would stall the ring again if their penalties were forgotten."""
     found = []
     for penalty in head.penalties if config.revision > 4 else ():
         record = members.record(penalty.member)
-        if record is not None and record.as_of <= penalty.failed and members.live(head, record.member):
+        if record is None or not members.live(head, record.member):
+            continue
+        if record.as_of <= penalty.failed or is_stalled(penalty, record):
             found.append(record.member)
     return [member for member in found if member not in head.plan.contributors]
 

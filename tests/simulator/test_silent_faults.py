@@ -53,8 +53,10 @@ def test_the_survivor_of_a_stuck_replica_stalls_once(simulator, kind, position, 
     assert stall_s < 21 and restart_s(outcome) < 90 and restarted(outcome) == {1}
 
 
-def test_a_frozen_replica_stays_out_of_the_ring_after_its_penalty(simulator):
-    outcome = check(simulator, job(stuck("freeze", [1, 0]), replicas=2, step_s=0.2, settings=ZEROS, until=45))
+@pytest.mark.parametrize("kind", ["hang", "freeze"])
+def test_a_stuck_replica_stays_out_of_the_ring_after_its_penalty(simulator, kind):
+    settings = {"catch_up": {"mode": "zeros", "window": 3}, "chain_limit": 6}
+    outcome = check(simulator, job(stuck(kind, [1, 0]), replicas=2, step_s=0.2, settings=settings, until=50))
     assert len(stalls_s(outcome, 0.2)) == 1
 
 
