@@ -94,6 +94,7 @@ class LostTime:
         """Account for the commit, rollback or failed round that leads from ``before`` to ``head``."""
         self._is_finished = head.finished
         if head.job != before.job and not head.end.step and head.rollback is None:
+            self._roll_back(before.end.step)  # a job that was sent back to its start may begin anew
             self._step, self._early = 0, []  # the script's next phase counts from 0 again
             self._first_durations_s = []
             self.store(now)

@@ -193,6 +193,17 @@ def test_the_next_phase_of_a_script_is_no_rollback(tmp_path):
     assert totals.useful_s == pytest.approx(11) and "rollback" not in totals.lost
 
 
+def test_a_job_that_is_sent_back_and_then_begins_anew_has_lost_its_steps(tmp_path):
+    account = LostTime(tmp_path, 0.0)
+    for step in range(1, 11):
+        account.see(at(step - 1), at(step), step)
+    account.store(10.0)
+    later = LostTime(tmp_path, 0.0)
+    later.see(at(0), replace(at(0), job="with other settings"), 1.0)
+    totals = later.totals(1.0)
+    assert (totals.useful_s, totals.lost["rollback"]) == pytest.approx((0, 10))
+
+
 def test_a_killed_launcher_leaves_an_account_of_all_but_its_last_seconds(tmp_path):
     account = LostTime(tmp_path, 0.0)
     for step in range(1, 23):
