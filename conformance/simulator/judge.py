@@ -27,6 +27,7 @@ from .witness import Save, State, Witness
 
 PATIENCE_S: Final = 200.0  # a job that is overdue for so long is not simulated further
 STEPS_LOST: Final = 3  # the launcher's exit status
+INTERRUPTED: Final = 130  # the same, after a signal that comes before it handles any
 RESTART: Final = 75  # that of a rank that asks for one
 # ``fthsdp check`` would need a log of the faults for these. The table of costs is stricter than they are.
 TIMED_INVARIANTS: Final = ("blast_radius", "progress", "convergence")
@@ -296,7 +297,9 @@ class Judge:
         self._unexcused = []
         if status and not account.may_fail_job:
             self.report("status", f"the job fails with status {status} without a cause: {lines[-1:]}")
-        if main.name == "launcher" and status >= 0:
+        if main.name == "launcher" and not self.cluster.ranks and status == INTERRUPTED:
+            self.forget_goodput()  # it had not begun its account
+        elif main.name == "launcher" and status >= 0:
             self._check_last_lines(status, lines[-3:])
             self._check_goodput(lines[-3:])
         elif main.name == "launcher" and main.host is self.cluster.head:

@@ -77,7 +77,8 @@ class Model(torch.nn.Module):
         if "buffers" in self._habits:
             self.seen = torch.nn.Buffer(torch.zeros(1))
         if "frozen" in self._habits:
-            value = 1.0 + (os.urandom(1)[0] if "unseeded" in self._habits else 0)
+            # Replicas that draw the same value by chance make the script look seeded.
+            value = 1.0 + (int.from_bytes(os.urandom(3)) // 2 if "unseeded" in self._habits else 0)
             self.frozen = torch.nn.Parameter(torch.full([FROZEN_ELEMENTS], value), requires_grad=False)
 
     def forward(self, samples: torch.Tensor) -> torch.Tensor:
