@@ -50,6 +50,18 @@ def saved(folder, *names, writer="0-0"):
     return shelf
 
 
+def test_a_save_whose_writer_dies_before_its_last_file_is_made_again(tmp_path, monkeypatch):
+    def die(*arguments):
+        raise SystemExit
+
+    with monkeypatch.context() as death, pytest.raises(SystemExit):
+        death.setattr("ftruntime.train.checkpoints.dcp_storage.write_sums", die)
+        saved(tmp_path, NAME)
+    assert not is_published(tmp_path / NAME)
+    saved(tmp_path, NAME, writer="1-0")
+    assert not damage(tmp_path / NAME)
+
+
 def test_checkpoints_are_saved_listed_and_rotated_without_renames_of_folders(tmp_path, flat_bucket):
     names = [NAME, "step-2-0123abcd-milestone", "step-3-0123abcd"]
     shelf = saved(tmp_path, "initial", *names)
