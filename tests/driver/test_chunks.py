@@ -22,7 +22,7 @@ from tests.wire.pair import turn_until
 
 def rig(buckets, handle=None):
     config = JobConfig(ftar=Ftar(buckets=buckets, sums="ftar"))
-    links = SimpleNamespace(room=QUEUED)
+    links = SimpleNamespace(room=QUEUED, silent_s=0.0)
     return SimpleNamespace(settings=SimpleNamespace(config=config), links=links, handle=handle)
 
 

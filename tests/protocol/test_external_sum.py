@@ -72,6 +72,11 @@ class Beside(World):
         if isinstance(effect, f.Abort):
             self.asked.add((effect.round, at))
             return
+        if isinstance(effect, f.Drop):  # a device finishes its pass, and a late replica stays out until then
+            buckets = [one for one in device.pending if isinstance(one, e.BucketReady)]
+            device.drop(effect.round)
+            device.pending = (*(one for one in buckets if one.round == effect.round), *device.pending)
+            return
         super()._compute(at, device, effect, event)
         if isinstance(effect, f.Launch) or (isinstance(effect, f.Hold) and effect.task.part is Part.ZEROS):
             round = effect.plan.round
@@ -128,6 +133,9 @@ def go_on(world):
     for act, what in possible(world, timers=False):
         if what in [other for _, other in possible(world, timers=False)]:
             act(what)
+    for action in world.actions():
+        if action.kind == "timer" and action.name == "recheck":
+            world.do(action)
 
 
 def behind(world, step):

@@ -60,6 +60,13 @@ def test_a_stuck_replica_stays_out_of_the_ring_after_its_penalty(simulator, kind
     assert len(stalls_s(outcome, 0.2)) == 1
 
 
+@pytest.mark.parametrize("script", ["driver", "trainer"])
+def test_a_replica_whose_loader_was_stuck_for_many_rounds_returns_without_a_restart(simulator, script):
+    wait = fault("loader_stuck", rank=[1, 0], duration=40)
+    outcome = check(simulator, job(wait, script=script, replicas=2, step_s=0.5, settings=ZEROS, until=60))
+    assert not restarted(outcome) and times_of(outcome, r"round [4-6]\d: 2 of 2 replicas")
+
+
 @pytest.mark.parametrize("kill_s", [0.3, 19.0])
 def test_a_kill_during_a_freeze_does_not_make_the_survivor_wait_for_the_frozen_replica(simulator, kill_s):
     kill = fault("crash", follows=True, at=kill_s, replica=1)
