@@ -87,7 +87,7 @@ def test_a_job_returns_to_nccl_after_an_outage_and_a_spare_replaces_a_dead_nic(s
             dead_nic.touch()
             start_node(host)
         job.until_printed("had 3")
-        assert "the job sums through host memory" in job.output
+        job.until_printed("the job sums through host memory")  # a node relays it, so it may come later
         for dead_nic in outage:
             dead_nic.unlink()
         job.until_printed("the job sums by nccl")
