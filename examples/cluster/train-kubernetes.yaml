@@ -26,6 +26,8 @@ spec:
           backoffLimit: 8
           podReplacementPolicy: TerminatingOrFailed
           template:
+            # Karpenter moves pods to pack machines, and each move of this one would restart all replicas.
+            metadata: {annotations: {karpenter.sh/do-not-disrupt: "true"}}
             spec:
               restartPolicy: Never
               terminationGracePeriodSeconds: 120
