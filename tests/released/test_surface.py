@@ -24,6 +24,7 @@ SURFACES = {
         ("57def889", "surface-57def889.json"),
         ("2782de28", "surface-2782de28.json"),
         ("e153df53", "surface-e153df53.json"),
+        ("4d971896", "surface-4d971896.json"),
     )
 }
 RELEASED = SURFACES["033fc3d"]
