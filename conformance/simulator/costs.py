@@ -146,7 +146,6 @@ NOTES: Final = f"""\
   down while the launcher has lost both the bucket and a node.
 - A step's all-reduce and commit may take {STEP_SLACK_S:g} s, and {FTAR_POLLS_S:g} s more with simulated FTAR.
   Clients reconnect to the store within {RECONNECT_S:g} s. A job ends within three saves and {END_S:g} s.
-  Without the launcher, a possible trial of a sweep needs a fourth.
 - The reported goodput is true to {100 * GOODPUT_ERROR:g} points and one step, and to {UNCOUNTED_S:g} s for
   each launcher that was killed. It can be too low after the launcher was frozen."""
 
@@ -181,8 +180,7 @@ def restart_s(history: History) -> float:
 
 def end_s(history: History) -> float:
     """Return the time from the last commit to the job's exit."""
-    has_trials = history.script == "trainer" and any(launch.way == "alone" for launch in history.launches)
-    return (3 + has_trials) * history.save_s + END_S
+    return 3 * history.save_s + END_S
 
 
 def replays_s(history: History) -> float:

@@ -25,6 +25,7 @@ from ftruntime.protocol.proof import Result
 
 ARGUMENTS: Final = "the arguments"
 NAME: Final = "the name"
+TASK: Final = "the task"  # of srun
 RANKS: Final = "the number of ranks"
 CALL: Final = "the call of"  # a function; the phases of a script differ in such a setting
 LOOP: Final = "the loop variable"
@@ -46,7 +47,9 @@ class Description(msgspec.Struct, frozen=True):
     values:      what tells trials apart if the script is a sweep: data, shapes, and numbers in the loss
     hints:       what may differ between two jobs, but also between two starts of one
     source:      a digest of the code, which tells an edited job from the next trial of a sweep
-    may_repeat:  whether the script may make this Trainer several times, in a loop or through a library
+    may_repeat:  whether the script may make this Trainer several times, in a loop or through a library.
+                 That alone casts no doubt on a job (``_is_doubted``)
+    is_looped:   whether the script's own code shows that, by a loop or a callback, and not only a decorator
     is_testable: whether a step can be repeated, to compare its gradient
     is_unread:   whether it is made in a loop that has no variable which could be read
     weights:     a digest of a seeded script's initial weights, by one of the libraries that have made them
@@ -61,6 +64,7 @@ class Description(msgspec.Struct, frozen=True):
     is_testable: bool = False
     is_unread: bool = False
     weights: dict[str, str] = {}
+    is_looped: bool = False
 
     def changes(self, other: Description) -> list[str]:
         loops = {f"{LOOP} {name}": text for name, text in other.command.items()}  # as 0.5 has stored them
@@ -92,12 +96,14 @@ class HookEffect(enum.IntEnum):
     MODEL = 2  # weights, gradients, or options of the optimizer
 
 
-class TrialStep(msgspec.Struct, frozen=True):
-    """A late step of a job, whose weights lie in ``folder`` (``admission/_trial_step.py``)."""
+class RecordedStep(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The gradient that a job has computed from one of its checkpoints (``admission/_repeated_step.py``).
+    In a note of format 3, the weights have a ``folder`` of their own instead."""
 
     gradient: Result
-    folder: str
     hooks: HookEffect
+    checkpoint: str = ""
+    folder: str = ""
 
 
 class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -111,7 +117,7 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     key:       ``Job.key``; "" for a job of release 0.4, which derives it from its initial state
     exported:  the last step that a framework has saved in its own format, into ``folder``
     number:    how many jobs that process had made before
-    step:      one that a restart repeats if the loop has ended, also by ``break``
+    step:      one that the restart of a sweep repeats if the loop has ended, also by ``break``
     offered:   the ``number`` of the Trainer whose refusal has named this job as a candidate
     parent:    the checkpoint from which FTHSDP_BEGIN_WITH has made it begin
     left:      how the script has left the training loop early
@@ -130,7 +136,7 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     exported: int = 0
     started_unix_s: float = 0.0
     number: int = 0
-    step: TrialStep | None = None
+    step: RecordedStep | None = None
     offered: int | None = None
     parent: str = ""
     left: Literal["", "break", "error"] = ""
@@ -146,10 +152,16 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
         environment variables must match too."""
         return (self.host, self.folder) == (other.host, other.folder) and self.has_variables_of(other)
 
-    def has_command_of(self, other: JobNote) -> bool:
-        """Whether one Slurm job or torchrun agent has run both, with the same command."""
+    def is_sibling_of(self, other: JobNote) -> bool:
+        """Whether one Slurm job or torchrun agent has run both, with the same command line."""
         is_shared = not self.attempts.keys().isdisjoint(other.attempts)
-        return is_shared and not differing(self.description.command, other.description.command)
+        names = differing(self.description.command, other.description.command)
+        return is_shared and ARGUMENTS not in names and TASK not in names
+
+    def has_command_of(self, other: JobNote) -> bool:
+        """Whether both are siblings with the same name and loop variables."""
+        names = differing(self.description.command, other.description.command)
+        return self.is_sibling_of(other) and not names
 
     def restarts(self, earlier: JobNote) -> bool:
         """Whether this is a later attempt at the command of ``earlier``."""
@@ -225,7 +237,8 @@ class Choice(NamedTuple):
     ``message`` is the reason for a refusal, and otherwise a warning or "".
 
     candidates:   the jobs that a start without a launcher may be, first the one that it takes
-    step:         one whose gradient it must compute too, or else it is refused after all
+    step:         the one that stays in the job's note
+    is_doubted:   whether it must compute that step's gradient too, or else is refused after all
     needs_proof:  whether it is also refused if its gradients turn out to be random
     """
 
@@ -234,7 +247,8 @@ class Choice(NamedTuple):
     own: Sequence[StoredJob] = ()
     message: str = ""
     candidates: Sequence[StoredJob] = ()
-    step: TrialStep | None = None
+    step: RecordedStep | None = None
+    is_doubted: bool = False
     needs_proof: bool = False
 
 
@@ -313,8 +327,8 @@ def _launched(start: Start, jobs: Sequence[StoredJob]) -> Choice:
 
 def _restarted(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     """Find the job that an earlier attempt of this command has run."""
-    trials = [job for job in jobs if start.note.has_command_of(job.note)]
-    return _recognised(start, [job for job in trials if start.note.restarts(job.note)], trials)
+    siblings = [job for job in jobs if start.note.is_sibling_of(job.note)]
+    return _recognised(start, [job for job in siblings if start.note.restarts(job.note)], siblings)
 
 
 def _named(start: Start, jobs: Sequence[StoredJob]) -> Choice:
@@ -349,7 +363,7 @@ def _named(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     is_meant = bool(left) or not theirs.may_repeat or named.note.offered == 0  # then it may have got a name
     if is_first and len(family) == 1 and not named.note.number and is_meant:
         return branch
-    found = _recognised(start, left, trials)
+    found = _recognised(start, left, family)
     if found.action is not Action.BEGIN:
         return found._replace(action=Action.BRANCH) if found.checkpoint else found
     why = "FTHSDP_BEGIN_WITH names a checkpoint of another Trainer of this command"
@@ -358,16 +372,21 @@ def _named(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     return Choice(Action.BEGIN, message=f"{why}, so this one begins at step 0")
 
 
-def _recognised(start: Start, earlier: Sequence[StoredJob], trials: Sequence[StoredJob]) -> Choice:
-    """Find this Trainer's job among the ``earlier`` ones. ``trials`` are all jobs of its command."""
+def _recognised(start: Start, earlier: Sequence[StoredJob], siblings: Sequence[StoredJob]) -> Choice:
+    """Find this Trainer's job among the ``earlier`` ones. ``siblings`` are all jobs of its command line."""
     here, own = start.note, start.note.description
     named = [job for job in earlier if job.id in [one.id for one in start.given]]
     if named and named[0].note.offered == here.number:
         return _continued(named)
+    trials = [job for job in siblings if not differing(own.command, job.note.description.command)]
     changes = {job.id: set(own.changes(job.note.description)) for job in trials}
     trials = [job for job in trials if not any(name.startswith(CALL) for name in changes[job.id])]
     closest = [job for job in earlier if not any(changes[one.id] < changes[job.id] for one in earlier)]
-    relations = {job.id: _relation(here, job, trials) for job in closest}
+    doubted = {job.id for job in closest if _is_doubted(here, job, siblings)}
+    relations = {
+        job.id: _relation_in_sweep(here, job, trials) if job.id in doubted else _relation_alone(own, job)
+        for job in closest
+    }
     same = [job for job in closest if relations[job.id] is _Relation.SAME]
     candidates = same or [job for job in closest if relations[job.id] is _Relation.UNSURE]
     if named and named[0].note.number == here.number and (named[0] in candidates or len(changes) == 1):
@@ -378,7 +397,7 @@ def _recognised(start: Start, earlier: Sequence[StoredJob], trials: Sequence[Sto
         if not candidates and (other := next((job for job in closest if job.saved), None)):
             warning = (
                 f"it takes {_newest([other])} for another trial's, since they differ in "
-                f"{some(sorted(changes[other.id]))}: {NAME_TRIALS}"
+                f"{some(sorted(changes[other.id]))}: {_naming_remedy(own)}"
             )
         return Choice(Action.BEGIN, own=same[:1], message=warning)
     if not same:
@@ -389,20 +408,49 @@ def _recognised(start: Start, earlier: Sequence[StoredJob], trials: Sequence[Sto
     in_turn = same if len(same) == 1 else [job for job in same if job.note.number == here.number]
     if len(in_turn) != 1:
         return cannot_tell("several jobs of this command are alike", same)
-    return _taken(here, in_turn[0], [job for job in same if job is not in_turn[0]])
+    (job,) = in_turn
+    if job.id not in doubted:
+        return _taken(own, job)
+    return _taken_in_sweep(here, job, [other for other in same if other is not job])
 
 
-def _taken(here: JobNote, job: StoredJob, alike: Sequence[StoredJob]) -> Choice:
+def _is_doubted(here: JobNote, job: StoredJob, siblings: Sequence[StoredJob]) -> bool:
+    """Whether there is evidence that the command makes another Trainer, which ``job`` may belong to."""
+    own = here.description
+    others = [other.note.description for other in siblings if other.id != job.id]
+    if own.is_named:
+        return any(other.command.get(NAME) in (None, own.command.get(NAME)) for other in others)
+    has_second_trainer = others or here.number or job.note.number or job.note.loop == "followed"
+    has_other_loop = any(name.startswith(LOOP) for name in own.changes(job.note.description))
+    return bool(has_second_trainer) or has_other_loop
+
+
+def _taken(own: Description, job: StoredJob) -> Choice:
+    """Continue ``job``. A sweep whose second trial was never seen may come here too, so this warns."""
+    names = own.changes(job.note.description)
+    warning = ""
+    if names or job.is_finished or own.is_anonymous or own.is_unread:
+        verb = "takes the finished" if job.is_finished else "continues the"
+        although = f", although it differs in {some(names)}" if names else ""
+        remedy = _naming_remedy(own)
+        warning = f"this restart {verb} job of {_newest([job])}{although}; if that is another, {remedy}"
+    # A finished job records no further step, and its sweep may yet show itself.
+    step = _step_of(job, own) if job.is_finished else None
+    return _continued([job])._replace(message=warning, candidates=[job], step=step)
+
+
+def _taken_in_sweep(here: JobNote, job: StoredJob, alike: Sequence[StoredJob]) -> Choice:
     """Continue ``job``, in which no difference shows another trial, if that is known or can be tested."""
     own, theirs = here.description, job.note.description
-    names = own.changes(theirs)
     step = _step_of(job, own)
     is_in_doubt = not _keeps_order(here, job) and (bool(alike) or theirs.is_anonymous)
     is_last = job.note.loop == "ended" or here.number != job.note.number
     needs_proof = is_in_doubt and (
         bool(alike) or (job.is_finished and is_last) or (own.is_unread and job.note.left == "break")
     )
-    if needs_proof and step is None:
+    # An early step can miss a penalty that vanishes at the initial weights, or that is switched on later.
+    is_early = step is not None and 2 * (step.gradient.step + 1) < max(job.saved).step
+    if needs_proof and (step is None or (is_early and (alike or here.number != job.note.number))):
         return cannot_tell(ALIKE, [job])
     # The script may have ended it to be requeued, or as a trial that it now passes over.
     has_ended_early = not job.is_finished and (job.note.left == "break" or job.note.loop == "ended")
@@ -411,12 +459,8 @@ def _taken(here: JobNote, job: StoredJob, alike: Sequence[StoredJob]) -> Choice:
             return cannot_tell(f"it differs from the earlier start in {WEIGHTS}", [job])
         if step is not None and step.hooks >= (HookEffect.STATE if needs_proof else HookEffect.MODEL):
             return cannot_tell("another trial may differ only in what a hook changes", [job])
-    warning = ""
-    if names or job.is_finished or own.is_anonymous:
-        verb = "takes the finished" if job.is_finished else "continues the"
-        although = f", although it differs in {some(names)}" if names else ""
-        warning = f"this restart {verb} job of {_newest([job])}{although}; if that is another, {NAME_TRIALS}"
-    return Choice(*_continued([job])[:3], warning, [job, *alike], step, needs_proof)
+    choice = _taken(own, job)
+    return choice._replace(candidates=[job, *alike], step=step, is_doubted=True, needs_proof=needs_proof)
 
 
 def _keeps_order(here: JobNote, job: StoredJob) -> bool:
@@ -424,20 +468,37 @@ def _keeps_order(here: JobNote, job: StoredJob) -> bool:
     return here.number == job.note.number > 0
 
 
-def _step_of(job: StoredJob, own: Description) -> TrialStep | None:
-    """Return the step that a start of ``job`` must repeat, if any. One that was interrupted just goes on."""
+def _step_of(job: StoredJob, own: Description) -> RecordedStep | None:
+    """Return the step that a start of ``job`` can repeat, if any. One that was interrupted just goes on."""
     theirs = job.note.description
     may_differ = RANKS in own.changes(theirs) or (own.is_edit_of(theirs) and not job.is_finished)
     has_ended = job.note.loop != "open" or job.note.left == "break"
     return job.note.step if has_ended and own.is_testable and job.saved and not may_differ else None
 
 
-def _relation(here: JobNote, job: StoredJob, trials: Sequence[StoredJob]) -> _Relation:
-    """Judge by what the Trainer is given. Other differences count only if the script may be a sweep."""
+def _relation_alone(own: Description, job: StoredJob) -> _Relation:
+    """Judge a job that is not doubted. It is this start's, unless that is seen to train something else."""
+    names = set(own.changes(job.note.description))
+    if RANKS in names:  # a script may derive any setting from it, and an elastic restart changes it
+        return _Relation.SAME
+    is_open, is_edited = job.note.loop == "open", own.is_edit_of(job.note.description)
+    variables = {name for name in names if name.startswith(VARIABLE)}
+    decisive = set(own.settings)
+    if job.is_finished:
+        decisive |= own.values.keys()
+    elif own.is_looped or is_edited or (variables and not is_open):
+        decisive |= own.values.keys() - variables
+    if names.isdisjoint(decisive):
+        return _Relation.SAME
+    return _Relation.UNSURE if is_open or (is_edited and job.note.loop == "ended") else _Relation.OTHER
+
+
+def _relation_in_sweep(here: JobNote, job: StoredJob, trials: Sequence[StoredJob]) -> _Relation:
+    """Judge a doubted job by what the Trainer is given, and by other differences if this call may repeat."""
     own, theirs = here.description, job.note.description
     names = set(own.changes(theirs))
     is_open, is_edited = job.note.loop == "open", own.is_edit_of(theirs)
-    if RANKS in names:  # a script may derive any setting from it, and an elastic restart changes it
+    if RANKS in names:
         is_elastic = not job.is_finished or (names == {RANKS} and job.note.loop == "followed")
         return _Relation.SAME if is_elastic else _Relation.UNSURE
     is_swept = any(names.intersection(trial.note.description.changes(theirs)) for trial in trials)
@@ -504,11 +565,17 @@ def _relation_to_ended(own: Description, job: StoredJob, hints: set[str], is_swe
     return _Relation.OTHER if is_swept or job.note.loop == "followed" else _Relation.UNSURE
 
 
+def _naming_remedy(description: Description) -> str:
+    name = description.command.get(NAME)
+    return f"give this Trainer another job= than {name!r}" if name and description.is_named else NAME_TRIALS
+
+
 def cannot_tell(why: str, candidates: Sequence[StoredJob]) -> Choice:
     """Return the refusal of a restart that may be any of ``candidates``, or a new trial."""
     is_finished = all(job.is_finished for job in candidates)
     condition = "the script passes over no finished trial" if is_finished else "one is this Trainer's own"
-    remedy = f"{NAME_TRIALS}, which begins it at step 0; only if {condition}, name it in FTHSDP_BEGIN_WITH"
+    naming = _naming_remedy(candidates[0].note.description)
+    remedy = f"{naming}, which begins it at step 0; only if {condition}, name it in FTHSDP_BEGIN_WITH"
     why = f"this restart cannot tell which job it is, since {why}"
     return _refusal(why, [[job] for job in candidates], remedy)._replace(candidates=candidates)
 

@@ -20,7 +20,8 @@ from .notes import read_note, write_note
 from .phase_ends import earlier_ends
 from .runs import INITIAL, SKIPS, read_run, run_of
 
-_FORMAT: Final = 3  # in 2, a description has its ``values`` among its ``settings``
+# In 2, a description has its ``values`` among its ``settings``. In 3, a step has weights of its own.
+_FORMAT: Final = 4
 
 
 def job_notes(place: Path) -> dict[str, JobNote]:

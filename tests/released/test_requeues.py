@@ -121,12 +121,31 @@ ONE_TRAINER = {
 }
 ALSO_WHEN_ENDED = ["plain", "a seed from default_rng", "weights from NumPy", "loads its own best.pt"]
 ALSO_WHEN_ENDED += ["a timer in the loss", "Hydra and a timer"]
+ALSO_WHEN_ENDED += ["another DATA_DIR", "Hydra and noise of its own"]
+REQUEUES = [(name, "sigterm()") for name in ONE_TRAINER]
+REQUEUES += [(name, end) for name in ALSO_WHEN_ENDED for end in ("job.stop()", "pass")]
+MAINS = {
+    "bare": "{}",
+    "record": "from torch.distributed.elastic.multiprocessing.errors import record\n"
+    "@record\ndef main():\n{}\nmain()",
+    "click": "import click\n@click.command()\ndef main():\n{}\nmain()",
+    "Hydra": HYDRA["around"],
+}
+TEACHER = {
+    "model": "nn.ModuleList([nn.Linear(8, 4), nn.Linear(8, 4).requires_grad_(False)])",
+    "more": "after_update=lambda update: model[1].weight.data.lerp_(model[0].weight.data, 0.3)",
+    "loss": "(model[0](x) - model[1](x + 1)).square().mean()",
+}
 STAMPED = "for cfg in [dict(lr=lr, name=f'lr{{lr}}-{{time.time()}}') for lr in (0.01, 0.02, 0.03)]:\n{}"
 SWEEPS = {
     "seeds": ({"around": "for seed in (1, 2, 3):\n{}", "seed": "torch.manual_seed(seed)"}, []),
     "a timestamp in a dict": ({"around": STAMPED, "lr": "cfg['lr']"}, []),
     "Hydra's of the rate": (HYDRA | {"lr": "cfg.lr"}, ["-m", "+lr=0.01,0.02,0.03"]),
     "Hydra's of a penalty": (HYDRA, ["-m", "+penalty=0.0,0.5,1.0"]),
+    "tensors, with a teacher": (
+        TEACHER | {"around": "for lr in torch.tensor([0.01, 0.02, 0.03]):\n{}", "lr": "float(lr)"},
+        [],
+    ),
     "Hydra's with dropout and buffers": (
         HYDRA
         | {
@@ -159,18 +178,43 @@ def saved_step(ended):
 
 
 @pytest.mark.parametrize(
-    ("name", "interruption"),
-    [(name, "sigterm()") for name in ONE_TRAINER]
-    + [(name, end) for name in ALSO_WHEN_ENDED for end in ("job.stop()", "pass")]
-    + [("another DATA_DIR", "job.stop()")],
+    ("name", "interruption", "main"),
+    [(name, end, main) for name, end in REQUEUES for main in (["Hydra"] if "Hydra" in name else MAINS)],
 )
-def test_a_script_with_one_trainer_continues(python, tmp_path, name, interruption):
-    write(tmp_path, **ONE_TRAINER[name], interruption=interruption)
+def test_a_script_with_one_trainer_continues(python, tmp_path, name, interruption, main):
+    write(tmp_path, **ONE_TRAINER[name] | {"around": MAINS[main]}, interruption=interruption)
     first = python(tmp_path, **slurm(0), SLURM_STEPS_LEFT="5", WANDB_RUN_ID="a", DATA_DIR="node1")
     second = python(tmp_path, **slurm(1), WANDB_RUN_ID="b", DATA_DIR="node2")
     assert (second.status, second.printed("began")) == (0, [saved_step(first)]), second.output
     if interruption == "pass":
         assert re.search(r"WARNING.*step-8-.*job=", second.output), "it names the finished job that it takes"
+
+
+HABITS = {
+    "a clamp under record": {
+        "around": MAINS["record"],
+        "more": "after_update=lambda update: model.weight.data.clamp_(-0.1, 0.1)",
+    },
+    "a named teacher under click": TEACHER | {"around": MAINS["click"], "save_every": "3, job='byol'"},
+    "a teacher in a loop of retries": TEACHER | {"around": "while True:\n{}\n    break"},
+    "a stream under record": {
+        "around": MAINS["record"],
+        "before": "class Rows(torch.utils.data.IterableDataset):\n    def __iter__(self): return iter(rows)",
+        "data": "Rows()",
+    },
+}
+
+
+@pytest.mark.parametrize("end", ["break", "job.stop()", "raise ValueError", "pass"])
+@pytest.mark.parametrize("habit", HABITS)
+def test_one_trainer_gets_the_undisturbed_model_however_its_loop_has_ended(python, tmp_path, habit, end):
+    calm = python(write(tmp_path / "calm", **HABITS[habit]))
+    python(write(tmp_path, **HABITS[habit], interruption=end), **slurm(0), SLURM_STEPS_LEFT="5")
+    assert len(list(tmp_path.glob("checkpoints-*/*"))) == 2, "only the job's note lies beside its run"
+    second = python(tmp_path, **slurm(1))
+    began = {"job.stop()": "5", "pass": "8"}.get(end, "4")
+    assert (second.status, second.printed("began")) == (0, [began]), second.output
+    assert second.printed("model") == calm.printed("model")
 
 
 @pytest.mark.parametrize(
@@ -198,21 +242,16 @@ def test_each_trial_of_a_sweep_goes_on_with_its_own_job(python, tmp_path, name, 
     assert second.printed("model") == calm.printed("model")
 
 
-@pytest.mark.parametrize(
-    ("loop", "status", "began"),
-    [("for seed in seeds:", 0, ["0"]), ("while seeds:\n    seed = seeds.pop() % 10", 2, [])],
-    ids=["for", "while"],
-)
-def test_a_trial_that_has_ended_with_break_is_not_the_next_seeds(python, tmp_path, loop, status, began):
-    around = "seeds = [654321] if Path('done').exists() else [123456]\n" + loop + "\n{}"
+def test_a_trial_that_has_ended_with_break_is_not_the_next_seeds(python, tmp_path):
+    around = "for seed in [654321] if Path('done').exists() else [123456]:\n{}"
     write(tmp_path, around, seed="torch.manual_seed(seed)", interruption="break")
     python(tmp_path, **slurm(0), SLURM_STEPS_LEFT="5")
     (tmp_path / "done").touch()
     second = python(tmp_path, **slurm(1))
-    assert (second.status, second.printed("began")) == (status, began), second.output
+    assert (second.status, second.printed("began")) == (0, ["0"]), second.output
 
 
-TENSORS = "for p in torch.tensor([1.0, 2.0])[Path('done').exists() :]:\n{}"
+TENSORS = "for p in torch.tensor([1.0, 2.0]):\n{}"
 
 
 @pytest.mark.parametrize(
@@ -221,12 +260,13 @@ TENSORS = "for p in torch.tensor([1.0, 2.0])[Path('done').exists() :]:\n{}"
     ids=["loss", "initial weights, and a step that is saved already"],
 )
 def test_an_unreadable_trial_after_a_break_stops_until_it_is_named(python, tmp_path, parts, steps):
-    write(tmp_path, TENSORS, **parts, interruption="time.sleep(0.3); break", after="break")
-    python(tmp_path, **slurm(0), SLURM_STEPS_LEFT=steps)
+    around = "for p in torch.tensor([3.0] if Path('done').exists() else [1.0, 2.0]):\n{}"
+    write(tmp_path, around, **parts, body=f"if step.number == {steps}: time.sleep(0.3); break")
+    python(tmp_path, **slurm(0))
     (tmp_path / "done").touch()
     refused = python(tmp_path, **slurm(1))
     assert refused.status == 2 and "job=" in refused.output, refused.output
-    named = python(write(tmp_path, TENSORS, **parts, more="job=f'p{int(p)}'"), **slurm(2))
+    named = python(write(tmp_path, around, **parts, more="job=f'p{int(p)}'"), **slurm(2))
     assert (named.status, named.printed("began")) == (0, ["0"]), named.output
 
 
@@ -240,7 +280,7 @@ def test_a_preempted_trial_or_one_trainer_after_a_break_continues(python, tmp_pa
     assert second.status == 0 and int(second.printed("began")[0]) >= 4, second.output
 
 
-# The first start ends between two trials, and the requeue passes over the first.
+# The first start ends before the trial with p=2, and the requeue passes over the earlier ones.
 PASSES_OVER = HYDRA | {
     "before": "if Path(f'done{cfg.p}').exists(): return\n"
     "if cfg.p == 2 and os.environ['SLURM_RESTART_COUNT'] == '0': os._exit(1)",
@@ -257,21 +297,48 @@ DIFFERENCES = {
 
 @pytest.mark.parametrize("end", ["break", "job.stop()", "pass"])
 @pytest.mark.parametrize("difference", DIFFERENCES)
-def test_hydras_next_trial_stops_or_begins_anew_however_the_first_has_ended(
+def test_hydras_third_trial_stops_or_begins_anew_however_the_others_have_ended(
     python, tmp_path, difference, end
 ):
-    write(tmp_path, **PASSES_OVER | DIFFERENCES[difference], interruption=end)
-    python(tmp_path, "-m", "+p=1,2", **slurm(0), SLURM_STEPS_LEFT="5")
-    assert (tmp_path / "done1").exists()
-    second = python(tmp_path, "-m", "+p=1,2", **slurm(1))
+    write(tmp_path, **PASSES_OVER | DIFFERENCES[difference], body=f"if step.number == 5: {end}")
+    python(tmp_path, "-m", "+p=1,3,2", **slurm(0))
+    assert (tmp_path / "done3").exists()
+    second = python(tmp_path, "-m", "+p=1,3,2", **slurm(1))
     has_stopped = second.status and "job=" in second.output and not second.printed("model")
     assert has_stopped or (second.status, second.printed("began")) == (0, ["0"]), second.output
 
 
-def test_a_trial_that_breaks_before_the_step_that_it_must_repeat_fails(python, tmp_path):
-    write(tmp_path, **PASSES_OVER, body="if step.number >= 6 // cfg.p: break")
-    python(tmp_path, "-m", "+p=1,2", **slurm(0))
+@pytest.mark.parametrize("end", ["break", "job.stop()", "pass"])
+def test_a_second_trial_that_was_never_seen_is_warned_that_it_takes_the_first(python, tmp_path, end):
+    write(tmp_path, **PASSES_OVER | DIFFERENCES["a late penalty"], interruption=end)
+    python(tmp_path, "-m", "+p=1,2", **slurm(0), SLURM_STEPS_LEFT="5")
+    (run,) = tmp_path.glob("checkpoints-*/*/initial")
     second = python(tmp_path, "-m", "+p=1,2", **slurm(1))
+    assert re.search(rf"WARNING.*{run.parent.name}/step-.*job=", second.output), second.output
+
+
+@pytest.mark.parametrize("save_every", ["3", "100"])
+@pytest.mark.parametrize("skips", [False, True])
+def test_the_next_row_of_a_grid_is_told_from_the_first(python, tmp_path, skips, save_every):
+    """The Trainer sees only the rate, and the first start ends before the loss has changed."""
+    around = "for p in torch.tensor([1.0, 2.0])[Path('skips').exists() :]:\n  for lr in (0.01, 0.02):\n{}"
+    before = "if p == 2 and os.environ['SLURM_RESTART_COUNT'] == '0': os._exit(1)"
+    write(tmp_path, around, before=before, lr="lr", loss="p * " + LOSS, save_every=save_every)
+    python(tmp_path, **slurm(0))
+    if skips:
+        (tmp_path / "skips").touch()
+    second = python(tmp_path, **slurm(1))
+    if skips:
+        assert second.status == 2 and "50% apart" in second.output, second.output
+    else:
+        assert (second.status, second.printed("began")) == (0, list("8800")), second.output
+        assert "has not tested" not in second.output
+
+
+def test_a_trial_that_breaks_before_the_step_that_it_must_repeat_fails(python, tmp_path):
+    write(tmp_path, **PASSES_OVER, body="if step.number >= (2 if cfg.p == 2 else 5): break")
+    python(tmp_path, "-m", "+p=1,3,2", **slurm(0))
+    second = python(tmp_path, "-m", "+p=1,3,2", **slurm(1))
     assert second.status == 2 and "job=" in second.output, second.output
 
 
@@ -299,24 +366,19 @@ def test_a_possible_trial_runs_no_further_body_and_continues_exactly(python, tmp
     assert ended.printed("model") == calm.printed("model")
 
 
-@pytest.mark.parametrize(("end", "status"), [("break", 0), ("pass", 1)])
-def test_without_the_recorded_step_only_an_unfinished_job_is_taken(python, tmp_path, end, status):
-    python(write(tmp_path, **HYDRA, interruption=end), **slurm(0), SLURM_STEPS_LEFT="5")
-    os.truncate(*tmp_path.glob("*/trial-*/*"), 100)
-    second = python(tmp_path, **slurm(1))
-    assert second.status == status and "missing or damaged" in second.output, second.output
-
-
-@pytest.mark.parametrize("end", ["break", "job.stop()"])
-def test_one_trainer_that_looks_like_the_next_trial_loses_nothing_by_the_remedy(python, tmp_path, end):
-    """This row conflicts with that of a sweep over initial weights."""
-    first = python(write(tmp_path, **HYDRA | NUMPY, interruption=end), **slurm(0), SLURM_STEPS_LEFT="3")
-    (named,) = re.findall(r"\((checkpoints-\S+)\): .*job=", python(tmp_path, **slurm(1)).output)
-    write(tmp_path, **HYDRA | NUMPY, interruption=end, more="job='mine'")
-    second = python(tmp_path, **slurm(0, 8), SLURM_STEPS_LEFT="3", FTHSDP_BEGIN_WITH=named)
-    third = python(tmp_path, **slurm(1, 8), FTHSDP_BEGIN_WITH=named)
-    assert second.printed("began") == [saved_step(first)], second.output
-    assert (third.status, third.printed("began")) == (0, [saved_step(second)]), third.output
+@pytest.mark.parametrize("save_every", ["3", "100"], ids=["damaged", "never saved"])
+def test_alike_trials_without_a_late_checkpoint_lose_nothing_by_the_remedy(python, tmp_path, save_every):
+    parts = {"around": TENSORS, "loss": "p * " + LOSS, "save_every": save_every}
+    calm = python(write(tmp_path / "calm", **parts))
+    first = python(write(tmp_path, **parts), **slurm(0), SLURM_STEPS_LEFT="10")
+    (finished,) = tmp_path.glob("checkpoints-*/*/step-8-*")
+    for file in finished.parent.glob("step-[36]-*/*.distcp"):
+        os.truncate(file, 10)
+    refused = python(tmp_path, **slurm(1))
+    assert refused.status == 2 and re.search(f"{finished.name}.*BEGIN_WITH", refused.output), refused.output
+    second = python(tmp_path, **slurm(0, 8), FTHSDP_BEGIN_WITH=str(finished))
+    assert second.printed("began") == ["8", saved_step(first)], second.output
+    assert second.printed("model") == calm.printed("model")
 
 
 def test_a_sweep_outside_slurm_can_follow_the_printed_remedy_twice(python, tmp_path):

@@ -130,7 +130,7 @@ def test_job_notes_are_read_with_all_their_values_and_written_with_a_higher_numb
         note_job(tmp_path, job_id, job_notes(file.parent)[job_id])
         then, now = read_json(file), read_json(tmp_path / file.name)
         assert_contains(now["value"], then["value"])
-        assert (then["format"], now["format"]) == (2, 3)
+        assert (then["format"], now["format"]) == (2, 4)
 
 
 @pytest.mark.parametrize(("more", "number"), [({}, 2), ({"carry": 1}, 3)])

@@ -1,4 +1,4 @@
-"""No trial of a requeued sweep gets another's model, and the guards spare sound loops."""
+"""No trial of a requeued sweep gets another's model unwarned, and the guards spare sound loops."""
 
 from __future__ import annotations
 
@@ -90,22 +90,30 @@ def test_a_trial_with_a_readable_value_or_a_name_gets_its_own_model(python, tmp_
     assert_second_trial_is_right(tmp_path, python(tmp_path, **slurm(1)), SAVED_STEP[moment])
 
 
-@pytest.mark.parametrize("moment", SAVED_STEP)
-@pytest.mark.parametrize(
-    ("spelling", "more"),
-    [
-        *((name, "") for name in UNREADABLE),
-        ("torch.linspace", "job='all'"),
-        ("torch.linspace", "warm_up=False"),
-    ],
-)
-def test_any_other_trial_stops_with_a_remedy_that_works(python, tmp_path, spelling, more, moment):
+UNNAMED = [(name, "") for name in UNREADABLE]
+UNNAMED += [("torch.linspace", "job='all'"), ("torch.linspace", "warm_up=False")]
+
+
+@pytest.mark.parametrize(("spelling", "more"), UNNAMED)
+def test_any_other_trial_is_warned_if_only_the_first_was_seen(python, tmp_path, spelling, more):
+    """Nothing tells this from a script with one Trainer (docs/limits.md)."""
     write_sweep(tmp_path, spelling, more)
-    python(tmp_path, **slurm(0), SLURM_ENDS=moment)
+    python(tmp_path, **slurm(0), SLURM_ENDS="between")
+    warned = python(tmp_path, **slurm(1))
+    assert re.search("WARNING.*step-6-.*job=", warned.output), warned.output
+    (tmp_path / "trial-1").unlink()
+    write_sweep(tmp_path, spelling, "job=name")
+    assert_second_trial_is_right(tmp_path, python(tmp_path, **slurm(2)), "0")
+
+
+@pytest.mark.parametrize(("spelling", "more"), UNNAMED)
+def test_any_other_trial_stops_with_a_remedy_that_works(python, tmp_path, spelling, more):
+    write_sweep(tmp_path, spelling, more)
+    python(tmp_path, **slurm(0), SLURM_ENDS="inside")
     refused = python(tmp_path, **slurm(1))
     assert refused.status and re.search("step-6-.*job=.*FTHSDP_BEGIN_WITH", refused.output), refused.output
     assert not (tmp_path / "trial-1").exists()
-    if moment == "inside" and "warm_up" not in more:  # only a gradient shows that trials are passed over
+    if "warm_up" not in more:  # only a gradient shows that trials are passed over
         unfinished = re.search(r"checkpoints-\S+/step-4-[\w-]+", refused.output)[0]
         ended = python(tmp_path, **slurm(0, job=8), FTHSDP_BEGIN_WITH=unfinished)
         assert_second_trial_is_right(tmp_path, ended, "4")

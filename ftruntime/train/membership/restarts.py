@@ -27,6 +27,7 @@ from ftruntime.checkpoints.choice import (
     OUTPUT_DIR,
     RANKS,
     SEED,
+    TASK,
     VARIABLE,
     WEIGHTS,
     Action,
@@ -34,10 +35,10 @@ from ftruntime.checkpoints.choice import (
     Description,
     Export,
     JobNote,
+    RecordedStep,
     Saved,
     Start,
     StoredJob,
-    TrialStep,
     cannot_tell,
     choose,
 )
@@ -87,7 +88,7 @@ class Request(NamedTuple):
 
 class Begun(NamedTuple):
     """The job that a start has become. ``until`` is the step at which its script has ended it, or 0.
-    ``records_step`` says that a restart may need a ``TrialStep``. For the rest, see ``Choice``."""
+    ``records_step`` says that a restart may need a step, and ``step`` is one that this start must repeat."""
 
     place: str = ""
     job_id: str = ""
@@ -95,7 +96,7 @@ class Begun(NamedTuple):
     key: str = ""
     until: int = 0
     records_step: bool = False
-    step: TrialStep | None = None
+    step: RecordedStep | None = None
     needs_proof: bool = False
 
 
@@ -131,7 +132,7 @@ class Restarts:
             attempts[f"Slurm job {self._slurm_job}"] = str(self._requeues)
         command = {ARGUMENTS: checksum_of(repr(sys.argv).encode()), NAME: name}
         if not has_hosts:
-            command["the task"] = variables.get("SLURM_PROCID", "0")
+            command[TASK] = variables.get("SLURM_PROCID", "0")
         folder = str(request.output_dir) if request else ""
         self._may_restart = bool(self._slurm_job[1]) or variables.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
         self._process = _process()
@@ -198,7 +199,7 @@ class Restarts:
             job.note.key,
             until=taken.stopped_at if is_restarted and taken.note.loop == "followed" else 0,
             records_step=bool(job.place) and self._may_restart and own.may_repeat and is_testable,
-            step=choice.step,
+            step=choice.step if choice.is_doubted else None,
             needs_proof=choice.needs_proof,
         )
         self._note_followed()
@@ -212,7 +213,7 @@ class Restarts:
             left=taken.note.left,
             step=choice.step,
         )
-        _rotate(job)
+        _rotate(job, choice.step)
         return self._begun
 
     def refuse(self, why: str, is_other_trial: bool) -> NoReturn:
@@ -234,6 +235,10 @@ class Restarts:
         """Note that a job whose loop had ended has got another step."""
         if self._note.loop != "open" or self._note.left:
             self.note(loop="open", left="")
+
+    def remember(self, step: RecordedStep) -> None:
+        """Add ``step`` to the note that the end of the loop stores, which saves a write."""
+        self._note = replace(self._note, step=step)
 
     def amend(self, **changes: Any) -> None:
         """Change the note of a possible trial, which a later Trainer may have changed too."""
@@ -328,7 +333,8 @@ def _is_safe_to_name(note: JobNote, own: Description) -> bool:
     theirs = note.description
     if not own.may_repeat:
         return True
-    is_this_trial = not (own.is_anonymous or differing(own.command, theirs.command))
+    is_sweep = own.is_looped or note.number > 0 or note.loop == "followed"
+    is_this_trial = not ((is_sweep and own.is_anonymous) or differing(own.command, theirs.command))
     return theirs.may_repeat and own.has_arguments_of(theirs) and (note.loop == "open" or is_this_trial)
 
 
@@ -369,6 +375,7 @@ def _with_script(own: Description, output_dir: str) -> Description:
         hints=hints | {f"{VARIABLE} {name}": text for name, text in read},
         source=inputs.source(),
         may_repeat=inputs.may_repeat(),
+        is_looped=inputs.is_looped(),
         is_unread=inputs.has_unread_loop(),
     )
 
@@ -395,9 +402,9 @@ def _of_trainer(script: Mapping[str, str], program: Program | None, ranks: int) 
     return Description(settings=settings, hints=hints, values=values | program.data, weights=weights)
 
 
-def _rotate(job: StoredJob) -> None:
+def _rotate(job: StoredJob, step: RecordedStep | None) -> None:
     """Apply ``checkpoints_kept`` to all runs together. Each restart begins a run with a folder of its own,
-    so a job that is often requeued would otherwise fill the disk."""
+    so a job that is often requeued would otherwise fill the disk. What ``step`` begins from stays."""
     saved = [location(one.path) for one in job.saved]
     if not saved or (run := read_run(saved[-1].parent)) is None:
         return
@@ -407,7 +414,10 @@ def _rotate(job: StoredJob) -> None:
     kept += kept_candidates(listed, run.config.checkpoints_kept)
     for folder in run_folders(location(job.place), job.id):
         settle(folder, kept if listed[-1] in kept else [*kept, listed[-1]], run.config.checkpoints_kept)
-        delete(folder / INITIAL)
+        if step is None or not step.checkpoint.endswith(f"{folder.name}/{INITIAL}"):
+            delete(folder / INITIAL)
+    if step is None or not step.folder:
+        delete(location(job.place) / f"trial-{job.id}")  # the weights that release 0.6 has stored for a step
 
 
 def _process() -> _Process:

@@ -81,14 +81,15 @@ class ScriptInputs:
 
     def may_repeat(self) -> bool:
         """Whether the script may come here again. It cannot if only plain calls outside loops lead here."""
+        return self.is_looped() or self._has_library_caller or len(self._code.running) < len(self._frames)
+
+    def is_looped(self) -> bool:
+        """Whether the script is in a loop, or in a function that it has handed to another."""
         code = self._code
         around = (outer for call in code.running for outer in code.around(call))
         is_in_loop = any(isinstance(one, ast.For | ast.While) or hasattr(one, "generators") for one in around)
         called = {"<module>", "__init__", *map(_callee, code.running)}
-        is_called_back = any(frame.f_code.co_name not in called for frame in self._frames)
-        return (
-            is_in_loop or is_called_back or self._has_library_caller or len(code.running) < len(self._frames)
-        )
+        return is_in_loop or any(frame.f_code.co_name not in called for frame in self._frames)
 
     def has_unread_loop(self) -> bool:
         """Whether the script is in a loop whose turns ``loops`` cannot tell apart."""

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from ftruntime.checkpoints import BadCheckpoint
+from ftruntime.checkpoints.choice import RecordedStep
 from ftruntime.launch.orders.leader_requests import Teller
 from ftruntime.observe import inform
 from ftruntime.protocol.config import Timeouts
@@ -86,6 +87,9 @@ class Standalone:
     def trains_on(self) -> None:
         with contextlib.suppress(OSError):
             self._restarts.trains_on()
+
+    def remember(self, step: RecordedStep) -> None:
+        self._restarts.remember(step)
 
     def amend(self, **changes: Any) -> None:
         with contextlib.suppress(OSError, BadCheckpoint):

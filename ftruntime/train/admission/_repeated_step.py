@@ -1,14 +1,15 @@
-"""Tests whether a restart without a launcher computes the gradient of the ended job that it has taken.
+"""Tests whether the restart of a sweep without a launcher computes the gradient of the job that it has taken.
 
-Two trials of a sweep may differ only in their loss, which no Trainer is given. So a job that may be a trial
-stores the weights and the gradient of a late step, and its restart repeats that step as a warm-up. The first
-step would not do: a penalty may vanish at the initial weights, or be switched on later. Nothing announces a
-``break``, so the job takes such a step at growing distances, and holds the latest in host memory.
+Two trials may differ only in their loss, which no Trainer is given, and a script may or may not skip its
+finished trials. So a job notes a sketch of the gradient that follows one of its checkpoints, and a restart
+that has seen a second Trainer repeats that step as a warm-up. The first trial must take its sketch before
+any second one is seen, so this copies and saves no weights.
 """
 
 from __future__ import annotations
 
 import contextlib
+from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -17,16 +18,20 @@ import numpy as np
 from msgspec.structs import replace
 from torch import Tensor
 
-from ftruntime.checkpoints.catalogue import BadCheckpoint, read_shard, write_shard
-from ftruntime.checkpoints.choice import HookEffect, TrialStep
+from ftruntime.checkpoints.catalogue import BadCheckpoint, read_shard
+from ftruntime.checkpoints.choice import HookEffect, RecordedStep
 from ftruntime.checkpoints.object_path import location
+from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.driver import Work
 from ftruntime.driver.device.rank_state import RankState
 from ftruntime.memory import Bytes
 from ftruntime.observe import say
 from ftruntime.protocol.description import Differences
+from ftruntime.protocol.head import Head
 from ftruntime.protocol.proof import Result
+from ftruntime.train.checkpoints.restore import copy_of, load_state
 from ftruntime.train.loop.body import Body
+from ftruntime.train.membership.environment import environment
 from ftruntime.train.membership.standalone import Standalone
 from ftruntime.train.model.bucket_groups import local, sampled_elements
 from ftruntime.train.model.replica_collectives import largest
@@ -37,36 +42,39 @@ from .baselines import WarmUp
 
 # This selects the narrowest tolerance, since two trials may be close.
 MAYBE_EDITED: Final = Differences(edits=("another trial",))
-GROWTH: Final = 0.25  # so the step lies in the last fifth of what a start has trained
-BYTES_PER_STEP: Final = 16 << 20  # at most so much is copied on average
+MAX_SKETCHES: Final = 256  # a slow storage skips saves, so the newest sketches may have no checkpoint
 
 
 class StepRecorder:
-    """Records a late step of a job that ends at ``until`` or earlier. All ranks use it together."""
+    """Sketches the first gradient of a start, and the one after each save. All ranks use it together."""
 
-    def __init__(self, standalone: Standalone, trainee: TorchTrainee, until: int) -> None:
-        self._standalone = standalone
+    def __init__(self, trainee: TorchTrainee, save_every: int) -> None:
         self._trainee = trainee
-        self._until = until
-        self._least_distance = largest(sum(map(len, _views(trainee)))) // BYTES_PER_STEP
-        self._steps = self._next = 0
+        self._save_every = save_every
         self._is_due = False
-        self._latest: tuple[Result, Bytes] | None = None
+        self._first: Result | None = None
+        self._later = deque[Result](maxlen=MAX_SKETCHES)
         self._hooks = HookEffect.NONE
         trainee.around_hook = self._around_hook
 
     def watching(self, work: Work) -> Iterator[Work]:
-        """Yield the step ``work``, and record it if that is due."""
-        self._steps += 1
-        self._is_due = self._steps > self._next or work.step + 1 == self._until
+        """Yield the step ``work``, and sketch it if that is due."""
+        self._is_due = self._first is None or (self._save_every > 0 and work.step % self._save_every == 0)
         if not self._is_due:
             yield work
-            return
-        self._next = self._steps + max(int(GROWTH * self._steps), self._least_distance)
-        weights = _copy(self._trainee, _views(self._trainee), prefix=work.base.encode())
-        gradient = yield from _sketched(work)
-        if any(map(any, gradient.sketch)):  # it is finite, and has samples
-            self._latest = gradient, weights
+        elif self._first is None:
+            self._first = yield from _sketched(work)
+        else:
+            self._later.append((yield from _sketched(work)))
+
+    def latest(self, head: Head, folder: Path, restarted_from: Path | None) -> RecordedStep | None:
+        """Return the latest sketched step that begins from a checkpoint which the job keeps."""
+        for gradient in filter(None, [*reversed(self._later), self._first]):
+            is_usable = any(map(any, gradient.sketch))  # it is finite, and has samples
+            if is_usable and (name := head.stored(gradient.lineage)):
+                path = restarted_from if restarted_from and name == INITIAL else folder / name
+                return RecordedStep(gradient, self._hooks, str(path))
+        return None
 
     @contextlib.contextmanager
     def _around_hook(self) -> Iterator[None]:
@@ -91,53 +99,49 @@ class StepRecorder:
             HookEffect.MODEL: (trace([*trainee.params, *gradients]), settings),
         }
 
-    def close(self, stores: bool) -> None:
-        """Free the step's weights, perhaps after storing them. This needs no other rank."""
-        latest, self._latest = self._latest, None
-        if latest is None or not stores:
-            return
-        begun = self._standalone.begun
-        step = TrialStep(latest[0], f"{begun.place.rstrip('/')}/trial-{begun.job_id}", self._hooks)
-        try:
-            write_shard(_file_of(step, self._trainee), latest[1].data)
-        except OSError as error:
-            say(f"{step.folder} cannot be written ({error}), so a restart may not recognise this job")
-        else:
-            self._standalone.amend(step=step)
-
 
 class StepTest:
     """Repeats the recorded ``step`` of the job that this start has taken. All ranks use it together."""
 
-    def __init__(self, standalone: Standalone, body: Body, trainee: TorchTrainee, step: TrialStep) -> None:
+    def __init__(self, standalone: Standalone, body: Body, trainee: TorchTrainee, step: RecordedStep) -> None:
         self._standalone = standalone
+        self._me = environment(standalone.variables)
         self._body = body
         self._trainee = trainee
         self._step = step
 
     def works(self, state: RankState, warm_up: Callable[[], Work]) -> Iterator[Work]:
         """Yield the step once or twice. Raises ConfigError if this script computes otherwise."""
-        weights = self._read()
-        if largest(weights is None) or weights is None:
-            self._cannot_test(f"the weights in {self._step.folder} are missing or damaged")
-            return
-        trainee, newest_step = self._trainee, state.step
-        newest = _copy(trainee, _views(trainee, with_optimizer=True))
+        newest, newest_step = copy_of(self._trainee), state.step
         try:
-            self._install(_views(trainee), weights)
-            state.step = self._step.gradient.step  # the loss may depend on ``job.step``
-            yield from self._comparing(warm_up)
+            if self._load_checkpoint() if self._step.checkpoint else self._load_own_weights():
+                state.step = self._step.gradient.step  # the loss may depend on ``job.step``
+                yield from self._comparing(warm_up)
+            else:
+                self._cannot_test(f"{self._step.checkpoint or self._step.folder} is missing or damaged")
         finally:
-            self._install(_views(trainee, with_optimizer=True), newest)
+            self._install(self._trainee.state(), newest)
             state.step = newest_step
 
-    def _read(self) -> Bytes | None:
-        lineage = self._step.gradient.lineage.encode()
+    def _load_checkpoint(self) -> bool:
+        self._body.gradients.reshard()
+        path = location(self._step.checkpoint)
+        try:
+            load_state(self._trainee, path, self._me.position, self._me.ranks, all_buffers=True)
+        except BadCheckpoint:
+            return False
+        return True
+
+    def _load_own_weights(self) -> bool:
+        """Load what release 0.6 has stored for the step: its lineage, followed by ``_own_weights``."""
+        lineage, views = self._step.gradient.lineage.encode(), _own_weights(self._trainee)
+        data = b""
         with contextlib.suppress(OSError, BadCheckpoint):
-            data = read_shard(_file_of(self._step, self._trainee))
-            if data.startswith(lineage) and len(data) == sum(map(len, [lineage, *_views(self._trainee)])):
-                return np.frombuffer(data, np.uint8, offset=len(lineage)).copy()
-        return None
+            data = read_shard(location(self._step.folder) / f"rank-{self._me.position:05d}.shard")
+        if largest(not data.startswith(lineage) or len(data) != sum(map(len, [lineage, *views]))):
+            return False
+        self._install(views, np.frombuffer(data, np.uint8, offset=len(lineage)).copy())
+        return True
 
     def _install(self, views: Sequence[Any], data: Bytes) -> None:
         self._body.gradients.reshard()
@@ -169,7 +173,7 @@ class StepTest:
     def _cannot_test(self, why: str) -> None:
         if self._standalone.begun.needs_proof:
             self._standalone.refuse(why)
-        if not self._trainee.address[1]:
+        if not self._me.position:
             say(f"this restart has not tested whose job it continues, since {why}")
 
 
@@ -180,25 +184,10 @@ def _sketched(work: Work) -> Generator[Work, None, Result]:
     return found[0]
 
 
-def _views(trainee: TorchTrainee, with_optimizer: bool = False) -> list[Any]:
-    """Return the memory of the state without its frozen weights."""
+def _own_weights(trainee: TorchTrainee) -> list[Any]:
+    """Return the memory of the state without its frozen weights and the optimizer's tensors."""
     content = trainee.content
-    left_out = content.frozen_paths | {part.path for part in content.optimizer.parts if not with_optimizer}
+    left_out = content.frozen_paths | {part.path for part in content.optimizer.parts}
     parts = [part for part in content.parts if local(part.tensor).numel()]
     *tensors, values = trainee.state()
     return [view for part, view in zip(parts, tensors, strict=True) if part.path not in left_out] + [values]
-
-
-def _copy(trainee: TorchTrainee, views: Sequence[Any], prefix: bytes = b"") -> Bytes:
-    start = len(prefix)
-    data = np.empty(start + sum(map(len, views)), np.uint8)
-    data[:start] = list(prefix)
-    last_change = trainee.place.mark()
-    for view in views:
-        trainee.place.save(view, data[start : start + len(view)], last_change)
-        start += len(view)
-    return data
-
-
-def _file_of(step: TrialStep, trainee: TorchTrainee) -> Path:
-    return location(step.folder) / f"rank-{trainee.address[1]:05d}.shard"
