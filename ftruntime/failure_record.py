@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from ._failure_causes import Limit
 from .formats import refusal_of_json
 from .gpu_health import gpu_fault
 
@@ -37,6 +38,7 @@ class FailureRecord(msgspec.Struct, frozen=True):
     culprits:  for the kind ``HANG``, the positions that held the replica up; none if the evidence names
                nobody. The rank that writes such a record has usually only waited. For
                ``COMPUTES_DIFFERENTLY``, the positions at which the mismatch begins
+    limit:     the deadline by which the rank has ended itself, if it has
     """
 
     step: int
@@ -45,6 +47,7 @@ class FailureRecord(msgspec.Struct, frozen=True):
     samples: tuple[int, int] | None = None
     format: int = FORMAT
     culprits: tuple[int, ...] = ()
+    limit: Limit | None = None
 
 
 def write_failure(record: FailureRecord) -> None:

@@ -167,6 +167,15 @@ class RankHangs(_Entry, frozen=True, array_like=True, tag="hangs", forbid_unknow
     position: int
 
 
+class _EndCause(_Entry, frozen=True, array_like=True, tag="cause", forbid_unknown_fields=True):
+    """Precedes the exit of a failed life in a launcher's journal. A merged log does not have it."""
+
+    replica: int
+    incarnation: int
+    code: str
+    may_still_run: bool
+
+
 class Exit(_Entry, frozen=True, array_like=True, tag="exit", forbid_unknown_fields=True):
     replica: int
     incarnation: int
@@ -427,7 +436,8 @@ class LastFault(_Entry, frozen=True, array_like=True, tag="last_fault", forbid_u
 
 
 AnyEntry = (
-    Meta | Start | Crash | RankHangs | Exit | Fault | Heal | Head | Register | Fenced | Computed | Reused
+    Meta | Start | Crash | RankHangs | _EndCause | Exit
+    | Fault | Heal | Head | Register | Fenced | Computed | Reused
     | Applied | Dropped | Installed | Initial | Shard | Checkpoint | Resources | Refold | Final | GoesOn
     | Over | End | LastFault | Shrunk | Grows | Listed | Audited | Parts | Samples | Fed | Overwritten
     | Sealed

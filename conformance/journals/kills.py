@@ -6,7 +6,7 @@ from __future__ import annotations
 import heapq
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from operator import itemgetter
 
 from conformance.checker import Entry
@@ -16,7 +16,8 @@ from .reboots import Life
 from .scratch import Log
 
 EXTERNAL_SIGNALS = ("SIGKILL", "SIGTERM", "SIGINT", "SIGHUP")
-NO_ANSWER = re.compile(r"\bnode \S+ does not answer")
+NO_ANSWER = re.compile(r"\bnode \S+ does not answer")  # launchers up to 0.6 log no "cause"
+EXIT_FIELDS = 6
 # Only torch's own error shows that a loader's worker was killed.
 LOST_WORKER = re.compile(r"DataLoader worker \(pid.*\) (is killed by signal|exited unexpectedly)")
 WRITTEN_BY_A_LIFE = (
@@ -24,10 +25,30 @@ WRITTEN_BY_A_LIFE = (
 )
 
 
+def with_causes(launcher: Iterable[Entry]) -> list[Entry]:
+    """Return the entries of a ``launcher`` without those of the kind "cause", whose fields follow those of
+    the life's exit instead."""
+    causes: dict[Life, Entry] = {}
+    entries = []
+    for entry in launcher:
+        if entry[0] == "cause":
+            causes[entry[2], entry[3]] = entry[4:]
+        elif entry[0] == "exit":
+            entries.append(entry + causes.pop((entry[2], entry[3]), []))
+        else:
+            entries.append(entry)
+    return entries
+
+
 def is_presumed(entry: Entry) -> bool:
     """Return whether the launcher logged this exit for a node that it could not reach, whose ranks may still
     run."""
-    return entry[0] == "exit" and NO_ANSWER.search(entry[4]) is not None
+    if entry[0] != "exit":
+        return False
+    if cause := entry[EXIT_FIELDS:]:
+        _, may_still_run = cause
+        return bool(may_still_run)
+    return NO_ANSWER.search(entry[4]) is not None
 
 
 class WithKills:
@@ -55,7 +76,8 @@ class WithKills:
     def __iter__(self) -> Iterator[Entry]:
         kept = (entry for entry in self._entries if entry[0] != "hangs" and not self._is_delayed(entry))
         presumed = sorted(self._presumed.values(), key=itemgetter(1))
-        return heapq.merge(map(list, self._added), kept, map(list, presumed), key=itemgetter(1))
+        entries = heapq.merge(map(list, self._added), kept, presumed, key=itemgetter(1))
+        return (entry[:EXIT_FIELDS] if entry[0] == "exit" else entry for entry in entries)
 
     def _is_delayed(self, entry: Entry) -> bool:
         return entry[0] == "exit" and (entry[2], entry[3]) in self._presumed

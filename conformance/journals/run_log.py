@@ -29,7 +29,7 @@ from ftruntime.protocol.plan import beginning
 
 from .gaps import find_gaps
 from .heads import heads_of
-from .kills import WithKills
+from .kills import WithKills, with_causes
 from .merge import Logs, Merged, merge
 from .scratch import Scratch, first_time
 
@@ -193,7 +193,7 @@ def read_logs(folder: Path) -> Logs:
     for path in rank_files(journals, "*.log"):
         entries = _validated(path, LogReader(path, alone=True))
         if path.name == LAUNCHER:
-            logs.launcher = list(entries)
+            logs.launcher = with_causes(entries)
         elif path.name.endswith(".fault.log"):
             logs.noted += entries
         else:

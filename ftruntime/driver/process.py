@@ -382,6 +382,7 @@ class Driver:
         self._sinks.close()
 
     def _end(self, status: int) -> None:
+        self._sinks.close_log()
         exit_at_once(status)
 
     def _identity(self) -> PeerIdentity:

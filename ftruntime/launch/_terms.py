@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import socket
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final, Literal
@@ -30,7 +29,6 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.wire import PeerIdentity
 
 POLL_S: Final = 3.0
-DOUBT_S: Final = 10.0  # less than a new launcher waits for nodes
 State = Literal["open", "saving", "ended"]
 
 
@@ -52,7 +50,6 @@ class Term:
     """Begins or continues the term of the launcher in ``folder``. Raises OSError and ConfigError.
 
     identity:  tells nodes the term's ``number`` as its ``life``, and the job's first id as its ``lane``
-    confirmed_s:  the monotonic time at which the bucket last showed no later term
     given_to:  the ids under which the job has already had the --begin-with that is ``given`` now
     """
 
@@ -91,7 +88,6 @@ class Term:
                     note_job(place, job_id, here)
         self.identity = PeerIdentity("launcher", job, life=self.number, lane=newest.job_ids[0])
         self._state: State = "open"
-        self.confirmed_s = time.monotonic()
         self._is_closed = False
         self._wake = threading.Event()
         self._watcher: threading.Thread | None = None
@@ -137,22 +133,8 @@ class Term:
                     write_note(self._file(self.number), note)
                     self._note = note
                 if is_last or (later := self._read(next_number)) is None:
-                    self.confirmed_s = time.monotonic()
-                elif self.job_id in later.job_ids:
+                    continue
+                if self.job_id in later.job_ids:
                     superseded(later.host)
                 else:
                     next_number += 1
-
-
-class Isolation:
-    """Decides whether a launcher may have been replaced unseen: it has lost the bucket, and nodes with it.
-    The bucket alone is no such sign, or its outages would stop the training."""
-
-    def __init__(self) -> None:
-        self._confirmed_s = 0.0
-        self._nodes_then = 0
-
-    def is_suspected(self, now_s: float, confirmed_s: float, nodes: int) -> bool:
-        if confirmed_s != self._confirmed_s:
-            self._confirmed_s, self._nodes_then = confirmed_s, nodes
-        return now_s > confirmed_s + DOUBT_S and nodes < self._nodes_then

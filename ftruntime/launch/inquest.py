@@ -18,13 +18,13 @@ from ftruntime.observe.report import host_name
 from ftruntime.protocol.ids import Position, Replica
 
 from .ranks.processes import Hosts, rank_of
-from .rules.blame import NO_ANSWER, Charge, RankEnd, charge, describe_exit
+from .rules.blame import Charge, RankEnd, charge, describe_exit
 from .rules.gpu_loss import GpuLoss, is_gpu_error, is_gpu_loss
 from .rules.supervisor import Ended, LifeEnd
 
 Statuses = Mapping[Position, int]  # of the ranks that have failed by themselves
 SILENT_SIGNALS = (-signal.SIGKILL, -signal.SIGSEGV, -signal.SIGBUS, -signal.SIGTERM)
-LAST_WORDS = re.compile(rf"^rank \d+/\d+ of .* ends: |^replica \d+ ends after |^node \S+ {NO_ANSWER}$")
+LAST_WORDS = re.compile(r"^rank \d+/\d+ of .* ends: |^replica \d+ ends after ")
 
 
 class Inquest:
@@ -44,6 +44,9 @@ class Inquest:
         self._failure = failure
         self._start_note = start_note
         self._taken: dict[Replica, dict[Position, FailureRecord | None]] = {}  # each can be read only once
+
+    def host_of(self, replica: Replica, position: Position) -> str:
+        return self._hosts.node_of(replica, position).partition("/")[0] or host_name()
 
     def has_lost_gpu(self, replica: Replica, position: Position, status: int) -> bool:
         return is_gpu_loss(status, self._error(replica, position))
@@ -69,7 +72,9 @@ class Inquest:
         reason = f"rank {rank_of(position)} {how}"
         # Such a rank says why it ends, or nothing. Any other line is an earlier warning.
         is_silent = status in SILENT_SIGNALS or (status == AGAIN and is_ordinary and not is_plain)
-        if error and (not is_silent or is_gpu_error(error) or LAST_WORDS.search(error)):
+        if position in self._hosts.given_up(replica):  # nobody has seen it exit
+            reason = error
+        elif error and (not is_silent or is_gpu_error(error) or LAST_WORDS.search(error)):
             reason += f": {error}"
         record = self._failure(replica, position)
         self._taken[replica] = {position: record}
@@ -93,15 +98,6 @@ class Inquest:
             was_killed=status == -signal.SIGKILL,
         )
 
-    def with_silence(self, replica: Replica, ranks: Collection[Position], reason: str) -> str:
-        """Return the ``reason`` for an exit as the journal has it. It names a node whose ``ranks`` were given
-        up, also if another rank failed first, because ``fthsdp check`` must expect more entries from them."""
-        if not self._hosts.is_reclaimed(replica):
-            return reason
-        errors = (self._error(replica, position) for position in ranks)
-        silence = next((error for error in errors if error.endswith(NO_ANSWER)), "")
-        return reason if silence in reason else f"{reason}; {silence}"
-
     def charge(
         self,
         replica: Replica,
@@ -117,7 +113,7 @@ class Inquest:
                 self._error(replica, position),
                 taken.get(position) or self._failure(replica, position),
                 None if joined else self._start_note(replica, position),
-                self._hosts.node_of(replica, position).partition("/")[0] or host_name(),
+                self.host_of(replica, position),
             )
             for position in ranks
         }

@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from ftruntime._failure_causes import WHOLE_JOB, FailureCause, JobFailure
 from ftruntime.checkpoints.catalogue import folder_of
 from ftruntime.checkpoints.deadline import JOIN_S, request, within
 from ftruntime.checkpoints.inventory import checkpoints_of, choose_checkpoints, job_id_of
@@ -30,6 +31,7 @@ from ftruntime.limits import HANG_S, hang_seconds, log_bytes, notice_seconds
 from ftruntime.log.noted_config import CONFIG, has_config, noted_config
 from ftruntime.observe import inform, log_as, reworded, say, say_error
 from ftruntime.observe.disk import full_disk
+from ftruntime.observe.report import host_name
 from ftruntime.observe.sample_log import describe_samples, log_failed_step
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
@@ -43,7 +45,7 @@ from ftruntime.stores.query import Connect, Unreachable, kept_token, look
 from ftruntime.wire import Endpoint, Loop, PeerIdentity, checked_token, local_address
 from ftruntime.wire.ends import family
 
-from ._terms import Isolation, Term
+from ._terms import Term
 from .first_checkpoint import first_checkpoint, forget_lost_store, has_run, loses_nothing
 from .job_state import Absences, await_view, count_lives_from, has_lost_store, is_empty, read_head
 from .launcher import FINAL, STATE_WORDS, Launcher, ProcessState
@@ -126,7 +128,6 @@ class LaunchedJob:
         folder, self._claim = _claim_folder(options)
         self._options = options = replace(options, folder=folder)
         began_s = time.monotonic()
-        self._isolation = Isolation()
         self._is_superseded = self._has_joined = self._has_said_quorum = False
         with contextlib.ExitStack() as on_error:
             on_error.callback(self._claim.close)
@@ -511,20 +512,6 @@ class LaunchedJob:
         if self._has_unexpected_trainer():
             self._stop()
         self._end_if_stuck()
-        self._hold_if_isolated()
-
-    def _hold_if_isolated(self) -> None:
-        """Keep the replicas on this side of a partition from training beside those of a new launcher."""
-        term, pool, store = self._term, self._pool, self._store
-        if term is None or pool is None or store is None or not pool.lacks_journals:
-            return
-        is_isolated = self._isolation.is_suspected(time.monotonic(), term.confirmed_s, pool.count_nodes())
-        if is_isolated and not store.is_held:
-            say(
-                f"neither {self._checkpoints} nor all nodes answer, so another launcher may have the job: "
-                "training waits until either is back"
-            )
-        store.is_held = is_isolated
 
     def _has_unexpected_trainer(self) -> bool:
         line = self._options.torchrun
@@ -547,8 +534,19 @@ class LaunchedJob:
 
     def _signalled(self, insists: bool, number: int) -> None:
         self._was_signalled = True
-        if insists or not self._supervisor.is_ending:
+        is_first = not self._supervisor.is_ending
+        if insists or is_first:
             self._interrupted(number)
+        if is_first and number != signal.SIGINT:
+            self._record_preemption(f"the launcher got {signal.Signals(number).name}")
+
+    def _record_preemption(self, reason: str) -> None:
+        """Store the record at once, because a scheduler may kill the launcher before the ranks have saved."""
+        code, step, history = FailureCause.PREEMPTED, self._launcher.step, self._launcher.history
+        history.add(
+            JobFailure(time.time(), WHOLE_JOB, code, reason, "job_ended", 0, step, (), (host_name(),))
+        )
+        history.end_launch()
 
     def _interrupted(self, number: int = signal.SIGTERM) -> None:
         self._was_interrupted |= self._states() != {ProcessState.DONE}

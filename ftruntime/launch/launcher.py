@@ -11,20 +11,20 @@ from __future__ import annotations
 import math
 import signal
 import time
-from collections import deque
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from ftruntime._failure_causes import WHOLE_JOB, FailureCause, JobFailure, Outcome
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver.journal import Journal
 from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.failure_record import FailureRecord
 from ftruntime.heartbeat import Vitals
 from ftruntime.limits import hang_seconds, notice_seconds
-from ftruntime.observe import Failure, Report, inform, reworded, say, say_error
+from ftruntime.observe import Report, inform, reworded, say, say_error
 from ftruntime.observe.holdup import Activity
-from ftruntime.observe.report import HOSTS, JOB, LEFT, PLAIN, STOPPED, short, spares_report
+from ftruntime.observe.report import HOSTS, JOB, PLAIN, STOPPED, fitted, short, spares_report
 from ftruntime.protocol import store as s
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId, Position, Replica, Step
@@ -34,12 +34,15 @@ from ftruntime.step_count import StepCount
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
 from ftruntime.wire import Loop, PeerIdentity
 
+from ._history import HistoryKeeper
+from ._monitoring import Monitoring, Snapshot
 from ._stall_note import StallNote
 from .inquest import Inquest
 from .lost_time import LostTime
 from .orders.earlier_stop import EarlierStop
 from .orders.leader_requests import tell_leader
-from .ranks.processes import KILL_S, Hosts, Process, ThisMachine, kill_all
+from .ranks.processes import KILL_S, Hosts, Process, ThisMachine, kill_all, rank_of
+from .rules._diagnosis import Diagnosis, Evidence, diagnose
 from .rules.blame import Charge, describe_exit, explained, with_remedy
 from .rules.gpu_loss import GpuLoss
 from .rules.life_end import Cause, Ended, LifeEnd
@@ -80,7 +83,8 @@ class _Replica:
         self.is_optional = False  # it waits for hosts that the job can do without
         self.failed_at = 0.0  # Unix time of the newest failure
         self.warn_at = 0.0  # when that is reported next
-        self.failures: deque[Failure] = deque(maxlen=8)
+        self.reason = ""  # for its last end, also a planned one
+        self.ordered: LifeEnd | None = None  # why its ranks were told to save and exit, until it trains
 
     @property
     def state(self) -> ProcessState:
@@ -160,6 +164,9 @@ class Launcher:
         self._calls = 0
         self.head: Head | None = None
         self.lost_time = LostTime(folder, loop.now())
+        self._monitoring = Monitoring()
+        self.history = HistoryKeeper(folder, self._monitoring.log)
+        self.history.begin_launch(self.lost_time.earlier.until, self.lost_time.earlier.step)
         self._withdrawals: dict[Blame, Callable[[], None]] = {}
         self.on_first_join: Callable[[], object] | None = None  # called when the first replica has a lease
         self.min_replicas = len(replicas)  # while so many have hosts, it is no problem that others lack them
@@ -198,8 +205,7 @@ class Launcher:
 
     def reason(self, number: Replica) -> str:
         """Return the cause of the replica's last failure, or "" if it has not failed."""
-        failures = self._replicas[number].failures
-        return failures[-1].cause if failures else ""
+        return self._replicas[number].reason
 
     def pid(self, number: Replica, position: Position) -> int:
         """Return the process id of a rank. Raises KeyError while the rank is not running."""
@@ -225,6 +231,14 @@ class Launcher:
         """Return whether the replica is a contributor of the open round, and so holds the newest state."""
         member = MemberId(number, self.incarnation(number))
         return self.head is not None and member in self.head.plan.contributors
+
+    @property
+    def step(self) -> Step:
+        """The job's step. While no start has shown one, it is the last that is known."""
+        if self.head is not None:
+            return self.head.end.step
+        supervisor = self.supervisor
+        return supervisor.script.count.step or supervisor.progress.highest or self.lost_time.earlier.step
 
     # -- starting ------------------------------------------------------------------------------
 
@@ -301,7 +315,9 @@ class Launcher:
         self.supervisor.placed(replica.number)
         if (verdict := self.supervisor.stop_waiting(replica.number, self._loop.now())) is not None:
             replica.waiting = ""
-            self._note_failure(replica, verdict)
+            if verdict.state is not ProcessState.DONE:
+                replica.reason = reworded(verdict.reason)
+                self._record(replica, Diagnosis(FailureCause.NOT_STARTED))
             self._state_changed(replica)
             return
         # With --replicas MIN:MAX it is said once that a replica has no hosts, and otherwise again and again.
@@ -490,8 +506,9 @@ class Launcher:
         life = replica.status.life
         is_announced = life.announced is not None or life.cause is Cause.PLANNED
         has_left = is_announced and set(replica.failed.values()) == {AGAIN}
+        found = Charge()
         if verdict.state is not ProcessState.DONE and replica.processes and not has_left:
-            verdict = self._charge(replica, verdict)
+            verdict, found = self._charge(replica, verdict)
         elif verdict.state is ProcessState.DONE and life.end is not None:
             self._log("hangs", number, self.incarnation(number), life.end.culprit or 0)
         restarts = verdict.state is ProcessState.RESTING
@@ -500,13 +517,15 @@ class Launcher:
         incarnation = self.incarnation(number)
         if incarnation:
             self._ask(s.Expire(MemberId(number, incarnation)))
-        reason = self._inquest.with_silence(number, replica.processes, verdict.reason)
-        self._log("exit", number, incarnation, reason, restarts)
-        self._note_failure(replica, verdict, LEFT if has_left else "")
+        if life.end is not None:
+            replica.reason = reworded(verdict.reason)
+            self._note_end(replica, life.end, found)
+        self._log("exit", number, incarnation, verdict.reason, restarts)
         self._withdraw_blames()
         replica.processes.clear()
         replica.running.clear()
         replica.failed = {}
+        replica.ordered = None
         replica.warn_at = 0.0
         if restarts:
             replica.life += 1
@@ -514,9 +533,9 @@ class Launcher:
             self._loop.after(rest_s, lambda: self._start(replica))
         self._state_changed(replica)
 
-    def _charge(self, replica: _Replica, verdict: Verdict) -> Verdict:
+    def _charge(self, replica: _Replica, verdict: Verdict) -> tuple[Verdict, Charge]:
         """Record a replica's failure against the hosts that caused it. Return the restart decision
-        ``verdict``, with a more precise reason if the diagnosis found one."""
+        ``verdict``, with a more precise reason if the diagnosis found one, and the ranks at fault."""
         number = replica.number
         incarnation = self.incarnation(number)
         stepped = self.supervisor.script.count.step > 0
@@ -530,11 +549,46 @@ class Launcher:
         was_ended_as_hung = not (replica.failed or self.supervisor.is_ending)
         if found.cause == "hang" or was_ended_as_hung:
             self._log("hangs", number, incarnation, min(found.positions, default=0))
-        return verdict._replace(reason=explained(verdict, found, bool(incarnation), was_ended_as_hung))
+        return verdict._replace(reason=explained(verdict, found, bool(incarnation), was_ended_as_hung)), found
 
-    def _note_failure(self, replica: _Replica, verdict: Verdict, kind: str = "") -> None:
-        if verdict.state is not ProcessState.DONE:
-            replica.failures.append(Failure(time.time(), 0, replica.number, reworded(verdict.reason), kind))
+    def _note_end(self, replica: _Replica, end: LifeEnd, found: Charge) -> None:
+        """Give the journal the cause of a life's ``end``, and record it unless it was intended."""
+        number, life = replica.number, replica.status.life
+        was_asked = life.announced is Cause.PREEMPTED
+        loss = self._hosts.host_loss(number)
+        diagnosis = diagnose(Evidence(end, replica.failed, found, loss, replica.ordered, was_asked))
+        may_still_run = bool(self._hosts.given_up(number))
+        self._log("cause", number, self.incarnation(number), diagnosis.code.value, may_still_run)
+        if life.cause is Cause.JOB_ENDS and not life.incarnation:
+            return  # a script without a Trainer may answer the launcher's signal with any status
+        # One record of the whole job stands for the replicas that leave with it.
+        has_obeyed = diagnosis.code in (FailureCause.LEFT, FailureCause.PREEMPTED)
+        is_intended = has_obeyed and life.cause in (Cause.JOB_ENDS, Cause.PLANNED)
+        if not (is_intended or end.how is Ended.PHASE_OVER):
+            self._record(replica, diagnosis)
+
+    def _record(self, replica: _Replica, diagnosis: Diagnosis) -> None:
+        outcome: Outcome = "job_ended"
+        if replica.state is ProcessState.AWAY:
+            outcome = "given_up"
+        elif self.supervisor.may_start(replica.number):
+            outcome = "restarted"
+        # The reason for giving a replica up says more.
+        reason = diagnosis.reason if diagnosis.reason and outcome != "given_up" else replica.reason
+        hosts = (self._inquest.host_of(replica.number, position) for position in diagnosis.positions)
+        failure = JobFailure(
+            time.time(),
+            replica.number,
+            diagnosis.code,
+            reason,
+            outcome,
+            restart=replica.life,
+            step=self.step,
+            ranks=tuple(map(rank_of, diagnosis.positions)),
+            hosts=tuple(dict.fromkeys(hosts)),
+            limit=diagnosis.limit,
+        )
+        self.history.add(failure)
 
     def _state_changed(self, replica: _Replica) -> None:
         if self.supervisor.script.is_plain:  # the launcher may end before its next report
@@ -545,19 +599,18 @@ class Launcher:
     def _publish(self, replica: _Replica) -> None:
         """Put the replica's state into the store, where ``fthsdp status`` reads it."""
         nodes = self._hosts.nodes_of(replica.number)
-        self._client.publish(
-            Report(
-                "launcher",
-                replica.number,
-                replica.life + 1,
-                time.time(),
-                replica.state.value,
-                failures=tuple(replica.failures),
-                waiting="" if replica.is_optional else replica.waiting,
-                hosts=tuple(nodes[:HOSTS]),
-                host_count=len(nodes),
-            )
+        report = Report(
+            "launcher",
+            replica.number,
+            replica.life + 1,
+            time.time(),
+            replica.state.value,
+            waiting="" if replica.is_optional else replica.waiting,
+            hosts=tuple(nodes[:HOSTS]),
+            host_count=len(nodes),
+            records=self.history.latest(replica.number),
         )
+        self._client.publish(fitted(report))
 
     def _refresh_reports(self) -> None:
         """Publish the spare nodes when they change, and all replicas' states when the store reconnects."""
@@ -570,6 +623,8 @@ class Launcher:
             self._report_progress(replica)
         if self._client.up:
             self._publish_job()
+        self._show_metrics()
+        self.history.store()
         spares = self._hosts.spares()
         if spares is not None and (fresh or spares != self._spares):
             self._spares = spares
@@ -580,19 +635,31 @@ class Launcher:
         totals = self.lost_time.totals(now)
         phase = "" if not self.supervisor.script.is_plain else STOPPED if self._has_given_notice else PLAIN
         loop = "" if self.head and self.head.finished else short(self.supervisor.progress.crash_loop(now))
-        self._client.publish(
-            Report(
-                JOB,
-                -1,
-                0,
-                time.time(),
-                phase,
-                self.supervisor.progress.highest,
-                lost=totals.lost,
-                waiting=loop,
-                useful_s=totals.useful_s,
-            )
+        save = self.history.current.newest_save
+        report = Report(
+            JOB,
+            WHOLE_JOB,
+            0,
+            time.time(),
+            phase,
+            self.supervisor.progress.highest,
+            lost=totals.lost,
+            waiting=loop,
+            saved=(save.name, save.time) if save else None,
+            useful_s=totals.useful_s,
+            records=self.history.latest(WHOLE_JOB),
+            counts=self.history.current.counts,
         )
+        self._client.publish(fitted(report))
+
+    def _show_metrics(self) -> None:
+        running = [number for number in self._replicas if self.state(number) is ProcessState.RUNNING]
+        totals = None
+        if self.head is not None or self.lost_time.earlier.steps:  # only a Trainer's job has either
+            running = list(filter(self.contributes, running))
+            totals = self.lost_time.totals(self._loop.now())
+        history = self.history.current
+        self._monitoring.show(Snapshot(self.step, len(self._replicas), len(running), history, totals))
 
     def _store_lost_time(self) -> None:
         self._loop.after(ACCOUNT_S, self._store_lost_time)
@@ -623,9 +690,11 @@ class Launcher:
         """Kill all remaining processes, and disconnect from the store."""
         self.supervisor.closed()
         self.lost_time.store(self._loop.now())
+        self.history.end_launch()
         kill_all(process for replica in self._replicas.values() for process in replica.processes.values())
         self._client.drain(DRAIN_S)
         self._client.close()
+        self._monitoring.close()
 
     # -- the store, the log --------------------------------------------------------------------
 
@@ -637,6 +706,7 @@ class Launcher:
         if isinstance(change, s.HeadChanged):
             before = self.head
             self.head = change.head
+            self.history.see(change.head)
             for replica in self._replicas.values():
                 self._report_progress(replica)
             for number in self.supervisor.see_head(change.head, self._loop.now()):
@@ -646,6 +716,9 @@ class Launcher:
                 self.lost_time.see(before, change.head, self._loop.now())
                 if change.head.end.step > before.end.step:
                     self._withdraw_blames(passed=before.end.step)
+                    for member in change.head.end.contributors:
+                        if member.replica in self._replicas:
+                            self._replicas[member.replica].ordered = None
                 self._follow_orders(before, change.head)
         elif isinstance(change, s.LeaseChanged) and change.member.replica in self._replicas:
             self._lease_changed(self._replicas[change.member.replica], change)
@@ -696,10 +769,12 @@ class Launcher:
             vitals = self._vitals(number)
             if (stuck := self.supervisor.poll(number, vitals, self._client.up)) is None:
                 continue
+            end = LifeEnd(stuck.reason, Ended.HUNG, culprit=stuck.culprit)
             if stuck.can_save:
+                replica.ordered = end
                 self._order_stop(number)
             else:
-                self._fail(replica, LifeEnd(stuck.reason, Ended.HUNG, culprit=stuck.culprit))
+                self._fail(replica, end)
 
     def _end_hung_lives(self) -> None:
         supervisor = self.supervisor

@@ -64,6 +64,7 @@ class LostTime:
     def __init__(self, folder: Path, now: float) -> None:
         self._folder = folder
         earlier = read_totals(folder)
+        self.earlier = earlier or Totals(time.time())
         self.stalls = StallClock()
         self._useful_s = 0.0
         self._steps = 0

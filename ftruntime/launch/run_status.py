@@ -13,7 +13,7 @@ import msgspec
 from ftruntime.checkpoints.catalogue import RECORDED
 from ftruntime.observe import Report
 from ftruntime.observe.disk import full_disk
-from ftruntime.observe.report import STOPPED
+from ftruntime.observe.report import JOB, STOPPED
 from ftruntime.observe.status import DOWN, goodput, status
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.store import View
@@ -22,6 +22,7 @@ from ftruntime.stores.claim import is_claimed
 from ftruntime.stores.durable import LOG
 from ftruntime.stores.query import CONNECT, Connect, Unreachable, connect, look
 
+from ._history import read_history
 from .lost_time import read_totals
 from .nodes.host_records import HostRecords
 
@@ -74,6 +75,7 @@ class RunStatus:
             view, reports, written, served = at_rest.remains(self._folder / "store")
         except (OSError, DamagedLog) as unreadable:
             raise Unreachable(f"{error}; and its log cannot be read: {unreadable}") from None
+        reports = _with_history(reports, self._folder)
         found: dict[str, Any] = {"job": self.job, "problem": str(error), "heard": written}
         if served:
             return found | status(view, reports)
@@ -101,6 +103,18 @@ class RunStatus:
                 for marker in (folder / "checkpoints").glob(f"*/{saved['name']}/{RECORDED}"):
                     recorded_at = marker.stat().st_mtime
                     saved.update(time=recorded_at, age_seconds=max(0.0, time.time() - recorded_at))
+
+
+def _with_history(reports: Iterable[Report], folder: Path) -> tuple[Report, ...]:
+    """Add the launcher's stored history to ``reports``, whose store may have ended before it heard of all."""
+    by_key = {report.key: report for report in reports}
+    if (history := read_history(folder / "lives")) is not None:
+        job = by_key.get((JOB, -1)) or Report(JOB, -1, 0, 0.0, "")
+        saved = (save.name, save.time) if (save := history.newest_save) else None
+        by_key[job.key] = msgspec.structs.replace(
+            job, saved=saved, records=history.failures, counts=history.counts
+        )
+    return tuple(by_key.values())
 
 
 def _notice_silence(found: dict[str, Any]) -> None:

@@ -39,7 +39,6 @@ class SupervisedStore:
         self._error = error
         self._given_up = given_up
         self._life = 0
-        self.is_held = False  # while this is set, it is kept down, so that no step is committed
         self._process: subprocess.Popen[bytes] | None = None
         self._start()
 
@@ -55,9 +54,7 @@ class SupervisedStore:
     def _poll(self) -> None:
         assert self._process is not None
         status = self._process.poll()
-        if self.is_held and status is None:
-            self._process.kill()
-        if self.is_held or status is None:
+        if status is None:
             self._loop.after(POLL_S, self._poll)
         else:
             self._ended(status, self._error())

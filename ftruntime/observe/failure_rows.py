@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
+from ftruntime._failure_causes import JobFailure
+
 from .observer import NOTICES
 from .report import LEFT, Report, ReportedFailure
 
@@ -23,16 +25,21 @@ class Sighting(NamedTuple):
 
     failure: ReportedFailure
     source: str
+    record: JobFailure | None = None
 
 
 def failure_rows(reports: Iterable[Report]) -> list[dict[str, Any]]:
     """Return all failures that ``reports`` mention, newest first."""
+    reports = list(reports)
     sightings = [
         Sighting(failure, f"replica {report.replica}" if report.source == "leader" else "launcher")
         for report in reports
         for failure in report.failures
         if failure.kind != LEFT
     ]
+    for record in dict.fromkeys(record for report in reports for record in report.records):
+        failure = ReportedFailure(record.time, 0, record.replica, record.reason)
+        sightings.append(Sighting(failure, "launcher", record))
     groups: list[list[Sighting]] = []
     latest: dict[object, list[Sighting]] = {}
     for sighting in sorted(sightings, key=lambda sighting: sighting.failure.time):
@@ -59,7 +66,7 @@ def _row(group: list[Sighting]) -> dict[str, Any]:
         kind = sighting.failure.kind
         return sighting.source != "launcher", TELLING.index(kind) if kind in TELLING else len(TELLING)
 
-    best = min(group, key=rank).failure
+    best, _, record = min(group, key=rank)
     return {
         "time": group[0].failure.time,
         "round": max(sighting.failure.round for sighting in group),
@@ -67,4 +74,5 @@ def _row(group: list[Sighting]) -> dict[str, Any]:
         "kind": best.kind if best.kind in NOTICES else "failure",
         "cause": best.cause,
         "seen_by": sorted({sighting.source for sighting in group}),
+        **(record.as_json() if record else {}),
     }

@@ -82,6 +82,8 @@ def _json(happening: ObservedEvent) -> bytes:
 def _human(happening: ObservedEvent) -> bytes:
     at = time.strftime("%H:%M:%S", time.localtime(happening.time)) + f".{int(happening.time % 1 * 1000):03d}"
     who = f"{happening.replica}/{happening.position} {restart_text(happening.incarnation)}"
+    if happening.position < 0:  # a launcher's record that names no rank
+        who = "job" if happening.replica < 0 else f"{happening.replica} {restart_text(happening.incarnation)}"
     more = " ".join(f"{key}={_word(value)}" for key, value in happening.more.items())
     where = f"round {happening.round} step {happening.step}"
     return plain(f"{at} {who:<18} {where:<24} {happening.event:<12} {more}").rstrip().encode()

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from ftruntime._failure_causes import JobFailure
 from ftruntime.protocol.ids import Incarnation, Lineage, Replica, Round, Step
 
 from .stderr import plain
@@ -34,7 +35,7 @@ class ReportedFailure(msgspec.Struct, frozen=True, array_like=True):
 
     time:     Unix seconds
     culprit:  the replica held responsible, -1 if there is none
-    kind:     the name of the event in the log, such as "peer-lost"; a launcher gives none or ``LEFT``
+    kind:     the log's name of the event, as "peer-lost"; launchers up to 0.6 give none or ``LEFT``
     """
 
     time: float
@@ -64,6 +65,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     age_s:    how long the store has held the report, if known. Unlike ``time``, it needs no common clock
     useful_s: the seconds spent on the steps that the job's state contains; only from the source ``JOB``
     all_reduce_s:  how long a typical step waits for its reduced gradients after the backward pass
+    records, counts:  a launcher's latest records of failures, and from ``JOB`` their numbers by cause
     """
 
     source: str
@@ -89,6 +91,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     age_s: float | None = None
     useful_s: float = 0.0
     all_reduce_s: float | None = None
+    records: tuple[JobFailure, ...] = ()
+    counts: dict[str, int] = {}
 
     @property
     def key(self) -> tuple[str, Replica]:
@@ -109,6 +113,13 @@ def short(cause: str) -> str:
     """Return ``cause`` as one line of at most ``WORDS`` characters."""
     line = plain(" ".join(cause.split()))
     return line if len(line) <= WORDS else line[: WORDS - 1] + "…"
+
+
+def fitted(report: Report) -> Report:
+    """Return ``report`` with as many of its newest records as a store accepts."""
+    while report.records and len(msgspec.msgpack.encode(report)) > MOST_BYTES:
+        report = msgspec.structs.replace(report, records=report.records[1:])
+    return report
 
 
 def spares_report(idle: list[str], excluded: dict[str, str]) -> Report:

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Callable
+
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position, Replica
 
-from .log import Log
+from ._background_log import BackgroundLog
+from .messages import say
 from .metrics import Metrics
 from .observed_event import ObservedEvent
 from .settings import Observe
@@ -13,24 +17,39 @@ from .spans import Spans
 
 
 class Sinks:
-    """Passes events to the configured log, metrics and spans. Raises ConfigError if one cannot be opened."""
+    """Passes events to the configured log, metrics and spans. One that fails gets a warning and no more
+    events, because the job is worth more than its monitoring."""
 
     def __init__(self, wanted: Observe, replica: Replica, position: Position) -> None:
-        self.all: list[Log | Metrics | Spans] = []
+        self.all: list[BackgroundLog | Metrics | Spans] = []
         if wanted.log:
-            try:
-                self.all.append(Log(wanted.log, wanted.form))
-            except OSError as error:
-                raise ConfigError(f"FTHSDP_LOG: {wanted.log} cannot be written: {error.strerror}") from None
+            self.all.append(BackgroundLog(wanted.log, wanted.form))
         if wanted.metrics_port:
-            self.all.append(Metrics(wanted.metrics_host, wanted.metrics_port, replica, position))
+            self._open(lambda: Metrics(wanted.metrics_host, wanted.metrics_port, replica, position))
         if wanted.spans:
-            self.all.append(Spans())
+            self._open(Spans)
+
+    def _open(self, make: Callable[[], Metrics | Spans]) -> None:
+        try:
+            self.all.append(make())
+        except ConfigError as error:
+            say(f"{error}; this rank trains without that")
 
     def __call__(self, happening: ObservedEvent) -> None:
         for sink in self.all:
-            sink(happening)
+            try:
+                sink(happening)
+            except Exception as error:  # spans run the user's processors
+                say(f"this rank trains on without its {type(sink).__name__.lower()}: {error!r}")
+                self.all = [other for other in self.all if other is not sink]
+
+    def close_log(self) -> None:
+        """Write the last events of a process that exits at once, and has no time to stop a server."""
+        for sink in self.all:
+            if isinstance(sink, BackgroundLog):
+                sink.close()
 
     def close(self) -> None:
         for sink in self.all:
-            sink.close()
+            with contextlib.suppress(Exception):
+                sink.close()

@@ -38,7 +38,7 @@ def status(view: View, reports: Iterable[Report]) -> dict[str, Any]:
         "step_seconds": 0.0 if newest is None else newest.step_seconds,
         "all_reduce_share": _all_reduce_share([one for one in leaders if _current(view, one)] or leaders),
         "lost_seconds": dict.fromkeys(PHASES, 0.0) if newest is None else newest.lost,
-        "failures": failures[:SHOWN],
+        "failures": _shown(failures),
         "waits": [_wait(report) for report in found.values() if report.waiting and _current(view, report)],
         "update": _update(leaders),
         "spares": None if spares is None else {"hosts": list(spares.hosts), "count": spares.host_count},
@@ -46,7 +46,7 @@ def status(view: View, reports: Iterable[Report]) -> dict[str, Any]:
         "silent_seconds": min((r.age_s for r in leaders if r.age_s is not None), default=0.0),
     }
     if (job := found.get((JOB, -1))) is not None:
-        common |= goodput(job.useful_s, job.lost) | {"highest_step": job.step}
+        common |= goodput(job.useful_s, job.lost) | {"highest_step": job.step, "failure_counts": job.counts}
         common |= {"status": CRASH_LOOP} if job.waiting and _current(view, job) else {}
     if head is None:
         empty = {"step": 0, "lineage": "", "round": 0, "status": "empty", "reason": "", "replicas": []}
@@ -69,10 +69,16 @@ def status(view: View, reports: Iterable[Report]) -> dict[str, Any]:
         ],
         "paused": any(record.paused and record.member in view.leased for record in view.records),
         "mixed_versions": mixed_versions(head, view.records),
-        **_checkpoints(head, view, leaders, failures),
+        **_checkpoints(head, view, [*leaders, *filter(None, [job])], failures),
         **_orders(head),
         **common,
     }
+
+
+def _shown(failures: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the latest ``failures``, and those older ones that explain a replica's latest restart."""
+    latest = {row["culprit"]: index for index, row in reversed(list(enumerate(failures))) if "code" in row}
+    return [row for index, row in enumerate(failures) if index < SHOWN or latest.get(row["culprit"]) == index]
 
 
 def mixed_versions(head: Head, records: Iterable[Record]) -> str:
@@ -128,16 +134,20 @@ def _update(leaders: Iterable[Report]) -> dict[str, Any] | None:
 
 
 def _checkpoints(
-    head: Head, view: View, leaders: Iterable[Report], failures: list[dict[str, Any]]
+    head: Head, view: View, reports: Collection[Report], failures: list[dict[str, Any]]
 ) -> dict[str, Any]:
     """Describe the listed checkpoints, the newest one's age, and any attempt that has failed since."""
     saved = None
     at = None
+    # A run that continues an earlier one lists no checkpoint at first, but the launcher knows its base.
+    step = head.chain[0].step
+    name = next((r.saved[0] for r in reports if r.source == JOB and r.saved), "")
     if head.checkpoints:
-        name = head.checkpoints[-1].name
-        at = min((r.saved[1] for r in leaders if r.saved is not None and r.saved[0] == name), default=None)
+        step, name = head.checkpoints[-1].step, head.checkpoints[-1].name
+    if head.checkpoints or (step and name):
+        at = min((r.saved[1] for r in reports if r.saved is not None and r.saved[0] == name), default=None)
         age_s = None if at is None else max(0.0, time.time() - at)
-        saved = {"step": head.checkpoints[-1].step, "name": name, "time": at, "age_seconds": age_s}
+        saved = {"step": step, "name": name, "time": at, "age_seconds": age_s}
     unsaved = (row["cause"] for row in failures if row["kind"] == "unsaved" and row["time"] > (at or 0.0))
     live = (record for record in view.records if record.member in view.leased)
     return {

@@ -86,6 +86,8 @@ def remarks(found: Found) -> list[str]:
     lines = [describe_return(replica, starts[replica]) for replica in back_again[:NAMED_RETURNS]]
     if (share := found.get("all_reduce_share")) is not None:
         lines.append(f"{share:.1%} of a step waits for the all-reduce")
+    if counts := found.get("failure_counts"):
+        lines.append(f"failures in all launches: {', '.join(f'{n} {code}' for code, n in counts.items())}")
     if back := found.get("rollback"):
         lines.append(
             f"rolled back from step {back['from_step']} to step {back['to_step']} ({back['source']})"
@@ -115,12 +117,28 @@ def failure_table(found: Found) -> Rows:
         [
             moment(failure["time"]),
             "" if failure["culprit"] < 0 else str(failure["culprit"]),
-            failure["cause"],
+            _failure_text(failure),
             hosts_text(failure["seen_by"], len(failure["seen_by"])),
         ]
-        for failure in found["failures"]
+        for failure in found["failures"][:MOST_ROWS]
     ]
     return Rows("Latest failures", ["when", "replica", "cause", "seen by"], rows)
+
+
+def _failure_text(failure: Found) -> str:
+    """Put the fields of a launcher's record before the line that describes a failure."""
+    if "code" not in failure:
+        return str(failure["cause"])
+    facts = [f"{failure['code']} at step {failure['step']}"]
+    if failure["ranks"]:
+        facts.append(f"rank {hosts_text(list(map(str, failure['ranks'])), len(failure['ranks']))}")
+    if failure["hosts"]:
+        facts.append(f"host {hosts_text(failure['hosts'], len(failure['hosts']))}")
+    if limit := failure["limit"]:
+        facts.append(
+            f"limit {limit['seconds']:.0f} s" + (f" ({limit['setting']})" if limit["setting"] else "")
+        )
+    return f"{', '.join(facts)}: {failure['cause']}"
 
 
 def host_table(found: Found) -> Rows:

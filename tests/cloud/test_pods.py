@@ -45,8 +45,6 @@ def cut_off_the_launcher(cloud, node):
     cloud.until(lambda: cloud.head is not None and cloud.step > cloud.head.chain[0].step)
     first = cloud.head.chain[0]
     assert first.step >= step - 1 and old.process.poll() is None
-    assert "another launcher may have the job" in cloud.output
-    assert not any("ftruntime.stores.serve" in process.cmdline() for process in old.processes())
     cloud.plug("switch", old, node)
     assert cloud.exit_status(old.process) == 1 and f"a launcher on {new.name} has taken over" in cloud.output
     cloud.all_train()

@@ -50,10 +50,9 @@ def test_a_frozen_launcher_whose_store_still_serves_loses_the_job_and_ends(simul
 
 
 @pytest.mark.parametrize("loses_node", [False, True])
-def test_an_outage_of_the_bucket_stops_the_training_only_if_a_node_is_silent_too(simulator, loses_node):
+def test_an_outage_of_the_bucket_stops_no_training(simulator, loses_node):
     faults = [fault("disk_slow", seconds=45, duration=45)]
     faults += [fault("link_flap", follows=True, at=0, host=[1, 0], duration=45)] * loses_node
     outcome = check(simulator, in_cloud(*faults, step_s=3.0, until=20))
     (began_s,) = times_of(outcome, "disk_slow")
-    trains = any(began_s + 15 < at_s < began_s + 45 for at_s in times_of(outcome, "reaches step"))
-    assert trains != loses_node
+    assert any(began_s + 30 < at_s < began_s + 45 for at_s in times_of(outcome, "reaches step"))

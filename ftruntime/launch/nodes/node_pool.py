@@ -38,12 +38,14 @@ from typing import Final
 
 import msgspec
 
+from ftruntime._failure_causes import FailureCause, Limit
 from ftruntime.failure_record import FailureRecord
 from ftruntime.heartbeat import Condition, Vitals, combined
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.launch.ranks.processes import Process, rank_of
 from ftruntime.launch.rules._cut_off import SUSPECT_S, CutOffHosts, Remedy
-from ftruntime.launch.rules.blame import NO_ANSWER, Charge
+from ftruntime.launch.rules._diagnosis import Diagnosis
+from ftruntime.launch.rules.blame import Charge
 from ftruntime.observe import inform, say, short
 from ftruntime.observe.holdup import Activity
 from ftruntime.observe.status_text import hosts_text
@@ -108,6 +110,7 @@ class _Part:
     noticed:  whether its ranks were asked to leave, after which no failure is charged
     hung_up:  whether the node has closed its connection, as it does when it dies with its ranks
     failed_unheard:  whether a rank failed while its node was cut off
+    loss:     why its host was taken from the replica, if it was
     """
 
     assignment: Assignment
@@ -123,6 +126,8 @@ class _Part:
     hung_up: bool = False
     failed_unheard: bool = False
     is_lost: bool = False
+    is_given_up: bool = False
+    loss: Diagnosis | None = None
     steps: StepCount = field(default_factory=StepCount)
     ranks: dict[Position, RemoteRank] = field(default_factory=dict)
 
@@ -355,14 +360,22 @@ class NodePool:
     def is_reclaimed(self, replica: Replica) -> bool:
         return any(part.noticed or part.is_lost for part in self._parts.get(replica, ()))
 
+    def host_loss(self, replica: Replica) -> Diagnosis | None:
+        parts = self._parts.get(replica, ())
+        if (first := next((part.loss for part in parts if part.loss), None)) is None:
+            return None
+        alike = (part for part in parts if part.loss and part.loss.code is first.code)
+        return first._replace(positions=tuple(position for part in alike for position in part.ranks))
+
+    def given_up(self, replica: Replica) -> list[Position]:
+        parts = (part for part in self._parts.get(replica, ()) if part.is_given_up)
+        return [position for part in parts for position in part.ranks]
+
     def exclude(self, node: str, reason: str) -> None:
         self._exclude(node, "failures", reason)
 
     def nodes_of(self, replica: Replica) -> list[str]:
         return [part.node for part in self._parts.get(replica, ()) if part.node]
-
-    def count_nodes(self) -> int:
-        return len(self._nodes)
 
     def spares(self) -> tuple[list[str], dict[str, str]]:
         idle = sorted(node.report.name for node in self._free() if node.home is None)
@@ -524,8 +537,9 @@ class NodePool:
             node.sent = order
             node.connection.send(Frame(order))
 
-    def _give_notice(self, part: _Part, reason: str) -> None:
+    def _give_notice(self, part: _Part, code: FailureCause, reason: str) -> None:
         if part.action == "run":
+            part.loss = Diagnosis(code, reason=reason)
             say(f"{reason}: replica {part.assignment.replica} leaves it")
             for other in self._parts[part.assignment.replica]:
                 self._order(other, "notice")
@@ -666,9 +680,11 @@ class NodePool:
         for position, pid in report.pids.items():
             part.ranks[position].pid = pid
         if report.leaving:
-            self._give_notice(part, f"node {report.name} got SIGTERM")
+            self._give_notice(part, FailureCause.PREEMPTED, f"node {report.name} got SIGTERM")
         for ended in report.exits:
-            part.is_lost |= bool(report.unfit) and not part.ranks[ended.position].pid  # it never started
+            if report.unfit and not part.ranks[ended.position].pid:  # it never started
+                part.is_lost = True
+                part.loss = Diagnosis(FailureCause.EXCLUDED_HOST)
             if ended.status and part.action == "run" and part.assignment.replica not in self._failed:
                 # A dead node reports no failure, and its peers fail instead.
                 for other in self._parts[part.assignment.replica]:
@@ -705,7 +721,8 @@ class NodePool:
         self._records.refresh()
         for name, node in list(self._nodes.items()):
             if name in self._busy and self._records[node.host].excluded_by == "operator":
-                self._give_notice(self._busy[name], f"an operator has excluded host {node.host}")
+                reason = f"an operator has excluded host {node.host}"
+                self._give_notice(self._busy[name], FailureCause.EXCLUDED_HOST, reason)
             if not node.report.pids and self._tick - node.joined_tick < JOIN_TICKS:
                 # A new node imports torch, which holds its interpreter's lock while the libraries load.
                 if name in self._busy:
@@ -733,7 +750,7 @@ class NodePool:
                 self._give_up(part)
             elif part.seen_tick < long_ago and self._is_lost(part, spares, is_urgent, silent):
                 spares -= 1
-                self._give_up(part)
+                self._give_up(part, self._silence_limit(part, silent))
 
     def _replace_cut_off(self, alive: list[_Part], free: list[_Node]) -> None:
         """Carry out the decisions of ``CutOffHosts``."""
@@ -771,7 +788,7 @@ class NodePool:
 
         self._loop.after(SUSPECT_S, end_suspicion)
         self._unseat(part)
-        self._give_notice(part, reason)
+        self._give_notice(part, FailureCause.DEAD_NIC, reason)
         return functools.partial(self._withdraw, host, was_suspect)
 
     def _is_silent(self, part: _Part) -> bool:
@@ -790,6 +807,15 @@ class NodePool:
         if grace_s and spares < lacking and not (is_urgent or is_dead):
             return False
         return (self._tick - part.seen_tick) * HEARTBEAT_S > grace_s
+
+    def _silence_limit(self, part: _Part, silent: Collection[Replica]) -> Limit:
+        """Return the longest deadline that a silent node has missed."""
+        replica = part.assignment.replica
+        is_heard = not all(map(self._is_silent, filter(_alive, self._parts[replica])))
+        grace_s = self._grace_s(replica, silent, is_heard)
+        if SILENT_TICKS < grace_s / HEARTBEAT_S < self._tick - part.seen_tick:
+            return Limit("timeouts.rollback_grace", grace_s)
+        return Limit("", SILENT_TICKS * HEARTBEAT_S)
 
     def _has_successor(self, part: _Part) -> bool:
         """Whether a node has started on the machine of a silent one, and has been heard for long enough that
@@ -817,12 +843,14 @@ class NodePool:
             spare.copy_tick = self._tick + min(1 << min(spare.copies, 8), COPY_TICKS)
             spare.copies += 1
 
-    def _give_up(self, part: _Part) -> None:
+    def _give_up(self, part: _Part, limit: Limit | None = None) -> None:
+        error = f"node {part.node or '(unknown)'} does not answer"
         if part.node in self._nodes:
             say(f"ranks on node {part.node} do not end: the node is not used until they do")
             self._unseat(part)
-        part.is_lost = True
-        error = f"node {part.node or '(unknown)'} {NO_ANSWER}"
+        elif part.loss is None:
+            part.loss = Diagnosis(FailureCause.LOST_HOST, reason=error, limit=limit)
+        part.is_lost = part.is_given_up = True
         for position in part.ranks:
             self._exited(part, RankExit(position, -signal.SIGKILL, error))
 

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
+from ftruntime.launch.rules._diagnosis import Diagnosis
 from ftruntime.launch.rules.blame import Charge
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Position, Replica
@@ -74,6 +75,12 @@ class Hosts(Protocol):
     def is_reclaimed(self, replica: Replica) -> bool:
         """Return whether a host of the replica's newest life was preempted or lost."""
 
+    def host_loss(self, replica: Replica) -> Diagnosis | None:
+        """Return why a host was taken from the replica's newest life, if one was."""
+
+    def given_up(self, replica: Replica) -> list[Position]:
+        """Return the ranks of that life which count as gone, but may still run."""
+
     def exclude(self, node: str, reason: str) -> None:
         """Start no more ranks on ``node``."""
 
@@ -123,6 +130,12 @@ class ThisMachine:
 
     def is_reclaimed(self, replica: Replica) -> bool:
         return False
+
+    def host_loss(self, replica: Replica) -> Diagnosis | None:
+        return None
+
+    def given_up(self, replica: Replica) -> list[Position]:
+        return []
 
     def exclude(self, node: str, reason: str) -> None:
         """Exclude no node, because a single machine has no spare to replace it."""

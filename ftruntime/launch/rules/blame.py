@@ -21,6 +21,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from ftruntime._failure_causes import Limit
 from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.failure_record import BROKEN_GPU, COMPUTES_DIFFERENTLY, DAMAGED_CHECKPOINT, HANG, FailureRecord
 from ftruntime.gpu_health import HARDWARE_TEXT
@@ -29,8 +30,6 @@ from ftruntime.protocol.ids import Position
 
 from .life_end import LifeEnd
 from .supervisor import ProcessState, Verdict
-
-NO_ANSWER = "does not answer"  # said of the node of a rank that was given up, and may still run
 
 Cause = Literal["hardware", "hang", "wrong bits", "crash"]
 
@@ -52,6 +51,7 @@ class Charge(NamedTuple):
     positions: tuple[Position, ...] = ()
     cause: Cause = "crash"
     reason: str = ""
+    limit: Limit | None = None
 
 
 def charge(ends: Mapping[Position, RankEnd], failed: Mapping[Position, int], stepped: bool = False) -> Charge:
@@ -81,7 +81,8 @@ def charge(ends: Mapping[Position, RankEnd], failed: Mapping[Position, int], ste
         for position in culprits:  # a rank that has raised an error is silent until it has exited
             if (own := ends[position].record) is not None and own.kind not in (HANG, COMPUTES_DIFFERENTLY):
                 return Charge((position,), "crash", f"rank {position}: {own.message}")
-        return Charge(culprits, "hang", record.message)
+        limit = next((one.limit for one in hangs if one.limit), None)
+        return Charge(culprits, "hang", record.message, limit)
     for record in records:
         if record.kind == DAMAGED_CHECKPOINT:
             return Charge(())
@@ -128,7 +129,7 @@ def with_remedy(end: LifeEnd) -> str:
     if not end.was_killed:
         return end.reason
     if end.lost_host:  # the ranks of a silent node only count as killed
-        return f"{end.reason.partition(': ')[2] or end.reason}; check that host and its network"
+        return f"{end.reason}; check that host and its network"
     return f"{end.reason}; if nobody has killed it, look for the OOM killer in its host's kernel log"
 
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 import enum
 from typing import NamedTuple
 
+from ftruntime._failure_causes import FailureCause, Limit
 from ftruntime.failure_record import BROKEN_GPU, FailureRecord
 
 
@@ -52,6 +53,7 @@ class LifeEnd(NamedTuple):
     terminated:  some rank died of SIGTERM
     culprit:     the position of the frozen rank for which the launcher has ended the life
     was_killed:  the rank that failed first died of SIGKILL
+    code, limit: the rule by which the launcher ends the life, and its deadline
     """
 
     reason: str
@@ -65,6 +67,8 @@ class LifeEnd(NamedTuple):
     terminated: bool = False
     culprit: int | None = None
     was_killed: bool = False
+    code: FailureCause | None = None
+    limit: Limit | None = None
 
     @property
     def replaces_gpu(self) -> bool:

@@ -1,0 +1,124 @@
+"""Keeps a job's failures and the times of its saves over all of its launches (launch/README.md)."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from ftruntime._failure_causes import WHOLE_JOB, FailureCause, JobFailure
+from ftruntime.checkpoints.notes import read_note, write_note
+from ftruntime.observe import say
+from ftruntime.observe.report import FAILURES, host_name
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.head import Head
+from ftruntime.protocol.ids import Replica, Step
+from ftruntime.stalled_disk import RUN_FOLDER
+
+FILE: Final = "history.json"
+MAX_FAILURES: Final = 256  # older ones are only counted
+MAX_NAMED: Final = 8  # ranks, and hosts, of one failure
+MAX_REASON_BYTES: Final = 1500
+
+
+class Save(msgspec.Struct, frozen=True):
+    """A checkpoint, with the Unix time at which it became valid."""
+
+    step: Step
+    name: str
+    time: float
+
+
+class History(msgspec.Struct, frozen=True):
+    """What a job has been through since the Unix time at which it ``began``.
+
+    counts:    of all failures, by their code
+    saves:     the checkpoints that the job can return to, the oldest first
+    base:      the checkpoint from which a launcher without a store has continued the job
+    launcher:  the host of the launcher, until that ends or has recorded why it will
+    """
+
+    began: float
+    failures: tuple[JobFailure, ...] = ()
+    counts: dict[str, int] = {}
+    saves: tuple[Save, ...] = ()
+    base: Save | None = None
+    launcher: str = ""
+
+    @property
+    def newest_save(self) -> Save | None:
+        return self.saves[-1] if self.saves else self.base
+
+
+def read_history(folder: Path) -> History | None:
+    try:
+        return read_note(folder / FILE, History)
+    except (OSError, ConfigError) as error:
+        say(f"the job's earlier failures are not shown: {error}")
+        return None
+
+
+class HistoryKeeper:
+    """Continues the history in ``folder``, and passes each new failure to ``emit``. ``current`` is replaced
+    and never changed, so any thread may read it."""
+
+    def __init__(self, folder: Path, emit: Callable[[JobFailure], object]) -> None:
+        self._file = folder / FILE
+        self._emit = emit
+        self._stored = read_history(folder)
+        self.current = self._stored or History(time.time())
+
+    def begin_launch(self, last_seen: float, step: Step) -> None:
+        """Record the loss of the previous launcher, if it has not ended in order. It was ``last_seen`` at
+        that Unix time, and the job was then at ``step``."""
+        if host := self.current.launcher:
+            reason = f"the launcher on {host} was killed, lost or replaced"
+            at = max([last_seen, *(failure.time for failure in self.current.failures)])
+            code = FailureCause.LOST_LAUNCHER
+            self.add(JobFailure(at, WHOLE_JOB, code, reason, "restarted", step=step, hosts=(host,)))
+        self.current = replace(self.current, launcher=host_name())
+        self.store()
+
+    def end_launch(self) -> None:
+        self.current = replace(self.current, launcher="")
+        self.store()
+
+    def add(self, failure: JobFailure) -> None:
+        """Record ``failure``. Only ``store`` writes it, so that a restart does not wait for the disk."""
+        reason = failure.reason.encode(errors="replace")[:MAX_REASON_BYTES].decode(errors="ignore")
+        ranks, hosts, code = failure.ranks[:MAX_NAMED], failure.hosts[:MAX_NAMED], str(failure.code)
+        failure = replace(failure, code=code, reason=reason, ranks=ranks, hosts=hosts)
+        counts = self.current.counts | {code: self.current.counts.get(code, 0) + 1}
+        failures = (*self.current.failures, failure)[-MAX_FAILURES:]
+        self.current = replace(self.current, failures=failures, counts=counts)
+        self._emit(failure)
+
+    def latest(self, replica: Replica) -> tuple[JobFailure, ...]:
+        return tuple(deque((one for one in self.current.failures if one.replica == replica), FAILURES))
+
+    def see(self, head: Head) -> None:
+        """Note the time of each checkpoint that is new in ``head``."""
+        history = self.current
+        known = {save.name: save for save in history.saves}
+        saves = tuple(
+            known.get(one.name) or Save(one.step, one.name, time.time()) for one in head.checkpoints
+        )
+        # A run with other settings begins from a checkpoint that its own head does not list.
+        earlier = filter(None, (history.base, *history.saves))
+        base = next((save for save in earlier if save.step == head.chain[0].step), None)
+        if (saves, base) != (history.saves, history.base):
+            self.current = replace(history, saves=saves, base=base)
+
+    def store(self) -> None:
+        """Write what has changed. If the disk is full or stalls, a later call does."""
+        if self.current is not self._stored:
+            with contextlib.suppress(OSError):
+                RUN_FOLDER.unless_stalled(partial(write_note, self._file, self.current))
+                self._stored = self.current
