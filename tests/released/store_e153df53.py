@@ -74,10 +74,13 @@ def running(folder, command, **variables):
             process.kill()
 
 
+def slurm(requeues):
+    return {"SLURM_CLUSTER_NAME": "cluster", "SLURM_JOB_ID": "17", "SLURM_RESTART_COUNT": str(requeues)}
+
+
 def started(folder, requeues):
     """Start the job in ``folder``. One that only a requeue resumes runs as a batch job of Slurm."""
-    slurm = {"SLURM_CLUSTER_NAME": "cluster", "SLURM_JOB_ID": "17", "SLURM_RESTART_COUNT": str(requeues)}
-    variables = slurm if folder.name in ("stream", "frozen", "sweep") else {}
+    variables = slurm(requeues) if folder.name in ("stream", "frozen", "sweep") else {}
     return running(folder, COMMANDS[folder.name], **variables)
 
 
@@ -85,6 +88,10 @@ def finish(folder):
     """Train to the end, and return the weights of each trial."""
     with started(folder, requeues=2) as process:
         assert process.wait(TIMEOUT_S) == 0
+    return final_weights(folder)
+
+
+def final_weights(folder):
     return [json.loads(file.read_text()) for file in sorted(folder.glob("end-*.txt"))]
 
 
@@ -194,16 +201,30 @@ def report(out, reported):
     reported["unchanged"] = {"status": status(out / "unchanged")}
 
 
-def pack(out, reported, here):
+def pack(out, reported, stem):
     earlier.anonymize(out)
     unwanted = ("lock", "trace.perfetto.json", "errors/*.txt", "story.txt", "train.py")
     for pattern in (*unwanted, "updates.txt", "end-*.txt", "bookmark-loaded"):
         for file in list(out.rglob(pattern)):
             file.unlink()
-    with tarfile.open(here / "stored-e153df53.tar.xz", "w:xz", preset=9) as archive:
+    with tarfile.open(stem.with_suffix(".tar.xz"), "w:xz", preset=9) as archive:
         archive.add(out, ".", filter=earlier.without_owner)
     text = json.dumps(reported, indent=1).replace(f"{out}/", "")
-    (here / "stored-e153df53.json").write_text(text + "\n")
+    stem.with_suffix(".json").write_text(text + "\n")
+
+
+def store(out, sources):
+    """Let the release in ``sources`` write into ``out``, and return what it reports."""
+    imported = [sys.executable, "-c", "import ftruntime; print(ftruntime.__path__[0])"]
+    assert subprocess.check_output(imported, cwd=out, text=True).strip() == str(sources / "ftruntime")
+    reported = {kind: job(out / kind) for kind in COMMANDS}
+    unchanged(out / "unchanged")
+    reported |= {name: emulation(out, name) for name in EMULATIONS}
+    reported["rehearsal"] = earlier.rehearsal(out, sources)
+    earlier.validation(out)
+    histories(out / "histories")
+    report(out, reported)
+    return reported
 
 
 def main(sources, here):
@@ -211,16 +232,7 @@ def main(sources, here):
     out.mkdir()
     with ExitStack() as stack:
         stack.callback(shutil.rmtree, out)
-        imported = [sys.executable, "-c", "import ftruntime; print(ftruntime.__path__[0])"]
-        assert subprocess.check_output(imported, cwd=out, text=True).strip() == str(sources / "ftruntime")
-        reported = {kind: job(out / kind) for kind in COMMANDS}
-        unchanged(out / "unchanged")
-        reported |= {name: emulation(out, name) for name in EMULATIONS}
-        reported["rehearsal"] = earlier.rehearsal(out, sources)
-        earlier.validation(out)
-        histories(out / "histories")
-        report(out, reported)
-        pack(out, reported, here)
+        pack(out, store(out, sources), here / "stored-e153df53")
 
 
 if __name__ == "__main__":

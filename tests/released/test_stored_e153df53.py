@@ -1,5 +1,5 @@
-"""What release e153df53 stored opens completely, and its jobs continue from the right step to the weights of
-a plain loop. ``store_e153df53.py`` wrote it, and describes the jobs."""
+"""What the releases e153df53 and 4d971896 stored opens completely, and their jobs continue from the right
+step to the weights of a plain loop. ``store_e153df53.py`` and ``store_4d971896.py`` describe the jobs."""
 
 import json
 import shutil
@@ -9,12 +9,15 @@ import msgspec
 import pytest
 import torch
 from click.testing import CliRunner
+from filelock import FileLock
 
 from conformance.checker import LogReader
 from fthsdp.cli import main
 from fthsdp.selftest.fuzz.replay import read_case
 from ftruntime.checkpoints.jobs import job_notes, note_job
 from ftruntime.checkpoints.runs import read_run, write_run
+from tests.checkpoints.s3 import needs_s3
+from tests.released import store_4d971896 as added
 from tests.released import training_e153df53 as script
 from tests.released.store_2782de28 import updates
 from tests.released.store_e153df53 import (
@@ -23,31 +26,36 @@ from tests.released.store_e153df53 import (
     HISTORIES,
     LAUNCHED,
     SKIPPED_STEPS,
-    WITHOUT_PLAIN_LOOP,
     finish,
     places_in,
 )
 from tests.released.test_stored import said
 from tests.released.test_stored_4eab3f2 import HERE, read_json
 
-REPORTED = read_json(HERE / "stored-e153df53.json")
+REPORTED = {release: read_json(HERE / f"stored-{release}.json") for release in ("e153df53", "4d971896")}
+SWEEPS = ("sweep", "penalties")
 STREAMS = 8  # of a job that began with one replica
 
 
-def unpack(folder):
+def unpack(release, folder):
     """Extract the archive into ``folder``. A copy of that would lack the hard links between checkpoints."""
-    with tarfile.open(HERE / "stored-e153df53.tar.xz") as archive:
+    with tarfile.open(HERE / f"stored-{release}.tar.xz") as archive:
         archive.extractall(folder, filter="data")
     return folder
 
 
+@pytest.fixture(scope="module", params=REPORTED)
+def release(request):
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def stored(tmp_path_factory):
-    return unpack(tmp_path_factory.mktemp("stored"))
+def stored(release, tmp_path_factory):
+    return unpack(release, tmp_path_factory.mktemp("stored"))
 
 
 def plain_loop(kind, penalty):
-    model = script.Model(COMMANDS[kind][-1])
+    model = script.Model((COMMANDS | added.ADDED)[kind][-1])
     optimizer, scheduler = script.optimizer_and_scheduler(model)
     two_epochs = torch.stack([script.sample(index) for index in range(script.ROWS)] * 2)
     replicas = 2 if kind == "unlisted" else 1
@@ -63,18 +71,20 @@ def plain_loop(kind, penalty):
     return script.weights_of(model)
 
 
-def expected_weights(kind):
-    if kind in WITHOUT_PLAIN_LOOP:
-        return REPORTED[kind]["weights"]
-    return [plain_loop(kind, penalty) for penalty in (script.PENALTIES if kind == "sweep" else [0.0])]
+def expected_weights(release, kind):
+    if "weights" in REPORTED[release][kind]:
+        return REPORTED[release][kind]["weights"]
+    return [plain_loop(kind, penalty) for penalty in (script.PENALTIES if kind in SWEEPS else [0.0])]
 
 
-def assert_continues(folder):
-    trials = expected_weights(folder.name)
+def assert_continues(release, folder, finish=finish):
+    trials = expected_weights(release, folder.name)
     # Another processor may round differently. One wrong sample changes parameters a hundred times more.
     assert finish(folder) == [pytest.approx(weights, abs=2e-6, rel=1e-5) for weights in trials]
     # The weights alone would not show lost work, since an earlier checkpoint leads to the same ones.
-    assert updates(folder) == list(range(REPORTED[folder.name]["step"] + 1, len(trials) * script.STEPS + 1))
+    assert updates(folder) == list(
+        range(REPORTED[release][folder.name]["step"] + 1, len(trials) * script.STEPS + 1)
+    )
 
 
 def assert_contains(now, then):
@@ -90,8 +100,8 @@ def assert_contains(now, then):
 
 
 @pytest.mark.parametrize("kind", [*LAUNCHED, "rehearsal"])
-def test_stored_journals_are_read_completely_and_pass(stored, kind):
-    then = REPORTED[kind]
+def test_stored_journals_are_read_completely_and_pass(release, stored, kind):
+    then = REPORTED[release][kind]
     folder = stored / kind / "run" if kind in LAUNCHED else stored / kind
     now = json.loads(said("check", "--json", folder))
     assert now["ok"] and now["steps_committed"] == then["steps_committed"]
@@ -101,10 +111,10 @@ def test_stored_journals_are_read_completely_and_pass(stored, kind):
 
 
 @pytest.mark.parametrize("kind", COMMANDS)
-def test_stored_checkpoints_are_listed_in_the_same_states_and_are_intact(stored, kind):
+def test_stored_checkpoints_are_listed_in_the_same_states_and_are_intact(release, stored, kind):
     text = "".join(said("checkpoints", "--verify", "--json", place) for place in places_in(stored / kind))
     now = {one["path"].removeprefix(f"{stored}/"): one for one in map(json.loads, text.splitlines())}
-    then = {one["path"]: one for one in REPORTED[kind]["checkpoints"]}
+    then = {one["path"]: one for one in REPORTED[release][kind]["checkpoints"]}
     assert now.keys() == then.keys()
     for path, one in then.items():
         assert now[path]["step"] == one["step"] and not now[path]["damage"]
@@ -112,17 +122,17 @@ def test_stored_checkpoints_are_listed_in_the_same_states_and_are_intact(stored,
 
 
 @pytest.mark.parametrize("kind", [*LAUNCHED, "unchanged"])
-def test_the_status_of_a_stored_job_keeps_its_step_rollback_and_lost_time(stored, tmp_path, kind):
+def test_the_status_of_a_stored_job_keeps_its_step_rollback_and_lost_time(release, stored, tmp_path, kind):
     # Another process may listen at the stored port by now.
     folder = shutil.copytree(stored / kind, tmp_path / kind, ignore=shutil.ignore_patterns("connect.json"))
     now = json.loads(CliRunner().invoke(main, ["status", "--json", str(folder / "run")]).stdout)
-    then = REPORTED[kind]["status"]
+    then = REPORTED[release][kind]["status"]
     assert then.keys() <= now.keys()
     for key in ("step", "lineage", "rollback", "update", "lost_seconds", "goodput"):
         assert now.get(key) == then.get(key), key
 
 
-def test_job_notes_are_read_with_all_their_values_and_written_with_a_higher_number(stored, tmp_path):
+def test_job_notes_are_read_with_all_their_values_and_written_with_a_higher_number(release, stored, tmp_path):
     files = list(stored.rglob("job-*.json"))
     assert any("sweep" in file.parts for file in files)
     for file in files:
@@ -130,9 +140,10 @@ def test_job_notes_are_read_with_all_their_values_and_written_with_a_higher_numb
         note_job(tmp_path, job_id, job_notes(file.parent)[job_id])
         then, now = read_json(file), read_json(tmp_path / file.name)
         assert_contains(now["value"], then["value"])
-        assert (then["format"], now["format"]) == (2, 4)
+        assert (then["format"], now["format"]) == (2 if release == "e153df53" else 3, 4)
 
 
+@pytest.mark.parametrize("release", ["e153df53"], indirect=True)
 @pytest.mark.parametrize(("more", "number"), [({}, 2), ({"carry": 1}, 3)])
 def test_only_a_stream_in_the_new_order_gets_a_higher_number(stored, tmp_path, more, number):
     then = read_run(next(stored.glob("stream/**/settings-*.json")).parent)
@@ -142,11 +153,11 @@ def test_only_a_stream_in_the_new_order_gets_a_higher_number(stored, tmp_path, m
 
 
 @pytest.mark.slow
-def test_stored_emulations_replay_to_the_same_traces(stored, monkeypatch):
+def test_stored_emulations_replay_to_the_same_traces(release, stored, monkeypatch):
     monkeypatch.chdir(stored)
     for name in EMULATIONS:
-        assert REPORTED[name]["trace_hash"] in said("replay", name, "-q")
-    assert REPORTED["rehearsal"]["emulated"]["trace_hash"] in said("replay", "emulated", "-q")
+        assert REPORTED[release][name]["trace_hash"] in said("replay", name, "-q")
+    assert REPORTED[release]["rehearsal"]["emulated"]["trace_hash"] in said("replay", "emulated", "-q")
     ((*_, trace),) = read_json(stored / "validation/summary.json")["seeds"]
     assert trace in said("replay", "validation/seed-0", "-q")
 
@@ -161,9 +172,9 @@ def test_a_stored_history_is_read_with_all_its_values(stored, number):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", COMMANDS)
-def test_a_stored_job_continues_from_its_last_step(tmp_path, kind):
-    folder = unpack(tmp_path) / kind
-    assert_continues(folder)
+def test_a_stored_job_continues_from_its_last_step(release, tmp_path, kind):
+    folder = unpack(release, tmp_path) / kind
+    assert_continues(release, folder)
     if kind in LAUNCHED:
         assert json.loads(said("check", "--json", folder / "run"))["ok"]
     if kind == "stream":
@@ -172,7 +183,38 @@ def test_a_stored_job_continues_from_its_last_step(tmp_path, kind):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["unlisted", "rollback"])
-def test_a_stored_job_that_has_lost_its_store_continues_from_the_same_step(tmp_path, kind):
-    folder = unpack(tmp_path) / kind
+def test_a_stored_job_that_has_lost_its_store_continues_from_the_same_step(release, tmp_path, kind):
+    folder = unpack(release, tmp_path) / kind
     shutil.rmtree(folder / "run/store")
-    assert_continues(folder)
+    assert_continues(release, folder)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["drawing", "decorated", "penalties"])
+def test_a_stored_job_with_random_draws_or_a_trial_step_continues(tmp_path, kind):
+    assert_continues("4d971896", unpack("4d971896", tmp_path) / kind, added.finish)
+
+
+@pytest.mark.slow
+def test_a_stored_hugging_face_job_keeps_the_log_of_its_earlier_steps(tmp_path):
+    folder = unpack("4d971896", tmp_path) / "logging"
+    assert_continues("4d971896", folder, added.finish)
+    history = read_json(folder / "output/checkpoint-12/trainer_state.json")["log_history"]
+    assert [entry["step"] for entry in history if "loss" in entry] == list(range(1, script.STEPS + 1))
+
+
+@needs_s3
+@pytest.mark.slow
+@pytest.mark.parametrize("disk", ["kept", "empty"])
+def test_a_launcher_continues_a_stored_job_from_its_bucket(request, disk):
+    lock = FileLock(added.STORED_ROOT.with_suffix(".lock"))
+    lock.acquire()
+    request.addfinalizer(lock.release)
+    shutil.rmtree(added.STORED_ROOT, ignore_errors=True)
+    request.addfinalizer(lambda: shutil.rmtree(added.STORED_ROOT))
+    folder = unpack("4d971896", added.STORED_ROOT) / "bucket"
+    if disk == "empty":
+        shutil.rmtree(folder / "run")
+    with added.empty_bucket() as bucket:
+        bucket.put(str(folder / "objects"), added.PREFIX, recursive=True)
+        assert_continues("4d971896", folder, added.finish)
