@@ -1,0 +1,45 @@
+"""Lets a test see the rows that an ordinary job trains, set its pace, and cause faults inside it.
+
+The test and the job share the files of the folder ``WITNESS``. Without that variable, the calls do nothing.
+"""
+
+import ctypes
+import os
+import signal
+import threading
+import time
+import zlib
+from pathlib import Path
+
+FOLDER = Path(os.environ["WITNESS"]) if "WITNESS" in os.environ else None
+
+
+def microbatch(step, rows):
+    """Call this before the forward pass over ``rows``. ``step`` counts from 0."""
+    if FOLDER is None:
+        return
+    while (FOLDER / f"hold-{step}").exists():
+        time.sleep(0.1)
+    if (os.environ.get("FTHSDP_REPLICA"), os.environ["RANK"]) == ("0", "1"):
+        if _take("kill"):
+            os.kill(os.getpid(), signal.SIGKILL)
+        if _take("hang"):
+            threading.Event().wait()
+    with (FOLDER / "rows").open("a") as file:
+        file.write("".join(f"{step} {zlib.crc32(row.cpu().numpy().tobytes())}\n" for row in rows))
+
+
+def read(holds_gil=False):
+    """Call this before a read from the storage. A page fault in a memory map ``holds_gil`` while it waits."""
+    if FOLDER is None or not (FOLDER / "outage").exists():
+        return
+    remaining_s = round(float((FOLDER / "outage").read_text()) - time.time())
+    if remaining_s > 0:
+        (ctypes.PyDLL(None) if holds_gil else time).sleep(remaining_s)
+
+
+def _take(name):
+    is_there = (FOLDER / name).exists()
+    if is_there:
+        (FOLDER / name).unlink()
+    return is_there
