@@ -482,6 +482,9 @@ def _relation_alone(own: Description, job: StoredJob) -> _Relation:
     if RANKS in names:  # a script may derive any setting from it, and an elastic restart changes it
         return _Relation.SAME
     is_open, is_edited = job.note.loop == "open", own.is_edit_of(job.note.description)
+    has_other_weights = any(name.startswith((SEED, WEIGHTS)) for name in names)
+    if has_other_weights and is_edited and job.is_finished and own.is_looped:
+        return _Relation.OTHER
     variables = {name for name in names if name.startswith(VARIABLE)}
     decisive = set(own.settings)
     if job.is_finished:

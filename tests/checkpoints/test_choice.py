@@ -94,20 +94,20 @@ class Starts:
         place = choose_checkpoints(Path(folder), "place", sys.argv)
         return place, job_id_of(Path(folder)), first_checkpoint(Path(folder), place, given)
 
-    def alone(self, request=None, loop="open", program=None, **variables):
+    def alone(self, request=None, loop="open", program=None, name="job", **variables):
         begun = []
         vars(threading.main_thread()).pop("_fthsdp_process", None)  # each start is a new process
 
         def trainer(model, lr):
-            restarts = Restarts("job", request)
+            restarts = Restarts(name, request)
             restarts.look()
             begun.append(restarts.begin({"lr": str(lr)}, program, saves=True))
             restarts.note(loop=loop)
             return []
 
         with self.patch.context() as patch:
-            for name, value in variables.items():
-                patch.setenv(name, str(value))
+            for variable, value in variables.items():
+                patch.setenv(variable, str(value))
             runpy.run_path("train.py", {"Trainer": trainer}, "__main__")
         return begun[0][:3]
 
@@ -213,6 +213,36 @@ def test_a_seed_that_is_new_at_each_start_is_no_other_job_as_on_2782de28(starts,
     starts.change(edit=("import os", f"import os, random; random.Random().seed({seed})"))
     saved = save(*starts.slurm(0, program=Program(seed=1))[:2])
     assert Path(starts.slurm(1, program=Program(seed=2))[2]).resolve() == saved
+
+
+@pytest.mark.parametrize("loop", ["open", "ended"])
+@pytest.mark.parametrize("change", [{"VERBOSE": 2}, {"WORLD_SIZE": 2}, {"program": Program(seed=2)}], ids=str)
+def test_the_only_job_of_a_command_is_not_doubted(starts, loop, change):
+    first = {"VERBOSE": 1, "program": Program(seed=1)}
+    saved = save(*starts.slurm(0, loop=loop, **first)[:2])
+    assert Path(starts.slurm(1, **first | change)[2]).resolve() == saved
+
+
+@pytest.mark.parametrize(("own", "other"), [("mine", "other"), ("mine", "mine"), ("job", "other")])
+def test_only_a_name_that_no_other_trainer_has_used_removes_the_doubt(starts, own, other):
+    saved = save(*starts.slurm(0, loop="followed", name=own, program=Program(seed=1))[:2])
+    save(*starts.slurm(0, loop="ended", name=other, program=Program(seed=2))[:2])
+    found = starts.slurm(1, name=own, program=Program(seed=3))[2]
+    assert (found and Path(found).resolve()) == (saved if (own, other) == ("mine", "other") else "")
+
+
+def test_a_named_job_is_not_told_to_give_the_name_that_it_has(starts):
+    save(*starts.slurm(0, name="byol")[:2])
+    starts.change(edit=("0.1", "0.2"))
+    with pytest.raises(ConfigError, match="another job= than 'byol'"):
+        starts.slurm(1, name="byol")
+
+
+def test_a_restart_deletes_the_weights_that_4d971896_has_stored_beside_its_checkpoints(starts):
+    place, job_id, _ = starts.slurm(0)
+    save(place, job_id)
+    durable(Path(place, f"trial-{job_id}", "rank-00000.shard"), b"weights")
+    assert starts.slurm(1)[2] and not list(Path(place).glob("trial-*"))
 
 
 def test_a_large_loop_variable_that_e153df53_has_stored_still_tells_trials_apart(starts):

@@ -76,10 +76,12 @@ if __name__ == "__main__":
     import numpy
     import torch
     import torch._dynamo
+    from hydra.core.plugins import Plugins
 
     from fthsdp import Trainer  # noqa: F401
 
     torch.set_num_threads(1)
+    Plugins.instance()  # Hydra imports most of itself here
     gc.freeze()
     for line in sys.stdin:
         if not (pid := os.fork()):

@@ -324,16 +324,16 @@ class Restarts:
                 folders = sorted(Path().glob(f"{DEFAULT_PREFIX}*"), key=os.path.getmtime, reverse=True)
                 folders = [location(self._place)] if self._place else folders
                 path = next(filter(None, map(last_written, folders)), None)
-                if path and _is_safe_to_name(_note_of(path), self._note.description):
+                if path and _is_safe_to_name(_note_of(path), self._note):
                     say(f"a new job begins; to continue the previous one, set FTHSDP_BEGIN_WITH={path}")
 
 
-def _is_safe_to_name(note: JobNote, own: Description) -> bool:
+def _is_safe_to_name(note: JobNote, here: JobNote) -> bool:
     """Whether FTHSDP_BEGIN_WITH would give the job of ``note`` to no other trial of this script."""
-    theirs = note.description
+    own, theirs = here.description, note.description
     if not own.may_repeat:
         return True
-    is_sweep = own.is_looped or note.number > 0 or note.loop == "followed"
+    is_sweep = own.is_looped or here.number > 0 or note.number > 0 or note.loop == "followed"
     is_this_trial = not ((is_sweep and own.is_anonymous) or differing(own.command, theirs.command))
     return theirs.may_repeat and own.has_arguments_of(theirs) and (note.loop == "open" or is_this_trial)
 
