@@ -9,6 +9,7 @@ import atexit
 import contextlib
 import json
 import os
+import sys
 import threading
 import time
 from pathlib import Path
@@ -34,6 +35,7 @@ def prepare_rank() -> None:
     refuse_copies()
     atexit.register(let_gloo_finish)  # the first to be registered runs last
     step_counter.open()
+    atexit.register(lambda: step_counter.note_error(getattr(sys, "last_value", None)))
     if os.environ.pop(BARE_LINE, ""):
         watch_until_joined(_AwaitRelaunch())
     if earlier := os.environ.pop(EARLIER, ""):

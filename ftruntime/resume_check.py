@@ -9,6 +9,7 @@
 One that has begun anew trains on, and is stopped only when it is about to replace or delete a checkpoint of
 its earlier training. Before its first step it may tidy up, so such files are kept, and put back if it is
 stopped. Saves to an object store cannot be seen, so it is stopped at once if it had saved several times.
+So it is if it has twice ended in the same error, since it would only train up to that again.
 """
 
 from __future__ import annotations
@@ -125,6 +126,8 @@ class ResumeCheck:
         @functools.wraps(original, updated=())
         def watched(*args: Any, **kwargs: Any) -> object:
             self._audit("open", (args[position] if position < len(args) else kwargs.get(keyword), "", flags))
+            if flags == os.O_WRONLY and self._counter.count.step:
+                self._counter.note(has_written=True)
             return original(*args, **kwargs)
 
         watched.__module__ = module  # or it could not be pickled for a worker
@@ -234,7 +237,7 @@ class ResumeCheck:
         if not (self._is_guarding and earlier.has_stepped) or self._agree(has_resumed):
             self.remove()
             return
-        if earlier.saves > 1 and (count is not None or not optimizer.state):
+        if (earlier.saves > 1 or earlier.is_repeating) and (count is not None or not optimizer.state):
             self._stop(f"it begins at step {count} again" if count else "it has loaded nothing that it saved")
         weights = sum(one.numel() for one in _trained(optimizer))
         self._checkpoint_bytes = min(SHARD_BYTES, 2 * weights // int(self._variables["WORLD_SIZE"]))

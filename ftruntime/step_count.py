@@ -10,11 +10,14 @@ import contextlib
 import ctypes
 import functools
 import os
+import re
 import struct
 import sys
 import threading
 import time
+import traceback
 import weakref
+import zlib
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
@@ -22,9 +25,11 @@ from .copies import callers, watch_until_joined
 
 VARIABLE: Final = "FTHSDP_STEP_COUNT"
 EARLIER: Final = "FTHSDP_EARLIER_WORK"
-SLOT: Final = struct.Struct("qqqddq????")
+SLOT: Final = struct.Struct("qqqddq?????I")
 CLOCK_REALTIME_COARSE: Final = 5
 STATE_MAKER: Final = "torch.distributed.checkpoint.state_dict"  # steps on zeros before it loads a state
+# A collective fails at the same line whichever peer has died, and gloo has no class of exception for that.
+LOST_PEER: Final = re.compile(r"\b(gloo|nccl|Dist\w*Error)\b", re.IGNORECASE)
 
 
 class StepCount(NamedTuple):
@@ -41,6 +46,8 @@ class StepCount(NamedTuple):
     has_trainer:  it has made a Trainer after all
     is_saving:    it has taken that state since its last step
     is_watched:   its process has our hooks, which one that ``--no-python`` has started lacks
+    has_written:  it is a restart, and has stored tensors since its first step
+    error:        a checksum of the class and the lines of the exception that has ended it after a step, or 0
     """
 
     step: int = 0
@@ -53,6 +60,8 @@ class StepCount(NamedTuple):
     has_trainer: bool = False
     is_saving: bool = False
     is_watched: bool = False
+    has_written: bool = False
+    error: int = 0
 
 
 class Earlier(NamedTuple):
@@ -60,6 +69,7 @@ class Earlier(NamedTuple):
 
     since:        the Unix time of its first step if it ``has_stepped``, or else that of the launch
     must_resume:  it may overwrite that work only if it continues it
+    is_repeating: it has twice trained and ended in one error, so it may train only if it continues
     """
 
     since: float
@@ -68,6 +78,7 @@ class Earlier(NamedTuple):
     saves: int
     must_resume: bool
     was_in_first_save: bool = False
+    is_repeating: bool = False
 
 
 def merged(counts: Iterable[StepCount]) -> StepCount:
@@ -155,6 +166,16 @@ class StepCounter:
     def _saving(self, optimizer: object) -> None:
         if not self.count.is_saving:
             self.note(saves=self.count.saves + 1, is_saving=True)
+
+    def note_error(self, error: BaseException | None) -> None:
+        """Note the exception that ends the script. Its message is left out, since it may hold the time."""
+        if isinstance(error, SystemExit) and error.code:  # Hydra prints the script's exception, and exits
+            error = error.__context__
+        if not (self.count.step and isinstance(error, Exception)):
+            return
+        if not LOST_PEER.search("".join(traceback.format_exception_only(error))):
+            lines = [(frame.f_code.co_name, line) for frame, line in traceback.walk_tb(error.__traceback__)]
+            self.note(error=self.count.error or zlib.crc32(repr((type(error), lines)).encode()))
 
     def note(self, **fields: Any) -> None:
         """Change ``fields`` of the count, and show it to the launcher."""

@@ -331,6 +331,65 @@ def test_a_first_start_that_fails_before_any_step_is_repeated_and_loses_no_check
     assert list(map(torch.load, tmp_path.glob(".fthsdp-kept-*/*.pt"))) == kept
 
 
+HAS_A_TYPO = """
+import os, sys, hydra, torch
+restart, what = int(os.environ["TORCHELASTIC_RESTART_COUNT"]), sys.argv.pop()
+
+def main(cfg=None):
+    model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    for _ in range(5 + restart):
+        model(torch.ones(4)).sum().backward()
+        optimizer.step()
+    open(f"trained-{restart}", "x")
+    if what == "exports":
+        torch.save(model.state_dict(), f"final-{restart}.pt")
+    if what != "passes":
+        print({}[f"acuracy of start {restart}"])
+    if restart < 2:
+        os.kill(os.getpid(), 9)
+    if restart == 2:
+        raise OSError
+    if restart == 3:
+        raise OSError
+
+hydra.main(version_base=None)(main)() if what == "Hydra" else main()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("what", "preload", "status", "trainings"),
+    [("bare", "off", 1, 2), ("Hydra", "", 1, 2), ("exports", "", 1, 2), ("passes", "", 0, 5)],
+)
+def test_only_a_repeated_exception_ends_the_job_after_two_trainings(
+    tmp_path, what, preload, status, trainings
+):
+    (tmp_path / "train.py").write_text(HAS_A_TYPO)
+    done = run(tmp_path, what, script="train.py", FTHSDP_PRELOAD=preload)
+    assert (done.returncode, len(list(tmp_path.glob("trained-*")))) == (status, trainings), done.stderr
+    last = done.stderr.splitlines()[-1]
+    assert not status or ("KeyError" in last and "--max-restarts" in last), done.stderr
+
+
+@pytest.mark.parametrize(
+    ("error", "step", "is_noted"),
+    [
+        (KeyError("acuracy"), 1, True),
+        (KeyError("acuracy"), 0, False),
+        (KeyboardInterrupt(), 1, False),
+        (SystemExit(75), 1, False),
+        (RuntimeError("[third_party/gloo/gloo/transport/tcp/pair.cc:534] Connection closed"), 1, False),
+        (torch.distributed.DistBackendError("remote process exited"), 1, False),
+    ],
+)
+def test_only_the_scripts_own_exception_after_a_step_is_noted(error, step, is_noted):
+    counter = step_count.StepCounter()
+    counter.note(step=step)
+    counter.note_error(error)
+    assert bool(counter.count.error) == is_noted
+
+
 TRAINS_BY_HAND = """
 import os, torch
 from pathlib import Path

@@ -274,6 +274,38 @@ class ResumingScript(RuleBasedStateMachine):
         assert not fork.may_start(0)
 
 
+class RaisingScript(RuleBasedStateMachine):
+    """A script without a Trainer whose starts end in one of two exceptions, each at a new highest step."""
+
+    @initialize(most=st.sampled_from([None, None, 100]))
+    def launch(self, most):
+        self.policy = Supervisor([0], BACKOFF, Limits(max_restarts=most, is_plain=True))
+        self.most, self.step, self.since_save = most, 0, []
+
+    @rule(
+        error=st.integers(0, 2),
+        saves=st.sampled_from([{}, {}, {"saves": 1}, {"has_written": True}]),
+        end=st.just(ERROR)
+        | st.sampled_from([KILLED, ERROR._replace(gpu_error=True), ERROR._replace(lost_host=True)]),
+    )
+    def fail(self, error, saves, end):
+        if self.policy.may_start(0):
+            self.step += 1
+            self.policy.started(0, 0.0)
+            self.policy.see_steps(0, StepCount(self.step, self.step, began_at=1.0, error=error, **saves))
+            self.policy.failed(0, end, 1.0)
+            self.since_save = [*([] if saves else self.since_save), (error, end)]
+            is_repeated = error > 0 and self.since_save.count((error, ERROR)) == 2
+            assert (self.policy.gone(0).state is ProcessState.AWAY) == (is_repeated and self.most is None)
+
+
+def test_a_script_that_resumes_from_saves_which_are_not_seen_may_repeat_an_error():
+    script = PlainScript(is_expected=True, is_asked=False)
+    for start in range(4):
+        script.see(StepCount(5, 5, began_at=1.0, loaded_at=start, error=1))
+        assert not script.failed(ERROR, Cause.FAILURE)
+
+
 def test_a_replica_holds_the_only_copy_until_another_has_trained_with_it():
     pair = TrainerJob(2, 1, Limits())
     pair.start(0, joins=True)
@@ -314,13 +346,13 @@ def test_a_finished_job_has_failed_if_its_main_replica_finds_no_hosts_to_export(
     assert (next(verdicts) or next(verdicts)).state is state
 
 
-@pytest.mark.parametrize("machine", [Trainers, ResumingScript])
+@pytest.mark.parametrize("machine", [Trainers, ResumingScript, RaisingScript])
 def test_only_and_all_jobs_that_cannot_progress_are_ended(machine):
     run_state_machine_as_test(machine, settings=SEARCH)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("machine", [Trainers, ResumingScript])
+@pytest.mark.parametrize("machine", [Trainers, ResumingScript, RaisingScript])
 def test_the_same_in_as_many_histories_as_the_planted_bugs_get(machine):
     run_state_machine_as_test(machine, settings=settings(SEARCH, max_examples=300))
 
@@ -353,6 +385,10 @@ def test_the_same_in_as_many_histories_as_the_planted_bugs_get(machine):
         (ResumingScript, Supervisor, "failed", "end.of_plain_script()", "end"),
         (ResumingScript, Supervisor, "failed", "if self._only_restarts_count", "if False"),
         (ResumingScript, PlainScript, "failed", "cause is Cause.FAILURE", "True"),
+        (RaisingScript, PlainScript, "failed", "not self._is_asked and ", ""),
+        (RaisingScript, PlainScript, "_count_error", "if is_of_script", "if True"),
+        (RaisingScript, PlainScript, "_count_error", " or count.has_written", ""),
+        (RaisingScript, PlainScript, "_count_error", "if error:", "if False:"),
     ],
 )
 def test_the_search_catches_a_bug_in_each_rule(monkeypatch, machine, owner, method, take, put):

@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple
 
 from ftruntime.launch.hook import call_hook
 from ftruntime.launched_rank import prepare_rank
+from ftruntime.step_count import step_counter
 
 from .forks import serve_forks
 from .program import home_of, library_of, run_main
@@ -91,7 +92,11 @@ def main() -> None:
     importlib.invalidate_caches()
     prepare_rank()
     call_hook("enter", True)
-    run_main(command)
+    try:
+        run_main(command)
+    except BaseException as error:  # the exit handler of ``prepare_rank`` is not told of a SystemExit
+        step_counter.note_error(error)
+        raise
 
 
 def _import(statements: list[str]) -> Refusal | None:

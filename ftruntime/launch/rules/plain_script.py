@@ -1,7 +1,8 @@
 """Decides whether a *plain* script, which has no Trainer, may be restarted unasked. It does no I/O.
 
 Such a script keeps its own checkpoints, and overwrites them if it starts over. So until it has shown that it
-resumes, the ranks of each restart check that first (``resume_check.py``).
+resumes, the ranks of each restart check that first (``resume_check.py``). An exception that repeats
+itself without a new checkpoint ends the job, since each further start would cost a whole training.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Final
 
 from ftruntime.step_count import Earlier, StepCount
 
-from .life_end import Cause, LifeEnd
+from .life_end import Cause, Ended, LifeEnd
 
 REMEDY: Final = "give --max-restarts to restart it anyway"
 
@@ -30,6 +31,8 @@ class PlainScript:
         self._saved = StepCount()  # of the newest life that has saved most often
         self._has_resumed = self._is_watched = self.has_trainer = False
         self._failure = ""  # the one before the newest life
+        self._errors: set[int] = set()  # those that have ended a life since the last checkpoint
+        self._is_repeating = False
         self.count = StepCount()
 
     @property
@@ -59,6 +62,7 @@ class PlainScript:
             saves=self._saved.saves,
             was_in_first_save=self._saved.saves == 1 and self._saved.is_saving,
             must_resume=not (self._is_asked or self._has_resumed),
+            is_repeating=self._is_repeating,
         )
 
     def failed(self, end: LifeEnd, cause: Cause, was_long: bool = False) -> str:
@@ -67,8 +71,25 @@ class PlainScript:
         before, self._failure = self._failure, end.reason
         if self.count.starts_over:
             return f"{before}; its restart was stopped, because the script did not resume: {REMEDY}"
+        if not self._is_asked and self._count_error(end, cause):
+            return f"{end.reason}; two starts have trained and failed so, without a new checkpoint: {REMEDY}"
         if self._is_asked or self._first.step or cause is Cause.JOB_ENDS or not self.is_plain:
             return ""
         if was_long or (cause is Cause.FAILURE and not self._is_watched):
             return f"{end.reason}; it took no optimizer step, so nothing shows that it would resume: {REMEDY}"
         return ""
+
+    def _count_error(self, end: LifeEnd, cause: Cause) -> bool:
+        """Remember the newest life's exception. Return whether it has come before, with no save since."""
+        count = self.count
+        is_of_script = cause is Cause.FAILURE and end.how is Ended.ERROR and not end.gpu_error
+        error = count.error if is_of_script else 0
+        # If it has only saved what it never loads, such as its final model, the next start shows that.
+        self._is_repeating |= error in self._errors
+        saves_unseen = self._has_resumed and not self._saved.saves
+        if count.saves or count.has_written or saves_unseen:
+            self._errors.clear()
+        is_repeated = error in self._errors
+        if error:
+            self._errors.add(error)
+        return is_repeated
