@@ -34,6 +34,7 @@ int cuGetErrorString(int error, const char** out) {
 static pid_t initialised_in;
 
 int cuInit(unsigned flags) {
+  if (getenv("STAND_IN_INIT_ERROR")) return atoi(getenv("STAND_IN_INIT_ERROR"));
   if (!initialised_in) initialised_in = getpid();
   return initialised_in == getpid() ? SUCCESS : NOT_INITIALIZED;
 }
@@ -186,19 +187,26 @@ static void* reduce_bucket(void* argument) {
     for (int block = 0; block < launch->blocks; block++) launch->flags[HEADS + block * LINE] = number + 1;
   }
   launches_ended = launch->number;
+  advance_device();
   free(launch);
   return NULL;
 }
 
-int cuLaunchKernelEx(void** config, void* function, long** arguments) {
-  enum { STREAM = 4 };
+// Inductor's static launcher calls this one.
+int cuLaunchKernel(void* function, unsigned grid_x, unsigned grid_y, unsigned grid_z, unsigned block_x,
+                   unsigned block_y, unsigned block_z, unsigned shared_bytes, void* stream) {
+  return queue_kernel(stream, 0);
+}
+
+int cuLaunchKernelEx(void** config, char* function, long** arguments) {
   static long launches;
+  if (strcmp(function, "reduce_bucket")) return queue_kernel(config[CONFIG_STREAM], 0);
   IN_CONTEXT();
   Launch* launch = malloc(sizeof(Launch));
   for (int i = 0; i < ARGUMENTS; i++) memcpy((long*)launch + i, arguments[i], sizeof(long));
   launch->number = ++launches;
   launch->blocks = *(unsigned*)config;
-  marker_of(config[STREAM])->last = enqueue((Work){.counters = &launches_ended, .size = 1, .count = launches});
+  marker_of(config[CONFIG_STREAM])->last = enqueue((Work){.counters = &launches_ended, .size = 1, .count = launches});
   pthread_t thread;
   return pthread_create(&thread, NULL, reduce_bucket, launch) || pthread_detach(thread);
 }
@@ -208,6 +216,7 @@ int cuModuleLoadData(void** out) {
   return load_code() ?: new_marker(out);
 }
 
-int cuModuleGetFunction(void** out) { return new_marker(out); }
+int cuModuleLoad(void** out) { return cuModuleLoadData(out); }
+STORES(cuModuleGetFunction, (char** out, void* module, char* name), *out = strdup(name))
 STORES(cuFuncGetAttribute, (int* out, int attribute), *out = attribute == 0 ? 1024 : 0)  // 0: threads a block
 SUCCEEDS(cuFuncSetAttribute) SUCCEEDS(cuFuncSetCacheConfig) SUCCEEDS(cuModuleUnload)

@@ -3,7 +3,7 @@
 
 #include <signal.h>
 
-enum { UNHANDLED_CUDA_ERROR = 1, INVALID_ARGUMENT = 4, REMOTE_ERROR = 6, IN_PROGRESS = 7 };
+enum { UNHANDLED_CUDA_ERROR = 1, INVALID_ARGUMENT = 4, INVALID_USAGE = 5, REMOTE_ERROR = 6, IN_PROGRESS = 7 };
 enum { INITIALIZING = 1, FIRST_ALL_REDUCE = 2 };
 enum { COMMUNICATOR_BYTES = 400 << 20 };
 
@@ -36,6 +36,7 @@ static int begin_connecting(Communicator* group, int phase) {
 }
 
 static int is_connecting(const Communicator* group) {
+  if (group->aborted) return 0;
   return group->phase && (group->counters->arrivals[group->phase] < group->size || seconds() < group->connected_s);
 }
 
@@ -127,12 +128,15 @@ int ncclGroupEnd(void) {
   return SUCCESS;
 }
 
-int communicate(Communicator* group, volatile long* counters, int size, int own, void* stream) {
+int communicate(Communicator* group, Work work, int own, void* stream) {
+  if (group->aborted) return INVALID_USAGE;
   if (needs_dead_nic(group)) return REMOTE_ERROR;
   if (await_context(__func__)) return UNHANDLED_CUDA_ERROR;
   Marker* marker = marker_of(stream);
   if (!group_depth || !group_calls++) before_group = marker->last;
-  Work work = {{before_group}, .own = counters + own, .counters = counters, .size = size, .aborted = &group->aborted};
+  work.after[0] = before_group;
+  work.own = work.counters + own;
+  work.aborted = &group->aborted;
   work.sum = next_sum;
   next_sum = NULL;
   marker->last = enqueue((Work){{marker->last, enqueue(work)}});
@@ -141,9 +145,15 @@ int communicate(Communicator* group, volatile long* counters, int size, int own,
 
 enum { ALL_REDUCE, REDUCE_SCATTER, ALL_GATHER, BROADCAST, OPERATIONS };
 
-static int collective(int operation, size_t count, Communicator* group, void* stream) {
-  volatile long* counters = group->counters->collectives[(count * OPERATIONS + operation) % KINDS];
-  return communicate(group, counters, group->size, group->rank, stream);
+static int collective(int operation, size_t count, int type, Communicator* group, void* stream) {
+  static const int type_bytes[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2, 1, 1};
+  int kind = (count * OPERATIONS + operation) % KINDS;
+  double passes = operation == BROADCAST ? 1 : operation == ALL_REDUCE ? 2 : group->size;
+  Work work = {.counters = group->counters->collectives[kind], .size = group->size};
+  work.arrivals_s = group->counters->arrivals_s[kind];
+  work.lasts_s = stand_in_pace.kernel_s + passes * count * type_bytes[type] * stand_in_pace.byte_s;
+  stand_in_usage.collectives++;
+  return communicate(group, work, group->rank, stream);
 }
 
 int ncclAllReduce(void* source, void* target, size_t count, int type, int operation, Communicator* group,
@@ -151,25 +161,25 @@ int ncclAllReduce(void* source, void* target, size_t count, int type, int operat
   if (getenv("STAND_IN_VALUES"))
     *(next_sum = malloc(sizeof(Sum))) = (Sum){group, group->sums++, count, type, target};
   int status = group->phase == INITIALIZING ? begin_connecting(group, FIRST_ALL_REDUCE) : SUCCESS;
-  return collective(ALL_REDUCE, count, group, stream) ?: status;
+  return collective(ALL_REDUCE, count, type, group, stream) ?: status;
 }
 
 int ncclReduceScatter(void* source, void* target, size_t count, int type, int operation, Communicator* group,
                       void* stream) {
   ONCE(REPORT("reduce-scatter among %d ranks", group->size));
-  return collective(REDUCE_SCATTER, count, group, stream);
+  return collective(REDUCE_SCATTER, count, type, group, stream);
 }
 
 int ncclAllGather(void* source, void* target, size_t count, int type, Communicator* group, void* stream) {
-  return collective(ALL_GATHER, count, group, stream);
+  return collective(ALL_GATHER, count, type, group, stream);
 }
 
 int ncclBcast(void* buffer, size_t count, int type, int root, Communicator* group, void* stream) {
-  return collective(BROADCAST, count, group, stream);
+  return collective(BROADCAST, count, type, group, stream);
 }
 
 int ncclBroadcast(void* source, void* target, size_t count, int type, int root, Communicator* group, void* stream) {
-  return collective(BROADCAST, count, group, stream);
+  return collective(BROADCAST, count, type, group, stream);
 }
 
 // The group of torch 2.16 calls these too.
@@ -189,16 +199,24 @@ int ncclCommCount(Communicator* group, int* out) {
 }
 
 int ncclCommGetAsyncError(Communicator* group, int* error) {
-  if (!group || is_connecting(group)) usleep(2000);  // torch asks in a tight loop
+  if (group && group->is_freed) ONCE(REPORT("a freed communicator is used"));
+  int was_connecting = group && is_connecting(group);
+  if (!group || was_connecting) usleep(2000);  // torch asks in a tight loop
   if (!group) return INVALID_ARGUMENT;
-  *error = needs_dead_nic(group) ? REMOTE_ERROR : is_connecting(group) ? IN_PROGRESS : SUCCESS;
+  *error = needs_dead_nic(group) ? REMOTE_ERROR : was_connecting ? IN_PROGRESS : SUCCESS;
+  return SUCCESS;
+}
+
+// It ends the communicator's work, as an abort does, but frees nothing.
+int ncclCommRevoke(Communicator* group, int flags) {
+  group->aborted = 1;
   return SUCCESS;
 }
 
 int ncclCommAbort(Communicator* group) {
   if (!group) return SUCCESS;
   reserve_gpu_bytes(-COMMUNICATOR_BYTES);
-  group->aborted = 1;
+  group->aborted = group->is_freed = 1;
   REPORT("communicator aborted");
   return SUCCESS;
 }

@@ -8,7 +8,7 @@ typedef struct {
   long handle;  // the GPU's index plus 1
 } EventSet;
 
-SUCCEEDS(nvmlInitWithFlags) SUCCEEDS(nvmlShutdown)
+SUCCEEDS(nvmlInit) SUCCEEDS(nvmlInitWithFlags) SUCCEEDS(nvmlShutdown)
 RETURNS(nvmlDeviceGetCount_v2, GPUS)
 const char* nvmlErrorString() { return "stand-in"; }
 

@@ -38,8 +38,7 @@ int cudaGetDeviceProperties(int* words, int index) {
 // -- blocked calls and sticky errors -----------------------------------------------------------
 
 int PyGILState_Check(void) __attribute__((weak));
-static volatile int blockers;
-volatile int lasting_error;
+volatile int lasting_error, blockers;
 
 double seconds(void) {
   struct timespec time;
@@ -108,7 +107,14 @@ int cudaMalloc(void** out, size_t bytes) {
   return mmap(*out, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0) == MAP_FAILED;
 }
 
-int cudaHostAlloc(void** out, size_t bytes) { return posix_memalign(out, 4096, bytes); }
+// Pinned memory has addresses of its own too.
+static int is_pinned(const void* address) { return (uintptr_t)address / FIRST_ADDRESS == 2; }
+
+int cudaHostAlloc(void** out, size_t bytes) {
+  static uintptr_t next = 2 * FIRST_ADDRESS;
+  *out = (void*)__sync_fetch_and_add(&next, (bytes / 4096 + 1) * 4096);
+  return mmap(*out, bytes + 1, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0) == MAP_FAILED;
+}
 
 int cudaMemGetInfo(size_t* free, size_t* total) {
   *total = total_bytes();
@@ -116,14 +122,31 @@ int cudaMemGetInfo(size_t* free, size_t* total) {
   return SUCCESS;
 }
 
-int cudaMemcpyAsync(void* target, const void* source, size_t bytes) {
+static Allocation garbage;
+
+static void note_garbage(const Work* work) { garbage = (Allocation){work->target, work->bytes}; }
+
+// Tests call it. It queues a kernel after which that memory reads as NaNs.
+void write_garbage(char* target, size_t bytes) {
+  Marker* stream = marker_of(NULL);
+  stream->last = enqueue((Work){{stream->last}, .write = note_garbage, .target = target, .bytes = bytes});
+}
+
+static void read_device(const Work* copy) {
+  int is_garbage = garbage.address <= copy->source && copy->source < garbage.address + garbage.bytes;
+  memset(copy->target, is_garbage ? 0xFF : 0, copy->bytes);
+}
+
+int cudaMemcpyAsync(char* target, char* source, size_t bytes, int kind, void* stream) {
   IN_CONTEXT();
-  int has_values = !!getenv("STAND_IN_VALUES");
-  if (is_on_device(target) && !has_values) return SUCCESS;
-  if (is_on_device(source) && !has_values)
-    memset(target, 0, bytes);
-  else
+  if (getenv("STAND_IN_VALUES") || !(is_on_device(target) || is_on_device(source))) {
     memmove(target, source, bytes);
+  } else if (!is_on_device(target)) {
+    Marker* marker = marker_of(stream);
+    Work* copy = enqueue((Work){{marker->last}, .write = read_device, .target = target, .source = source, .bytes = bytes});
+    marker->last = copy;
+    if (!is_pinned(target)) return await_work(copy);
+  }
   return SUCCESS;
 }
 
@@ -149,77 +172,26 @@ int new_marker(void** out) {
   return SUCCESS;
 }
 
-static pthread_mutex_t queue_lock = PTHREAD_MUTEX_INITIALIZER;
-static pthread_cond_t queue_has_work = PTHREAD_COND_INITIALIZER;
-static Work* volatile unfinished;
-
-static int is_complete(const Work* work) { return !work || work->is_done; }
-
-static void advance(void) {
-  for (Work *volatile* link = &unfinished, *work; (work = *link);) {
-    if (!work->has_begun && is_complete(work->after[0]) && is_complete(work->after[1])) {
-      if (work->sum) offer_addends(work->sum);
-      if (work->own) work->count = ++*work->own;
-      work->has_begun = 1;
-    }
-    int is_done = work->has_begun;
-    for (int i = 0; i < work->size; i++) is_done &= work->counters[i] >= work->count;
-    if (is_done && work->sum && !*work->aborted) add_up(work->sum);
-    if ((work->is_done = is_done || (work->aborted && *work->aborted)))
-      *link = work->next;
-    else
-      link = &work->next;
-  }
-}
-
-static void* run_queue(void* unused) {
-  for (; !lasting_error; usleep(2000)) {
-    pthread_mutex_lock(&queue_lock);
-    while (!unfinished) pthread_cond_wait(&queue_has_work, &queue_lock);
-    advance();
-    pthread_mutex_unlock(&queue_lock);
-  }
-  return NULL;
-}
-
-Work* enqueue(Work work) {
-  Work *added = memcpy(malloc(sizeof work), &work, sizeof work), *volatile* link = &unfinished;
-  pthread_t thread;
-  pthread_mutex_lock(&queue_lock);
-  ONCE(pthread_create(&thread, NULL, run_queue, NULL));
-  while (*link) link = &(*link)->next;
-  *link = added;
-  advance();
-  pthread_cond_signal(&queue_has_work);
-  pthread_mutex_unlock(&queue_lock);
-  return added;
-}
-
-int cudaDeviceSynchronize(void) {
-  while (unfinished && !lasting_error) usleep(2000);
-  return lasting_error;
-}
-
 int cudaEventSynchronize(Marker* event) {
-  for (Work* awaited = event->last; !is_complete(awaited) && !lasting_error;) usleep(2000);
-  return lasting_error;
+  stand_in_usage.waits++;
+  return await_work(event->last);
 }
 
 int cudaEventQuery(Marker* event) {
   IN_CONTEXT();
-  return is_complete(event->last) ? SUCCESS : NOT_READY;
+  return has_ended(event->last) ? SUCCESS : NOT_READY;
 }
 
 int cudaEventRecord(Marker* event, void* stream) {
   IN_CONTEXT();
-  *event = *marker_of(stream);
+  *event = (Marker){marker_of(stream)->last, seconds()};
   return SUCCESS;
 }
 
 int cudaStreamWaitEvent(void* stream, Marker* event) {
   IN_CONTEXT();
   Marker* waiting = marker_of(stream);
-  if (!is_complete(event->last)) waiting->last = enqueue((Work){{waiting->last, event->last}});
+  if (!has_ended(event->last)) waiting->last = enqueue((Work){{waiting->last, event->last}});
   return SUCCESS;
 }
 
@@ -237,7 +209,6 @@ int cudaStreamIsCapturing(void* stream, int* status) {
 int cudaStreamGetCaptureInfo(void* stream, int* status) { return cudaStreamIsCapturing(stream, status); }
 int cudaStreamCreateWithPriority(void** out) { return new_marker(out); }
 int cudaEventCreate(void** out) { return new_marker(out); }
-RETURNS(cudaEventElapsedTime, 0)
 int cudaEventCreateWithFlags(void** out) { return new_marker(out); }
 int cudaEventRecordWithFlags(Marker* event, void* stream) { return cudaEventRecord(event, stream); }
 int cudaStreamQuery(void* stream) { return cudaEventQuery(marker_of(stream)); }
@@ -265,14 +236,15 @@ int load_code(void) {
   return lasting_error;
 }
 
-int cudaLaunchKernel(void* kernel) {
+static int load_and_queue(void* kernel, void* stream) {
   static void* used[4096];
   static int count;
   IN_CONTEXT();
   for (int i = 0; i < count; i++)
-    if (used[i] == kernel) return SUCCESS;
+    if (used[i] == kernel) return queue_kernel(stream, 0);
   used[__sync_fetch_and_add(&count, 1)] = kernel;
-  return strcmp(getenv("CUDA_MODULE_LOADING") ?: "", "EAGER") ? load_code() : SUCCESS;
+  if (strcmp(getenv("CUDA_MODULE_LOADING") ?: "", "EAGER")) load_code();
+  return queue_kernel(stream, 0);
 }
 
 int __cudaGetKernel(void** out, void* kernel) {
@@ -280,14 +252,42 @@ int __cudaGetKernel(void** out, void* kernel) {
   return SUCCESS;
 }
 
+typedef struct {
+  unsigned x, y, z;
+} Dimensions;
+static __thread void *launch_stream, *blas_stream;
+
+int __cudaPushCallConfiguration(Dimensions grid, Dimensions block, size_t shared_bytes, void* stream) {
+  launch_stream = stream;
+  return SUCCESS;
+}
+
+int cudaLaunchKernel(void* kernel) { return load_and_queue(kernel, launch_stream); }
 int __cudaLaunchKernel(void* kernel) { return cudaLaunchKernel(kernel); }
-int cudaLaunchKernelExC(void* config, void* kernel) { return cudaLaunchKernel(kernel); }
+int cudaLaunchKernelExC(void** config, void* kernel) { return load_and_queue(kernel, config[CONFIG_STREAM]); }
 int cudaGetLastError() { return lasting_error; }
 int cudaPeekAtLastError() { return lasting_error; }
-SUCCEEDS(cudaFuncSetAttribute) SUCCEEDS(__cudaPushCallConfiguration) SUCCEEDS(__cudaPopCallConfiguration)
+SUCCEEDS(cudaFuncSetAttribute) SUCCEEDS(__cudaPopCallConfiguration)
 
 // -- cuBLAS, for matmuls without a bias; it computes nothing either ---------------------------------
 
 int cublasCreate_v2(void** out) { return new_marker(out); }
-SUCCEEDS(cublasDestroy_v2) SUCCEEDS(cublasSetStream_v2) SUCCEEDS(cublasSetWorkspace_v2) SUCCEEDS(cublasSetMathMode)
-SUCCEEDS(cublasSgemm_v2) SUCCEEDS(cublasDgemm_v2) SUCCEEDS(cublasGemmEx)
+
+int cublasSetStream_v2(void* handle, void* stream) {
+  blas_stream = stream;
+  return SUCCESS;
+}
+
+int cublasGetMathMode(void* handle, int* mode) {
+  *mode = 0;
+  return SUCCESS;
+}
+
+int cublasGemmEx(void* handle, int transposes_a, int transposes_b, int m, int n, int k) {
+  queue_kernel(blas_stream, 2. * m * n * k * stand_in_pace.flop_s);
+  return SUCCESS;
+}
+
+int cublasSgemm_v2() __attribute__((alias("cublasGemmEx")));
+int cublasDgemm_v2() __attribute__((alias("cublasGemmEx")));
+SUCCEEDS(cublasDestroy_v2) SUCCEEDS(cublasSetWorkspace_v2) SUCCEEDS(cublasSetMathMode)

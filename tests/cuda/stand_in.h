@@ -1,9 +1,13 @@
 // A stand-in for libcudart, libcuda and libnccl, which the tests preload under a CUDA build of torch.
 //
-// Device memory is host memory at addresses of its own, and copies to the host read it as zeros. Only two kinds
-// of work take time: NCCL's, which ends when the streams of all its ranks have reached it, and FTAR's kernel,
-// which a thread carries out. Each fact that a test looks for is printed as "stand-in PID: ...".
+// Device memory is host memory at addresses of its own, and copies to the host read it as zeros. NCCL's work
+// ends when the streams of all its ranks have reached it, and a thread carries out FTAR's kernel. Other kernels
+// compute nothing, and take the time of `stand_in_pace`. Each fact that a test looks for is printed as
+// "stand-in PID: ...".
 //
+// Launch queue: a stream holds 1,024 kernels, and the next launch waits. With STAND_IN_LAUNCH_BLOCKS_ALL, other
+// threads' calls wait behind it.
+// Broken driver: with STAND_IN_INIT_ERROR, CUDA fails to start with that code, and NVML still shows the GPUs.
 // Lazy loading: a kernel's first launch waits until no kernel runs, and other threads' calls wait behind it.
 // Sticky errors: after break_gpu, all calls for streams, events and launches return its error.
 // Values: with STAND_IN_VALUES, copies move their bytes and NCCL's all-reduce adds.
@@ -25,7 +29,8 @@
 #include <unistd.h>
 
 enum { SUCCESS = 0, INVALID_VALUE = 1, NOT_INITIALIZED = 3, NOT_FOUND = 500, NOT_READY = 600, NOT_SUPPORTED = 801 };
-enum { GPUS = 8, CUDA_VERSION = 13000 };
+enum { GPUS = 8, CUDA_VERSION = 13000, LAUNCH_QUEUE = 1024, ARRIVALS = 256 };
+enum { CONFIG_STREAM = 4 };  // the word of a launch's configuration that holds its stream
 #define GPU_BYTES (80UL << 30)
 
 #define SUCCEEDS(name) int name() { return SUCCESS; }
@@ -36,20 +41,39 @@ enum { GPUS = 8, CUDA_VERSION = 13000 };
 
 #define IN_CONTEXT() if (await_context(__func__)) return lasting_error
 
-// It begins when the work in `after` is done, and then adds 1 to `*own`. It is done when all `counters` have
-// reached that value, or `count` if it has no counter of its own.
+// It begins when the work in `after` is done, and then adds 1 to `*own`. It is done `lasts_s` after all
+// `counters` have reached that value, or `count` if it has no counter of its own. Then it calls `write`.
 typedef struct Work {
   struct Work *after[2], *next;
   volatile long *own, *counters;
   long size, count;
   volatile int *aborted, has_begun, is_done;
   struct Sum* sum;
+  double queued_s, lasts_s;
+  volatile double end_s;                // 0 until it is known
+  volatile double (*arrivals_s)[GPUS];  // when each of the counters reached its latest values
+  void (*write)(const struct Work*);
+  char *target, *source;
+  size_t bytes;
 } Work;
 
 // A stream or an event.
 typedef struct {
   Work* volatile last;
+  double recorded_s;
+  Work** launches;  // a stream's latest kernels
+  long launch_count;
 } Marker;
+
+// The seconds of any kernel, of each operation of a matmul, and of each byte of a collective. A script sets them.
+typedef struct {
+  double kernel_s, flop_s, byte_s;
+} Pace;
+
+// `waits` counts the calls that synchronise a stream or an event.
+typedef struct {
+  long launches, waits, collectives;
+} Usage;
 
 // The counters lie in a file that all ranks map. Collectives of another kind or size do not match.
 enum { KINDS = 251 };
@@ -57,9 +81,10 @@ typedef struct {
   struct {
     volatile long collectives[KINDS][GPUS], messages[GPUS][GPUS][2], arrivals[3];
     volatile char hosts[GPUS];
+    volatile double arrivals_s[KINDS][ARRIVALS][GPUS];
   }* counters;
   int rank, size;
-  volatile int aborted;
+  volatile int aborted, is_freed;
   char file[128];
   long sums;
   int phase;  // the last one that it has begun to connect, or 0 if connections take no time
@@ -72,14 +97,21 @@ typedef struct {
 } Allocation;
 
 extern int has_context[GPUS];
-extern volatile int lasting_error;
+extern volatile int lasting_error, blockers;
+extern Pace stand_in_pace;
+extern Usage stand_in_usage;
 double seconds(void);
 int await_context(const char* call);
 int load_code(void);
 int reserve_gpu_bytes(long bytes);
 char host_letter(void);
 Work* enqueue(Work work);
-int communicate(Communicator* communicator, volatile long* counters, int size, int own, void* stream);
+void advance_device(void);
+int has_ended(const Work* work);
+int await_work(const Work* work);
+int queue_kernel(void* stream, double lasts_s);
+int cudaDeviceSynchronize(void);
+int communicate(Communicator* communicator, Work work, int own, void* stream);
 void offer_addends(struct Sum* sum);
 void add_up(struct Sum* sum);
 int cudaEventRecord(Marker* event, void* stream);
