@@ -67,6 +67,7 @@ def test_a_replica_with_a_full_cache_trains_on_through_deaths_while_nccl_connect
         job.runs_until(lambda: phases(job.output) == "212" or "no memory" in job.output)
     assert re.findall(r"dies in phase (\d)", job.output) == ["1", "2"], job.output
     assert job.output.count("replica 0 starts") == 1 and "no memory" not in job.output
+    assert "freed communicator" not in job.output
 
 
 @pytest.mark.real_time

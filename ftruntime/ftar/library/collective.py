@@ -29,12 +29,14 @@ from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.seams import Summing
 
 from ._blocking_calls import Abandoned, BlockingCalls
+from ._revoke import revoke
 from .rendezvous import GROUPS, Rendezvous
 
 Group: TypeAlias = Any  # a process group of torch
 _c10d: Any = dist  # which groups it has depends on the build of torch
 DTYPES: Final = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
 CONNECT_FACTOR: Final = 3  # making a communicator may take this many timeouts; a rank ends after four
+CONNECT_VARIABLE: Final = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
 
 
 class Library(Protocol):
@@ -76,13 +78,12 @@ class Nccl:
         torch.cuda.empty_cache()  # it may have grown into the last group's memory, and NCCL cannot use it
         options = _c10d.ProcessGroupNCCL.Options()
         options.config.blocking = False  # or a communicator that is being made could not be aborted
-        options._timeout = timedelta(seconds=seconds)
         # torch reads this once. Without it, it waits half an hour for a member that never connects.
-        os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(max(1, int(CONNECT_FACTOR * seconds))))
+        os.environ.setdefault(CONNECT_VARIABLE, str(max(1, int(CONNECT_FACTOR * seconds))))
+        options._timeout = timedelta(seconds=_with_time_to_connect(seconds))
         device = torch.device("cuda", torch.cuda.current_device())
         # The implementation of torch 2.16 would otherwise connect on the GPU whose number is ``rank`` (!).
-        binds_device = getattr(_c10d.ProcessGroupNCCL, "__name__", "") == "ProcessGroupNCCL2"
-        bound = {"device_id": device} if binds_device else {}
+        bound = {"device_id": device} if _has_new_nccl_group() else {}
         with self._without_watchdog:
             group = _c10d.ProcessGroupNCCL(store, rank, size, options, **bound)
         # The members have just met. By the first collective, one of them may be a whole step behind.
@@ -94,11 +95,23 @@ class Nccl:
         return group
 
     def set_timeout(self, group: Group, seconds: float) -> None:
-        _set_timeout(group, seconds)
+        _set_timeout(group, _with_time_to_connect(seconds))
 
     def end(self, group: Group, busy: bool) -> None:
         with self._without_dump:
             group.abort()
+
+
+def _has_new_nccl_group() -> bool:
+    """Whether torch's ``ProcessGroupNCCL`` is the implementation of torch 2.16."""
+    return getattr(_c10d.ProcessGroupNCCL, "__name__", "") == "ProcessGroupNCCL2"
+
+
+def _with_time_to_connect(seconds: float) -> float:
+    """Return the timeout for a NCCL group. The new one also applies it to connecting, in any all-reduce."""
+    if not _has_new_nccl_group():
+        return seconds
+    return max(seconds, float(os.environ[CONNECT_VARIABLE]))
 
 
 class Gloo:
@@ -284,13 +297,22 @@ class Collective:
         may_connect = self._library.aborts and len(tensor) not in self._lengths
         self._lengths.add(len(tensor))
         set_up = thread_setup(tensor.device)
+        has_returned = threading.Event()
 
         def start() -> Any:
-            set_up()
-            return group.allreduce([tensor])
+            try:
+                set_up()
+                return group.allreduce([tensor])
+            finally:
+                has_returned.set()
 
         try:
             return self._calls.run(start, given_up) if may_connect else group.allreduce([tensor])
+        except Abandoned:
+            if isinstance(self._library, Nccl) and _has_new_nccl_group():
+                revoke(group)
+                has_returned.wait()  # at most the group's timeout; the abort frees what the call polls
+            raise
         except RuntimeError as error:
             raise failure(ErrorClass.PEER_LOST, f"all-reduce: {one_line(error)}") from None
 
