@@ -77,7 +77,7 @@ class EmbeddedStore:
         job_id: str = "",
     ) -> None:
         self._loop = loop
-        self._durable = DurableRegister(folder, history)
+        self._durable = self._open(folder, history)
         self._durable.register.prolong(loop.now())
         self._guests: dict[_Guest, None] = {}  # ordered sets, so that a simulation can be replayed
         # By the rank that they watch, or None for all. A starting rank briefly watches itself.
@@ -99,8 +99,14 @@ class EmbeddedStore:
         self._folder = folder
         self._beat()
 
-    def _beat(self) -> None:
+    def _open(self, folder: Path, history: bool) -> DurableRegister:
+        return DurableRegister(folder, history)
+
+    def _write_pulse(self) -> None:
         write_pulse(self._folder, self._board.all())
+
+    def _beat(self) -> None:
+        self._write_pulse()
         self._pulse_timer = self._loop.after(PULSE_S, self._beat)
 
     @property
@@ -165,7 +171,7 @@ class EmbeddedStore:
         elif isinstance(message, Publish):
             self._board.put(message.report)
             if message.report.phase in ("away", "done", STOPPED):  # the launcher may kill this process next
-                write_pulse(self._folder, self._board.all())
+                self._write_pulse()
         elif isinstance(message, StatusRequest):
             out[guest].append(Frame(StatusReply(self._durable.register.view(), self._board.all())))
         elif guest in self._guests:
@@ -198,7 +204,7 @@ class EmbeddedStore:
 
     def close(self) -> None:
         self._pulse_timer.cancel()
-        write_pulse(self._folder, self._board.all())
+        self._write_pulse()
         self._listener.close()
         for guest in list(self._guests):
             guest.connection.close()

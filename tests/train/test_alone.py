@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import runpy
 import socket
 import stat
@@ -218,3 +219,10 @@ def test_two_replicas_continue_from_the_checkpoints_of_one(start, site):
     assert site.statuses() == [0], site.output
     samples = torch.randn(64, 4, generator=torch.Generator().manual_seed(1))
     assert all(f"first sample {samples[at].tolist()} of 2" in site.output for at in (16, 20)), site.output
+
+
+def test_a_job_without_checkpoints_syncs_nothing(start, monkeypatch):
+    synced = []
+    for name in ("fsync", "fdatasync"):
+        monkeypatch.setattr(os, name, synced.append)
+    assert start({}, 3, save_every=0)[0] == [3] and not synced

@@ -7,10 +7,8 @@ import contextlib
 import os
 import secrets
 import socket
-import tempfile
 import threading
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from ftruntime.checkpoints import BadCheckpoint
@@ -20,7 +18,7 @@ from ftruntime.observe import inform
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.description import Program
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.stores.embedded import EmbeddedStore
+from ftruntime.stores._in_memory import InMemoryStore
 from ftruntime.stores.query import Connect
 from ftruntime.threads import RankThread
 from ftruntime.train.model.replica_collectives import at_first_rank, first_given, of_first_rank
@@ -109,11 +107,8 @@ class Standalone:
 
     def _serve(self, host: str) -> dict[str, str]:
         self._loop = Loop()
-        self._folder = tempfile.TemporaryDirectory(prefix="fthsdp-")
         token = secrets.token_hex(16)
-        self._store = EmbeddedStore(
-            self._loop, Path(self._folder.name), checked_token(token), self._job, host
-        )
+        self._store = InMemoryStore(self._loop, checked_token(token), self._job, host)
         self._thread = RankThread(target=self._loop.run, name="ft-store", daemon=True)
         self._thread.start()
         return {
@@ -135,7 +130,6 @@ class Standalone:
             self._loop.call(self._loop.stop)
             self._thread.join()
             self._store.close()
-            self._folder.cleanup()
             self._thread = None
 
 
