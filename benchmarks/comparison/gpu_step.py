@@ -1,0 +1,117 @@
+"""The fixed cost of a step on a GPU that runs behind its host, beside plain torch (gpu_step.md).
+
+    .venv-cuda/bin/python -m benchmarks.comparison.gpu_step [--rows 0 2] [--write]
+    .venv-cuda/bin/python -m benchmarks.comparison.gpu_step --launchers
+
+It needs the environment of .ci/cuda and two idle cores. On a busy machine only CPU times and counts hold.
+"""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from importlib import import_module
+from pathlib import Path
+from statistics import median
+
+from benchmarks.pages import machine, markdown, write_measured
+from tests.cuda.stand_in import build
+from tests.forked_jobs import Forked, run_job
+from tests.processes import free_port
+
+from .gpu_step_rank import WARM_STEPS, Cost, Row, Training, run_rank
+
+ROWS = {
+    "DDP, 288 tensors": Row("DDP", 32),
+    "the same, with the store 30 ms away": Row("DDP", 32, store_ms=30),
+    "the same, with `loss.item()` in the loop": Row("DDP", 32, reads_loss=True),
+    "the same, as two replicas": Row("DDP", 32, replicas=2),
+    "FSDP2, 288 tensors": Row("FSDP2", 32),
+    "DDP, 864 tensors": Row("DDP", 96),
+}
+HEADINGS = ("job", "plain, ms", "fthsdp, ms", "ratio", "plain CPU, ms", "CPU, ms", "ratio", "waits")
+RANKS = 2
+
+
+def _run_plain(main: Callable[[], None]) -> None:
+    shared = {"WORLD_SIZE": str(RANKS), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    with open("errors", "wb") as errors:
+        own = ({"RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(RANKS))
+        ranks = [Forked(main, [], shared | variables, errors) for variables in own]
+    for rank in ranks:
+        rank.wait()
+        if rank.poll():
+            sys.exit(Path("errors").read_text()[-4000:])
+
+
+@functools.cache
+def costs_of(loop: Callable[[Training], None], row: Row, steps: int, ranks: int = RANKS) -> list[Cost]:
+    folder = Path(tempfile.mkdtemp(dir=Path.cwd()))
+    main = functools.partial(run_rank, loop, row, steps, folder / "costs")
+    if loop is Training.plain:
+        _run_plain(main)
+    else:
+        run_job(main, ranks // row.replicas, folder / "run", replicas=row.replicas)
+    return [Cost(*cost) for cost in json.loads((folder / "costs").read_text())]
+
+
+def _typical(costs: list[Cost]) -> Cost:
+    return Cost(*map(median, zip(*costs, strict=True)))
+
+
+def _line(name: str, steps: int) -> list[str]:
+    row = ROWS[name]
+    plain = _typical(costs_of(Training.plain, row._replace(store_ms=0, replicas=1), steps))
+    ours = _typical(costs_of(Training.trainer, row, steps))
+    cells = [name]
+    for theirs_s, ours_s in ((plain.step_s, ours.step_s), (plain.cpu_s, ours.cpu_s)):
+        cells += [f"{1e3 * theirs_s:.0f}", f"{1e3 * ours_s:.0f}", f"{ours_s / theirs_s:.3f} x"]
+    print(*cells, file=sys.stderr)
+    return [*cells, f"{ours.waits:.0f}"]
+
+
+def _launchers(steps: int) -> str:
+    costs = costs_of(Training.both_launchers, Row("FSDP2", 32), 2 * steps + 1, ranks=1)[WARM_STEPS % 2 :]
+    pairs = list(zip(costs[::2], costs[1::2], strict=False))
+    ratios = sorted(triton.cpu_s / static.cpu_s for static, triton in pairs)
+    quarter = len(ratios) // 4
+    return (
+        f"A step takes {1e3 * _typical(costs[::2]).cpu_s:.0f} ms of CPU time with Inductor's launcher, and "
+        f"{median(ratios):.3f} times that with Triton's. That is the median of {len(pairs)} pairs of steps, "
+        f"whose middle half is {ratios[quarter]:.3f} to {ratios[-quarter - 1]:.3f}."
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--rows", type=int, nargs="+", choices=range(len(ROWS)), default=range(len(ROWS)))
+    parser.add_argument("--steps", type=int, default=11)
+    parser.add_argument("--launchers", action="store_true", help="compare the launchers of compiled kernels")
+    parser.add_argument("--write", action="store_true", help="put the result into gpu_step.md")
+    given = parser.parse_args()
+    if "libcuda.so.1" not in os.environ.get("LD_PRELOAD", ""):
+        with tempfile.TemporaryDirectory() as folder:
+            own = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "FTHSDP_SUMS": "nccl"}
+            command = [os.path.abspath(sys.executable), "-m", __spec__.name, *sys.argv[1:]]
+            sys.exit(subprocess.call(command, cwd=folder, env=os.environ | own | build(Path(folder))))
+    import_module("torch._dynamo")  # once, for all forks
+    setting = f"{machine()}. Load average at the start: {os.getloadavg()[0]:.1f}."
+    if given.launchers:
+        result = _launchers(given.steps)
+    else:
+        result = markdown(HEADINGS, [_line(list(ROWS)[number], given.steps) for number in given.rows])
+    print(text := f"{setting}\n\n{result}")
+    if given.write:
+        write_measured(
+            Path(__file__).with_suffix(".md"), text, "launchers" if given.launchers else "measured"
+        )
+
+
+if __name__ == "__main__":
+    main()

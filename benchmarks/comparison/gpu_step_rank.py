@@ -1,0 +1,181 @@
+"""One rank of ``gpu_step.py``, which runs on the stand-in for NVIDIA's driver."""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import operator
+import os
+import time
+from collections.abc import Callable
+from functools import partial
+from itertools import islice, pairwise
+from pathlib import Path
+from typing import Any, NamedTuple
+from unittest import mock
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.utils.data import DataLoader, TensorDataset
+
+from fthsdp import Trainer, replica_mesh
+from ftruntime.driver import Driver
+from ftruntime.train.model import bucket_groups
+from ftruntime.train.state.totals import TotalsFormat
+from ftruntime.train.state.trainee import TorchTrainee
+
+WIDTH, HIDDEN, TOKENS = 128, 352, 2048
+SCALE = 64  # each parameter stands for so many, in buckets, collectives and the update: 0.41 G in 32 layers
+LAYER_S = 0.4 / 32
+KERNEL_S = 3e-6
+LINK_BPS = 400e9
+OPTIMIZER_S = 28 / 2.7e12  # for each parameter: the bytes that AdamW moves, at an H100's rate
+WARM_STEPS = 17  # DDP times its first ten steps, and replicas compare their states after 16
+
+
+class Row(NamedTuple):
+    layout: str
+    layers: int
+    store_ms: int = 0
+    reads_loss: bool = False
+    replicas: int = 1
+
+
+class Block(nn.Module):
+    """Has the nine tensors of a Llama layer."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.first, self.second = (nn.Parameter(torch.ones(WIDTH)) for _ in range(2))
+        self.q, self.k, self.v, self.o = (nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(4))
+        self.gate, self.up = (nn.Linear(WIDTH, HIDDEN, bias=False) for _ in range(2))
+        self.down = nn.Linear(HIDDEN, WIDTH, bias=False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        y = x * self.first
+        x = x + self.o(self.q(y) * self.k(y) * self.v(y))
+        y = x * self.second
+        x = x + self.down(nn.functional.silu(self.gate(y)) * self.up(y))
+        return x
+
+
+class Cost(NamedTuple):
+    """What one step takes: the device's time, a rank's CPU time, and counts of the stand-in."""
+
+    step_s: float
+    cpu_s: float
+    launches: float
+    waits: float
+    collectives: float
+
+
+class Training:
+    """Holds a model whose kernels take their time on the stand-in, and notes the cost of each update."""
+
+    def __init__(self, row: Row, steps: int) -> None:
+        self._row = row
+        self._steps = WARM_STEPS + steps
+        self._driver = ctypes.CDLL("libcuda.so.1")
+        self._pace = (ctypes.c_double * 3).in_dll(self._driver, "stand_in_pace")
+        self._usage = (ctypes.c_long * 3).in_dll(self._driver, "stand_in_usage")
+        mesh = replica_mesh()
+        self._model: nn.Module = nn.Sequential(*(Block() for _ in range(row.layers))).cuda()
+        self._size = sum(param.numel() for param in self._model.parameters())
+        if row.layout == "FSDP2":
+            for module in (*self._model.children(), self._model):
+                fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.float32))
+        self._optimizer = torch.optim.AdamW(self._model.parameters(), fused=True)
+        self._loader = DataLoader(TensorDataset(torch.ones(4096, WIDTH)))
+        self._marks: list[tuple[Any, list[float]]] = []
+
+    def _updated(self, *unused: object) -> None:
+        self._driver.queue_kernel(None, ctypes.c_double(OPTIMIZER_S * SCALE * self._size))
+        event = torch.cuda.Event(enable_timing=True)
+        event.record()
+        self._marks.append((event, [time.process_time(), *self._usage]))
+        if len(self._marks) == WARM_STEPS - 2:
+            flop_s = LAYER_S * self._row.layers / (6 * self._size * TOKENS)
+            self._pace[:] = KERNEL_S, flop_s, SCALE / LINK_BPS
+
+    def _loss(self, x: Tensor, tokens: int = TOKENS) -> Tensor:
+        output: Tensor = self._model(x.cuda(non_blocking=True).repeat(tokens, 1))
+        return output.float().mean()
+
+    def plain(self) -> None:
+        if self._row.layout == "DDP":
+            options: dict[str, Any] = {"init_sync": False, "bucket_cap_mb": 25 / SCALE}
+            self._model = nn.parallel.DistributedDataParallel(self._model, **options)
+        self._optimizer.register_step_post_hook(self._updated)
+        for (x,) in islice(self._loader, self._steps):
+            loss = self._loss(x)
+            loss.backward()
+            nn.utils.clip_grad_norm_(self._model.parameters(), 1.0)
+            self._optimizer.step()
+            self._optimizer.zero_grad()
+            if self._row.reads_loss:
+                loss.item()
+
+    def trainer(self, tokens_of: Callable[[int], int] = lambda step: TOKENS) -> None:
+        _fit_runtime_to_stand_in()
+        job = Trainer(self._model, self._optimizer, self._loader, max_norm=1.0, save_last=False)
+        if self._row.store_ms:
+            _delay_store(job.driver, self._row.store_ms / 1e3)
+        self._optimizer.register_step_post_hook(self._updated)
+        for step in job.steps(until=self._steps):
+            for (x,) in step:
+                loss = self._loss(x, tokens_of(step.number))
+                step.backward(loss)
+                if self._row.reads_loss:
+                    loss.item()
+        assert job.last_update and job.last_update.replicas == self._row.replicas
+
+    def both_launchers(self) -> None:
+        """Launch compiled blocks with Inductor's launcher in even steps, and with Triton's in odd ones."""
+        options: dict[str, Any] = {"deterministic": True, "triton.autotune_pointwise": False}
+        for block in self._model.children():
+            block.compile(dynamic=False, options=options | {"compile_threads": 1})
+
+        def tokens_of(step: int) -> int:
+            torch._inductor.config.use_static_cuda_launcher = step % 2 == 0
+            return TOKENS + 16 * (step % 2)  # so that each has kernels of its own
+
+        self.trainer(tokens_of)
+
+    def costs(self) -> list[Cost]:
+        """Return the cost of each step from number ``WARM_STEPS`` on."""
+        torch.cuda.synchronize()
+        return [
+            Cost(first.elapsed_time(second) / 1e3, *map(operator.sub, after, before))
+            for (first, before), (second, after) in pairwise(self._marks[WARM_STEPS - 1 :])
+        ]
+
+
+def _fit_runtime_to_stand_in() -> None:
+    """Scale the buckets down. And the device reads as zeros, so give the loss a weight, or no update runs."""
+    bucket_groups.PLAIN_BYTES //= SCALE
+    read = TotalsFormat.read
+
+    def with_weight(*given: Any) -> Any:
+        totals, changes = read(*given)
+        return totals._replace(weight=2.0, samples=2.0), changes
+
+    mock.patch.object(TotalsFormat, "read", with_weight).start()
+    mock.patch.object(TorchTrainee, "scale", property(lambda _: 1.0, lambda _, scale: None)).start()
+
+
+def _delay_store(driver: Driver, seconds: float) -> None:
+    for kind, handler in driver.store.handlers.items():
+        driver._handlers[kind] = partial(_later, driver, seconds, handler)
+
+
+def _later(driver: Driver, seconds: float, handler: Callable[[Any], None], effect: object) -> None:
+    driver.loop.after(seconds, partial(handler, effect))
+
+
+def run_rank(loop: Callable[[Training], None], row: Row, steps: int, results: Path) -> None:
+    training = Training(row, steps)
+    loop(training)
+    costs = training.costs()
+    if os.environ["LOCAL_RANK"] == "0":
+        results.write_text(json.dumps(costs))
