@@ -64,6 +64,28 @@ class ComputeMemory(Protocol):
         thread calls this before anything else."""
 
 
+class DeviceQueue(Protocol):
+    """The work that is queued on a device, which may wait for other ranks. A ``ComputeMemory`` may have one
+    as its ``queue``. Only ``note_change`` calls the device, so the control thread can use all the rest.
+
+    copies:  how many copies to the host have begun
+    """
+
+    copies: int
+
+    def note_change(self) -> None:
+        """Note that this thread has queued a change of the state."""
+
+    def has_finished_change(self) -> bool:
+        """Whether the device has carried out the latest change that was noted."""
+
+    def launches_hold_gil(self) -> bool:
+        """Whether a rank of this script falls silent when it waits for room in the queue."""
+
+    def abort_collectives(self) -> None:
+        """Begin to abort the replica's process groups on the device. They cannot be used again."""
+
+
 def host_pieces(memory: ComputeMemory, block: Any, after: Any) -> Iterator[Bytes]:
     """Yield ``block`` piece by piece in host memory, once the event ``after`` is over. Pieces from a GPU
     share one pinned buffer, so each is valid only until the next is requested."""

@@ -55,6 +55,7 @@ from ftruntime.wire.interface import confine_libraries
 from .compute_memory import ComputeMemory, OnHost
 from .device.rank_device import RankDevice
 from .device.staged_state import check_ranges
+from .handlers._blocked_save import BlockedSave
 from .handlers.checkpoint_writer import USUAL_BPS, CheckpointWriter
 from .handlers.chunks import Chunks
 from .handlers.driver_parts import DriverParts, Handlers
@@ -267,6 +268,8 @@ class Driver:
             parts, self.store, self.watchdog, self._observer, lambda effect: self._carry_out([effect])
         )
         SlowRankReports(parts, self._waits.holdups, self.watchdog, lambda note: self._carry_out([note]))
+        if self.sums is not None and self.device.state.queue is not None:
+            BlockedSave(parts, self.store, self.watchdog, self.sums, self._hand_over, self._end_as_hung)
         self._soon = parts.soon
         own: Handlers = {
             f.Send: self.send,
@@ -522,6 +525,9 @@ class Driver:
         time.sleep(REPORT_S)
         self._say_exit(effect)
         self._end(AGAIN)
+
+    def _end_as_hung(self, effect: f.Exit) -> None:
+        self._carry_out(self._waits.explained([effect]))
 
     def _lost(self, peer: Address, incarnation: Incarnation, reason: str) -> None:
         if self.sums is not None:

@@ -55,7 +55,12 @@ def is_there(wanted: Summing, bucket: int) -> bool:
     Until then, this rank must tell waiting neighbours that it is still computing, and must not start its own
     timeouts (!). Raises Failure if the device has failed.
     """
-    return bucket < wanted.ready and _has_passed(wanted.begins) and _has_passed(wanted.event(bucket))
+    if bucket >= wanted.ready or not _has_passed(wanted.begins):
+        return False
+    if (event := wanted.event(bucket)) is None:
+        return True
+    # A replica gives its rounds up before it aborts its collectives, whose garbage then passes as finished.
+    return _has_passed(event) and not wanted.given_up()
 
 
 def _has_passed(event: Any) -> bool:

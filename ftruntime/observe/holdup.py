@@ -163,6 +163,17 @@ def holdup(survey: Survey, ranks: int) -> Holdup | None:
     return Holdup((), f"waits for its own ranks, and the evidence names none of them{more}")
 
 
+def unexplained_silence(survey: Survey, is_compiled: bool) -> Holdup:
+    """Describe a replica whose silent ranks may only be waiting for their GPUs, and blame no rank."""
+    silent = survey.silent[0]
+    line = f"hears nothing from rank {silent.position} on host {silent.host}, which may only wait for its GPU"
+    if busy := next((rank for rank in survey.free if rank.doing), None):
+        line += f"; at rank {busy.position} {busy.doing}"
+    if is_compiled:
+        line += "; with TORCHINDUCTOR_USE_STATIC_CUDA_LAUNCHER=0 a rank that waits can still save"
+    return Holdup((), line)
+
+
 def _missing(survey: Survey) -> Iterable[tuple[Activity, str]]:
     for rank in survey.free:
         for group, number, operation in survey.waits:

@@ -442,6 +442,8 @@ class Job:
             self._mode.lead_on(partial(self._process.entry.phase.following, self._process.head))
             self._failures.finished(self._name, self.step)
             return
+        for driver in [] if is_garbage else self._process.drivers:
+            driver.device.state.leave_loop()
         saves = how is Left.ERROR or bool(self.config.save_last)
         # With save_last=False a break saves nothing but an exception does, and only excepthook can tell.
         may_save_later = how is Left.BODY and not saves and self.driver.checkpoint_writer.keeps

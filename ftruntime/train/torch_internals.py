@@ -32,6 +32,7 @@ NAMES: Final = {
     f"{NODES}.NllLossBackward0": "_saved_reduction",
     f"{NODES}.SumBackward1": "_saved_dim",
     "torch._dynamo.utils": "counters",
+    "torch._inductor.config": "use_static_cuda_launcher",
     "torch.amp.grad_scaler:GradScaler": "_scale",
     "torch.distributed:ProcessGroup": "_get_backend",
     "torch.distributed:ProcessGroupGloo": "set_timeout|_set_default_timeout",
@@ -86,6 +87,11 @@ def check_torch() -> None:
 def has_compiled() -> bool:
     """Return whether ``torch.compile`` has made a graph in this process."""
     return bool(import_module("torch._dynamo.utils").counters.get("stats", {}).get("unique_graphs"))
+
+
+def has_static_launches() -> bool:
+    """Return whether this process may launch compiled kernels with Inductor's own launcher, not Triton's."""
+    return has_compiled() and bool(import_module("torch._inductor.config").use_static_cuda_launcher)
 
 
 def _find(place: str) -> Any:

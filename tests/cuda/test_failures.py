@@ -3,6 +3,7 @@
 import ctypes
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -13,8 +14,9 @@ from fthsdp.doctor import waiting_kernel
 from ftruntime import gpu_health
 from ftruntime.failure_record import BROKEN_GPU
 from tests.driver import hangs
+from tests.processes import Processes, free_port
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("stand_in")]
 
 
 def results(stand_in, folder, *names):
@@ -56,3 +58,18 @@ def test_broken_gpus_and_hangs_in_a_pipeline_are_attributed_to_their_hosts(tmp_p
     found = hangs.run("fsdp+pp", faults, tmp_path, nccl=True)
     assert [one.verdict for one in found] == ["right"] * 5, found
     assert [one.host in one.excluded for one in found] == [True, True, False, False, False]
+
+
+def test_a_host_whose_cuda_cannot_start_fails_with_its_error_and_a_spare_replaces_it(stand_in, tmp_path):
+    port = free_port()
+    script = Path(__file__).with_name("nccl_job.py")
+    with Processes(tmp_path, **stand_in, FTHSDP_TOKEN="the token of this test") as job:
+        options = f"--replicas=1 --ranks=1 --ranks-per-node=1 --interface=lo --port={port}".split()
+        job.fthsdp("launch", *options, f"--store-port={free_port()}")
+        job.fthsdp("node", f"127.0.0.1:{port}", "--host", "a", "--", script, STAND_IN_INIT_ERROR="802")
+        job.until_printed("node a")
+        job.fthsdp("node", f"127.0.0.1:{port}", "--host", "b", "--", script)
+        job.until_printed("had 1")
+    on_a, _, on_b = job.output.partition("starts on host b")
+    assert re.search("cannot be initialised: .*802.*CUDA_VISIBLE_DEVICES=", on_a), job.output
+    assert "had 1" not in on_a and "context on GPU 0" in on_b

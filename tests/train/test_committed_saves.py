@@ -17,6 +17,8 @@ from ftruntime.driver.worker import Worker, carry_out
 from ftruntime.launch.orders.candidates import failed_at
 from ftruntime.protocol.head import Checkpoint, Written
 from ftruntime.protocol.plan import Base
+from ftruntime.train.state.buffers import Buffers
+from ftruntime.train.state.totals import TotalsFormat
 from ftruntime.train.state.trainee import TorchTrainee
 
 
@@ -25,7 +27,11 @@ def committed_state():
     model = torch.nn.Sequential(torch.nn.Embedding(1000, 768), torch.nn.Linear(768, 40))
     model[1].bias.requires_grad_(False)
     average = torch.nn.Linear(8, 8)
-    trainee = TorchTrainee(model, torch.optim.AdamW(model.parameters()), state={"average": average})
+    model.register_buffer("table", torch.ones(2000))
+    totals = TotalsFormat(Buffers(model, {"table": "constant"}, torch.device("cpu")))
+    trainee = TorchTrainee(
+        model, torch.optim.AdamW(model.parameters()), state={"average": average}, totals=totals
+    )
     loop = SimpleNamespace(call=lambda act: act())
     state = RankState(loop, trainee, Worker(), trainee.place, None, Base(0, "", ()), audit=False)
     state.sample_commits()
@@ -185,3 +191,41 @@ def test_a_job_with_a_spoilt_state_ends_with_the_weights_of_the_plain_loop(tmp_p
     command = [sys.executable, "-m", *start.split(), "train.py"]
     ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
     assert ran.returncode == 0 and "tries the checkpoint before it" in ran.stderr, ran.stderr
+
+
+def test_after_an_abort_an_untouched_state_is_saved_and_a_small_tensor_is_put_right():
+    state, _, average = committed_state()
+    committed = b"".join(state.trainee.state())
+    state.is_fenced = True
+    average.bias.data.fill_(torch.nan)
+    assert bytes(state.begin_checked_copy()()) == committed and not state.is_spoilt
+
+
+GARBAGE = {
+    **CHANGES,
+    "one element": lambda model, average: model[0].weight.detach()[3, 5].fill_(torch.nan),
+    "constant buffer": lambda model, average: model.table.data[5].fill_(torch.nan),
+}
+
+
+@pytest.mark.parametrize("change", GARBAGE)
+def test_after_an_abort_no_write_of_the_step_is_saved_even_at_a_break(change):
+    state, model, average = committed_state()
+    with state.at_break():
+        make = state.begin_checked_copy()
+    state.is_fenced = True
+    GARBAGE[change](model, average)
+    with pytest.raises(Uncommitted):
+        make()
+    assert state.is_spoilt
+
+
+def test_after_an_abort_no_later_update_is_saved_and_no_unchecked_copy_is_served():
+    state, _, _ = committed_state()
+    state.is_fenced = True
+    state.copy_between_steps("", lambda copy: pytest.fail("a recovering replica would get garbage"))
+    state.trainee.apply = lambda *given: None
+    state.apply([], SimpleNamespace(base=Base(0, "", ()), lineage_after="next"), [], lambda: None)
+    carry_out([state.worker._inbox.get(), state.worker._inbox.get()])
+    with pytest.raises(Uncommitted):
+        state.begin_checked_copy()()

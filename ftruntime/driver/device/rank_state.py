@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
-from ftruntime.driver.compute_memory import ComputeMemory, block_check
+from ftruntime.driver.compute_memory import ComputeMemory, DeviceQueue, block_check
 from ftruntime.driver.worker import (
     Awaited,
     Order,
@@ -50,6 +50,8 @@ class RankState:
     audit:        whether ``digest`` is computed after each change, for the journal of a small model
     last_change:  a device event (``ComputeMemory.mark``) that completes after the last change of the state
     is_altered:   whether the last copy differed from the committed state
+    is_fenced:    whether the replica's collectives may have been aborted, so that kernels compute garbage
+    is_spoilt:    whether a copy was refused since then
     """
 
     def __init__(
@@ -82,7 +84,20 @@ class RankState:
         self._sampled: SamplesState | None = None
         self._sample: StateSample | None = None
         self.is_altered = self._was_altered = self.is_at_break = False
+        self.queue: DeviceQueue | None = getattr(memory, "queue", None)
+        self.is_fenced = self.is_spoilt = self.has_left_loop = self._is_change_doubtful = False
         self._record_change()
+
+    def hold_if_fenced(self) -> None:
+        """Block a script that an abort has woken, as its collective did, until the process ends. Its error or
+        its decision comes from garbage, and must not be taken for the cause of the failure."""
+        if self.is_fenced and not self.has_left_loop:
+            threading.Event().wait()  # the watchdog still times this thread
+
+    def leave_loop(self) -> None:
+        """Note, on the training thread, that the script queues no more steps."""
+        self.hold_if_fenced()
+        self.has_left_loop = True
 
     def sample_commits(self) -> None:
         """Sample each state from the warm-up on, so that ``begin_checked_copy`` can verify it."""
@@ -125,7 +140,7 @@ class RankState:
         """Have the training thread call ``make`` with a pending copy, if it then still holds ``lineage``."""
 
         def act() -> None:
-            if self._applied == lineage:
+            if self._applied == lineage and not self.is_fenced:
                 make(self._new_copy())
 
         self.worker.put(Order(act, lambda: None))
@@ -153,6 +168,7 @@ class RankState:
         copy, sample, last_change = copy or self.begin_copy(for_save=True), self._sample, self.last_change
         between_steps = threading.Event()
         may_last = is_save and self._was_altered
+        is_doubtful = self._is_change_doubtful
 
         def hold() -> None:
             if may_last and sample is not None:
@@ -165,9 +181,18 @@ class RankState:
 
         def make() -> Bytes | None:
             is_lasting = is_at_break or (may_last and between_steps.wait(STEP_END_S))
-            if (data := copy.make()) is None or sample is None:
+            data = copy.make()
+            if is_doubtful:
+                self.is_spoilt = True
+                raise Uncommitted("the last update may have used an aborted collective")
+            if data is None or sample is None:
                 return data
             name = self._altered(data, sample, last_change)
+            if self.is_fenced:  # what the step has written may be garbage
+                is_lasting = False
+                if not (name or getattr(self.trainee, "is_frozen", False)):
+                    name = sample.find_write()
+                self.is_spoilt |= bool(name)
             self.is_altered = bool(name) and not (is_lasting and len(data) == self.size_bytes)
             if self.is_altered:
                 self._was_altered = True
@@ -217,7 +242,10 @@ class RankState:
 
         def compute() -> None:
             names, parts = zip(*compared_parts(self.trainee), strict=True)
-            sums = b"".join(block_check(self.memory, part, last_change) for part in parts)
+            if on_device := getattr(self.memory, "checksums", None):
+                sums = on_device(parts, last_change)
+            else:
+                sums = b"".join(block_check(self.memory, part, last_change) for part in parts)
             self._loop.call(lambda: done(sums, names))
 
         self._checksums.append(self._threads.checksum(compute))
@@ -298,6 +326,10 @@ class RankState:
         if self._sampled is not None:
             self._sample = self._sampled.sample_state()
         self.last_change = self.memory.mark()
+        if self.queue is not None:
+            self.queue.note_change()
+        # An abort waits only for the changes that were noted before the fence, so this is read last.
+        self._is_change_doubtful = self.is_fenced
 
     def hash_for_audit(self) -> None:
         """Copy each part of the state to the host, and set ``digest`` and ``part_digests``."""

@@ -22,6 +22,7 @@ from ftruntime.wire import Loop
 
 LOOK_S: Final = 1e-3  # between polls for a peer's card
 LAST_S: Final = 5.0  # for the back end to release its resources when the rank ends
+ALL_ROUNDS: Final = 1 << 62
 FATAL: Final = (ErrorClass.LOCAL_FATAL, ErrorClass.JOB_FATAL)
 
 
@@ -125,7 +126,7 @@ class ExternalSums:
 
     def close(self) -> None:
         """Close the back end: some libraries crash at exit otherwise."""
-        self._over = 1 << 62
+        self._over = ALL_ROUNDS
         self._inbox.put(None)
         if self._thread is not None:
             self._thread.join(LAST_S)

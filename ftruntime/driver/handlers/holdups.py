@@ -13,7 +13,16 @@ from typing import Final
 from ftruntime.driver.peers.relay import Answer, Inquiry
 from ftruntime.driver.watchdog import Watchdog
 from ftruntime.observe.activity import examined
-from ftruntime.observe.holdup import Activity, Holdup, Survey, groups_of_suspects, holdup, merge, survey_of
+from ftruntime.observe.holdup import (
+    Activity,
+    Holdup,
+    Survey,
+    groups_of_suspects,
+    holdup,
+    merge,
+    survey_of,
+    unexplained_silence,
+)
 from ftruntime.observe.report import host_name
 from ftruntime.observe.slow_ranks import Workload, busiest
 from ftruntime.protocol.ids import Position
@@ -41,6 +50,8 @@ class Holdups:
         self._watchdog = watchdog
         self._position = parts.settings.position
         self._config = parts.settings.config
+        self._state = parts.device.state
+        self._own_survey = Survey(unseen=1)
         self._host = host_name()
         self._ticks = 0
         self._answers: dict[Position, tuple[int, Answer]] = {}  # with the tick at which each came
@@ -66,13 +77,15 @@ class Holdups:
         self._ticks += 1
         asked = self._inquiry or Inquiry(self._host)
         below = [self._below(child, patience_s) for child in self._answers if child in self._store.children]
-        survey = merge([self._own(asked.late, patience_s), *below], asked.groups)
+        if not self._state.is_fenced:  # after an abort, a rank that has only waited would look like the cause
+            self._own_survey = self._own(asked.late, patience_s)
+        survey = merge([self._own_survey, *below], asked.groups)
         workloads = [one for _, answer in self._answers.values() for one in answer.busiest]
         self.busiest = busiest(filter(None, [self.workload, *workloads]))
         if (link := self._store.parent) is not None:
             link.on_inquiry = self._inquired
             link.answer(Answer(self._host, survey, self.busiest))
-            self._follow(asked, link.up, patience_s)
+            self._follow(asked, link.up, patience_s, survey)
         else:
             self._judge(survey)
             asked = self._inquiry = Inquiry(self._host, survey.late, groups_of_suspects(survey))
@@ -104,14 +117,22 @@ class Holdups:
         before = self._candidate
         self._candidate = None
         if survey.late or survey.silent:
-            self._candidate = holdup(survey, self._config.ranks_per_replica)
+            self._candidate = self._diagnose(survey)
         now = self._candidate
         if now is None or survey.silent or (before is not None and before.culprits == now.culprits):
             self.found = now
         self.late = survey.late
         self.has_silent_rank = survey.late and bool(survey.silent)
 
-    def _follow(self, inquiry: Inquiry, connected: bool, patience_s: float) -> None:
+    def _diagnose(self, survey: Survey) -> Holdup | None:
+        """Name the ranks that hold the replica up. On a GPU, a rank that waits for room in its launch queue
+        may hold the GIL. So silence counts only if that is unlikely, and no other rank explains the wait."""
+        queue = self._state.queue
+        if survey.silent and queue is not None and (survey.busy or queue.launches_hold_gil()):
+            return unexplained_silence(survey, queue.launches_hold_gil())
+        return holdup(survey, self._config.ranks_per_replica)
+
+    def _follow(self, inquiry: Inquiry, connected: bool, patience_s: float, below: Survey) -> None:
         """Adopt the leader's list of hung ranks from ``inquiry``, or blame the parent rank if it is
         silent."""
         silent_s = self._ticks - self._inquiry_tick
@@ -121,7 +142,8 @@ class Holdups:
             self.found = inquiry.found
             self.late = self.has_silent_rank = False
         else:
-            self.found = holdup(Survey(silent=(_silent(above, inquiry.host, silent_s),)), 0)
+            silent = (_silent(above, inquiry.host, silent_s),)
+            self.found = self._diagnose(Survey(silent=silent, busy=below.busy, free=below.free))
             self.late = self.has_silent_rank = silent_s > patience_s
 
 

@@ -5,7 +5,8 @@ leader sees all endpoints and dials its children. A parent sends each child the 
 needs, those of the same positions in all replicas, and the child dials its own children. ``Assembled`` goes
 back up when a subtree is connected. The leader republishes its ranks' endpoints if the store loses them.
 
-The same connections carry the activity reports that find a hung rank (``handlers/holdups.py``).
+The same connections carry the activity reports that find a hung rank (``handlers/holdups.py``), and the
+agreement to abort the replica's collectives (``handlers/_blocked_save.py``).
 """
 
 from __future__ import annotations
@@ -65,8 +66,23 @@ class Assembled(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """A rank's report to its parent that all ranks of its subtree have started and are connected."""
 
 
-_decode_up = decoder(Answer, Assembled)
-_decode_down = decoder(RankEndpoints, Inquiry)
+class AbortOrder(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Tells a child which stage the abort of the replica's collectives has reached."""
+
+    stage: int
+
+
+class AbortReport(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Tells a parent whether any copy of the state in a subtree is stuck, whether an abort is safe for all
+    of its ranks, and whether garbage may have reached the state of any."""
+
+    is_stuck: bool = False
+    is_safe: bool = False
+    is_spoilt: bool = False
+
+
+_decode_up = decoder(Answer, Assembled, AbortReport)
+_decode_down = decoder(RankEndpoints, Inquiry, AbortOrder)
 
 
 class ParentLink:
@@ -86,6 +102,7 @@ class ParentLink:
         self.up = False
         self.reason = ""
         self.on_inquiry: Callable[[Inquiry], object] = lambda inquiry: None
+        self.on_abort_order: Callable[[AbortOrder], object] = lambda order: None
         self.lookup: Client | None = None
 
     def announce(self, endpoint: RankEndpoint) -> None:
@@ -128,9 +145,11 @@ class ParentLink:
         if self._connection is not None:
             self._connection.send(Frame(Assembled()))
 
-    def _relayed(self, message: RankEndpoints | Inquiry) -> None:
+    def _relayed(self, message: RankEndpoints | Inquiry | AbortOrder) -> None:
         if isinstance(message, Inquiry):
             self.on_inquiry(message)
+        elif isinstance(message, AbortOrder):
+            self.on_abort_order(message)
         else:
             self._callbacks.seats(message.seats)
 
@@ -147,7 +166,7 @@ class ParentLink:
     def publish(self, report: Report) -> None:
         raise AssertionError("only the first rank of a replica reports to the store")
 
-    def answer(self, answer: Answer) -> None:
+    def answer(self, answer: Answer | AbortReport) -> None:
         if self._connection is not None:
             self._connection.send(Frame(answer))
 
@@ -173,6 +192,7 @@ class ChildLinks:
         self._fan_out = fan_out
         self.on_answer: Callable[[Position, Answer], object] = lambda child, answer: None
         self.on_assembled: Callable[[Position], object] = lambda child: None
+        self.on_abort_report: Callable[[Position, AbortReport], object] = lambda child, report: None
         self._dialled: dict[Position, RankEndpoint] = {}
         self._children: dict[Position, Connection] = {}
         self._endpoints: dict[Address, RankEndpoint] = {}  # of positions below this one
@@ -196,9 +216,11 @@ class ChildLinks:
         known = (one for one in self._endpoints.values() if self._towards(one.position) == child.position)
         connection.send(Frame(RankEndpoints((self._own, *known))))
 
-    def _heard(self, child: Position, message: Answer | Assembled) -> None:
+    def _heard(self, child: Position, message: Answer | Assembled | AbortReport) -> None:
         if isinstance(message, Answer):
             self.on_answer(child, message)
+        elif isinstance(message, AbortReport):
+            self.on_abort_report(child, message)
         else:
             self.on_assembled(child)
 
@@ -211,7 +233,7 @@ class ChildLinks:
         """Whether ``child`` is connected."""
         return child in self._children
 
-    def inquire(self, child: Position, inquiry: Inquiry) -> None:
+    def inquire(self, child: Position, inquiry: Inquiry | AbortOrder) -> None:
         if child in self._children:
             self._children[child].send(Frame(inquiry))
 

@@ -18,6 +18,7 @@ def order_stop(driver: Driver) -> Head | None:
     Returns the updated head, or None if the job ends by that step anyway. Raises Unreachable if the store
     does not answer within ``timeouts.round``.
     """
+    driver.device.state.hold_if_fenced()
     settings = driver.settings
     at = Connect(str(settings.store), driver.config.job, settings.token)
     outcome: Future[Outcome] = Future()

@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 
 from ftruntime.driver.compute_memory import ComputeMemory, OnHost
-from ftruntime.ftar.device.cuda_driver import ignore_graph_captures
+from ftruntime.ftar.device.cuda_driver import active_context, ignore_graph_captures
 from ftruntime.memory import Bytes, Pool
 from ftruntime.observe import say
 from ftruntime.protocol.config import Ftar
@@ -28,6 +28,9 @@ from ftruntime.rank_memory import slot_bytes
 from ftruntime.seams import AllReduce
 from ftruntime.threads import choose_device
 
+from ._broken_driver import require_working_driver
+from ._cuda_queue import CudaQueue
+from ._device_checksums import checksums_of
 from .pinned_memory import pinned
 from .stand_in import emulated
 
@@ -39,10 +42,14 @@ def local_device() -> torch.device:
     """Return this process's device and make it the current one.
 
     That is accelerator number LOCAL_RANK, or the CPU if there is no accelerator or the model is emulated. If
-    there are more ranks than accelerators, ranks share them.
+    there are more ranks than accelerators, ranks share them. Raises RuntimeError if the host has GPUs that
+    CUDA cannot initialise.
     """
-    found = None if emulated() else torch.accelerator.current_accelerator(check_available=True)
+    if emulated():
+        return torch.device("cpu")
+    found = torch.accelerator.current_accelerator(check_available=True)
     if found is None:
+        require_working_driver()
         return torch.device("cpu")
     local_rank = int(os.environ.get("LOCAL_RANK") or os.environ.get("SLURM_LOCALID", "0"))
     count = torch.accelerator.device_count()
@@ -79,6 +86,8 @@ def host_mesh(mesh: DeviceMesh) -> DeviceMesh:
 def place_of(device: torch.device) -> ComputeMemory:
     """Return the memory manager for a rank whose parameters are on ``device``."""
     if device.type == "cpu":
+        if not emulated():
+            require_working_driver()  # many scripts and frameworks fall back to the CPU by themselves
         return OnHost()
     if device.index:
         choose_device(functools.partial(torch.accelerator.set_device_index, device))
@@ -109,6 +118,8 @@ class OnDevice:
         self._device = device
         self.pool = Pool(pinned)
         self._of_thread = threading.local()
+        has_peers = device.type == "cuda" and dist.is_initialized() and dist.get_world_size() > 1
+        self.queue = CudaQueue(device) if has_peers and active_context() else None
 
     def _use_device(self) -> None:
         """Make this device the current one of the calling thread. A thread begins with device 0, and torch
@@ -153,17 +164,32 @@ class OnDevice:
         return bool(torch.isfinite(self.tensor(block).view(getattr(torch, dtype))).all())
 
     def fetch(self, block: Any, after: Any = None) -> Bytes:
-        self._side.wait_event(after or self.mark())
+        self._before_copy(after or self.mark())
         with self._side:
             return as_tensor(block).cpu().numpy()
 
     def save(self, part: Any, into: Bytes, after: Any) -> None:
         """Copy ``part`` to the host once the event ``after`` is over. Only the calling thread waits for the
         copy."""
-        self._side.wait_event(after)
+        self._before_copy(after)
         with self._side:
             torch.from_numpy(into).copy_(as_tensor(part), non_blocking=True)
         self._side.synchronize()
+
+    def checksums(self, parts: Sequence[Any], after: Any) -> bytes:
+        """Return eight bytes for each of ``parts``, which the device reads after the event ``after``."""
+        self._before_copy(after)
+        with self._side:
+            return checksums_of(list(map(as_tensor, parts)))
+
+    def _before_copy(self, after: Any) -> None:
+        if self.queue is None:
+            self._side.wait_event(after)
+            return
+        self._use_device()
+        ignore_graph_captures()
+        after.synchronize()  # ``wait_event`` would keep the GIL while a full launch queue blocks it
+        self.queue.copies += 1
 
     def load(self, parts: Sequence[Any], state: Bytes) -> None:
         source = torch.from_numpy(state)

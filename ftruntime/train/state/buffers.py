@@ -229,6 +229,12 @@ class Buffers:
         blocks = (block for block in self._blocks if not same(block.live(), block.values))
         return next((b.name for block in blocks for b in block.buffers if b.moved()), "")
 
+    def changed_constant(self) -> str:
+        """Return the name of a stored constant that has other values than at the last update, or "". The
+        state has no copy of those, and a collective writes to one without changing its version."""
+        constants = (buffer for buffer in self._stored if buffer.rule == "constant")
+        return next((f"buffer {b.name}" for b in constants if _checksum(b.value) != b.checksum), "")
+
     def snapshot(self) -> list[Tensor]:
         """Return a copy of the model's changeable buffers, which ``revert`` can put back."""
         return [block.live() for block in self._blocks]

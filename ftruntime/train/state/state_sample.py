@@ -44,7 +44,9 @@ class StateSampler:
         if addresses != self._addresses:
             self._addresses = addresses
             self._locate(parts)
-        return StateSample(torch.cat(self._views), self._places) if self._views else None
+        if not self._views:
+            return None
+        return StateSample(torch.cat(self._views), self._places, self._state.find_write)
 
     def _locate(self, parts: Sequence[Part]) -> None:
         sampled = set(map(id, parts))

@@ -193,6 +193,12 @@ class State:
         content."""
         self._follow_objects()
 
+    def find_write(self) -> str:
+        """Return the name of what the step's body has changed, or "". It may wait for the device."""
+        if found := self.changed():
+            return found[0]
+        return "" if self._buffers is None else self._buffers.changed_constant()
+
     def changed(self, tensors_too: bool = True) -> tuple[str, str] | None:
         """Detect a change of the state outside an update. Return its description and a remedy, or None."""
         groups = self._optimizers.param_groups
