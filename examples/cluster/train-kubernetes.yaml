@@ -1,5 +1,6 @@
 # Four replicas of two pods each, and one spare pod. The cluster needs JobSet and a bucket, but no shared volume.
-# Build IMAGE from the Dockerfile beside this file, and give each job its own s3://BUCKET/PREFIX.
+# Build IMAGE from the Dockerfile beside this file, and put in your s3://BUCKET/PREFIX.
+# The JobSet's name and namespace identify the job, so a copy of this file under another name is another job.
 #   kubectl create secret generic fthsdp --from-literal=FTHSDP_TOKEN=$(openssl rand -hex 16) \
 #       --from-literal=AWS_ACCESS_KEY_ID=... --from-literal=AWS_SECRET_ACCESS_KEY=...
 #   kubectl apply -f examples/cluster/train-kubernetes.yaml
@@ -38,8 +39,11 @@ spec:
                 - name: launcher
                   image: IMAGE
                   command: [fthsdp, launch, --replicas=4, --ranks=16, --ranks-per-node=8, --interface=eth0,
-                            --folder=/scratch/run, "--checkpoints=s3://BUCKET/PREFIX"]
-                  env: [{name: FTHSDP_NOTICE_SECONDS, value: "100"}]
+                            --folder=/scratch/run, "--checkpoints=s3://BUCKET/PREFIX/$(NAMESPACE)/$(JOBSET)"]
+                  env:
+                    - {name: JOBSET, valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}}
+                    - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+                    - {name: FTHSDP_NOTICE_SECONDS, value: "100"}
                   envFrom: [{secretRef: {name: fthsdp}}]
                   resources:
                     requests: {cpu: "2", memory: 4Gi, ephemeral-storage: 2Gi}
@@ -62,8 +66,9 @@ spec:
               containers:
                 - name: node
                   image: IMAGE
-                  command: [fthsdp, node, "fthsdp-launcher-0-0.fthsdp:29650", --, train.py]
+                  command: [fthsdp, node, "$(JOBSET)-launcher-0-0.$(JOBSET):29650", --, train.py]
                   env:
+                    - {name: JOBSET, valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}}
                     - {name: FTHSDP_NOTICE_SECONDS, value: "100"}
                     # Failures are held against the machine, and not against the pod.
                     - {name: FTHSDP_HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}

@@ -94,7 +94,7 @@ def checkpoints_of(folder: Path) -> Path:
     return location(elsewhere) if elsewhere else folder / "checkpoints"
 
 
-def choose_checkpoints(folder: Path, given: str, command: Sequence[str] = ()) -> Path:
+def choose_checkpoints(folder: Path, given: str, command: Sequence[str] = (), job: str = "") -> Path:
     """Return where the run in ``folder`` stores checkpoints: ``given``, or else the location used so far.
 
     A tiny test checkpoint is saved there first, so that wrong credentials stop the launch and not the first
@@ -103,6 +103,9 @@ def choose_checkpoints(folder: Path, given: str, command: Sequence[str] = ()) ->
     """
     place = location(given).resolve() if given else checkpoints_of(folder)
     here = launch_note(folder, place, command)
+    if job:  # ranks get the job's name in this variable, so it tells jobs apart like those of the script
+        name = "FTHSDP_JOB", checksum_of(os.fsencode(job))[-8:]
+        here = msgspec.structs.replace(here, variables=(*here.variables, name))
     if not given and not read_launch(folder).checkpoints:
         place.mkdir(parents=True, exist_ok=True)
         _move_home(place, job_id_of(folder), here)

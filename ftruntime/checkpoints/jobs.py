@@ -14,7 +14,7 @@ from typing import Final
 from ftruntime.protocol.config import Origin
 from ftruntime.protocol.errors import ConfigError
 
-from .catalogue import RECORDED, BadCheckpoint, check_format, is_restorable, recorded, step_in
+from .catalogue import RECORDED, BadCheckpoint, check_format, forks_in, is_restorable, recorded, step_in
 from .choice import Action, Choice, JobNote, Saved, Start, StoredJob, choose
 from .notes import read_note, write_note
 from .phase_ends import earlier_ends
@@ -74,10 +74,11 @@ def _grouped(paths: Iterable[Path], initial: bool = False) -> list[StoredJob]:
         job_id, number, key = (run.job_id, run.number, run.key) if run else ("", 0, "")
         saved = [Saved(True, len(ends), number, step_in(path), str(path))]
         if path.name == INITIAL:
-            has_skips = (path.parent / SKIPS).exists()
+            # After a rollback to this state, the checkpoint from which it was copied may be gone.
+            has_begun = (path.parent / SKIPS).exists() or bool(initial and number and forks_in(path.parent))
             is_inherited = run is not None and run.config.origin != Origin()
-            counts = initial and (has_skips or is_inherited) and path.exists()
-            saved = [saved[0]._replace(has_begun=has_skips)] if counts else []
+            counts = initial and (has_begun or is_inherited) and path.exists()
+            saved = [saved[0]._replace(has_begun=has_begun)] if counts else []
         job = jobs.get(job_id) or StoredJob(job_id, str(path.resolve().parent.parent))
         links = job.links | {key, path.parent.name, *(end.run for end in ends)}
         jobs[job_id] = job._replace(saved=tuple(sorted([*job.saved, *saved])), links=links)

@@ -14,13 +14,18 @@ import msgspec
 from msgspec.structs import replace
 
 from ftruntime._failure_causes import WHOLE_JOB, FailureCause, JobFailure
+from ftruntime.checkpoints.catalogue import RECORDED, folder_of
+from ftruntime.checkpoints.deadline import within
+from ftruntime.checkpoints.inventory import checkpoints_of
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.observe import say
 from ftruntime.observe.report import FAILURES, host_name
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Replica, Step
-from ftruntime.stalled_disk import RUN_FOLDER
+from ftruntime.stalled_disk import RUN_FOLDER, WAIT_S
+
+from ._step_ledgers import StepLedgers, read_ledgers
 
 FILE: Final = "history.json"
 MAX_FAILURES: Final = 256  # older ones are only counted
@@ -51,6 +56,7 @@ class History(msgspec.Struct, frozen=True):
     saves: tuple[Save, ...] = ()
     base: Save | None = None
     launcher: str = ""
+    launches: int = 0
 
     @property
     def newest_save(self) -> Save | None:
@@ -74,6 +80,10 @@ class HistoryKeeper:
         self._emit = emit
         self._stored = read_history(folder)
         self.current = self._stored or History(time.time())
+        self._has_seen_head = False
+        self.ledgers = StepLedgers()
+        with contextlib.suppress(OSError, ConfigError):  # ``fthsdp tell skip`` says which steps it lacks
+            self.ledgers = read_ledgers(folder)
 
     def begin_launch(self, last_seen: float, step: Step) -> None:
         """Record the loss of the previous launcher, if it has not ended in order. It was ``last_seen`` at
@@ -83,7 +93,7 @@ class HistoryKeeper:
             at = max([last_seen, *(failure.time for failure in self.current.failures)])
             code = FailureCause.LOST_LAUNCHER
             self.add(JobFailure(at, WHOLE_JOB, code, reason, "restarted", step=step, hosts=(host,)))
-        self.current = replace(self.current, launcher=host_name())
+        self.current = replace(self.current, launcher=host_name(), launches=self.current.launches + 1)
         self.store()
 
     def end_launch(self) -> None:
@@ -104,9 +114,14 @@ class HistoryKeeper:
         return tuple(deque((one for one in self.current.failures if one.replica == replica), FAILURES))
 
     def see(self, head: Head) -> None:
-        """Note the time of each checkpoint that is new in ``head``."""
+        """Note the ledger of ``head``, and the time of each checkpoint that is new in it."""
+        self.ledgers.see(head)
         history = self.current
         known = {save.name: save for save in history.saves}
+        if not self._has_seen_head and any(one.name not in known for one in head.checkpoints):
+            with contextlib.suppress(OSError, ConfigError):
+                known = within(WAIT_S, partial(self._stored_saves, head))
+        self._has_seen_head = True
         saves = tuple(
             known.get(one.name) or Save(one.step, one.name, time.time()) for one in head.checkpoints
         )
@@ -115,6 +130,14 @@ class HistoryKeeper:
         base = next((save for save in earlier if save.step == head.chain[0].step), None)
         if (saves, base) != (history.saves, history.base):
             self.current = replace(history, saves=saves, base=base)
+
+    def _stored_saves(self, head: Head) -> dict[str, Save]:
+        """Read the times of checkpoints that no launcher has noted."""
+        run = folder_of(checkpoints_of(self._file.parent.parent), head.chain[0].lineage)
+        return {
+            one.name: Save(one.step, one.name, (run / one.name / RECORDED).stat().st_mtime)
+            for one in head.checkpoints
+        }
 
     def store(self) -> None:
         """Write what has changed. If the disk is full or stalls, a later call does."""

@@ -23,7 +23,7 @@ import msgspec
 from ftruntime.checkpoints.catalogue import checksum_of
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.inventory import job_id_of
-from ftruntime.checkpoints.jobs import job_note, note_job
+from ftruntime.checkpoints.jobs import job_notes, note_job
 from ftruntime.checkpoints.notes import create_note, read_note, write_note
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.wire import PeerIdentity
@@ -82,9 +82,10 @@ class Term:
         self._note = msgspec.structs.replace(newest, host=socket.gethostname(), state="open")
         if self._note != newest:
             write_note(self._file(self.number), self._note)
-        if not has_run and (here := job_note(place, self.job_id)):
+        notes = {} if has_run or not earlier else job_notes(place)
+        if here := notes.get(self.job_id):
             for job_id in earlier:  # one may store its first run only later, and would then be another job
-                if (job_note(place, job_id) or here).folder == here.folder:  # unless it has moved away
+                if job_id in notes and notes[job_id].folder == here.folder:  # unless it has moved away
                     note_job(place, job_id, here)
         self.identity = PeerIdentity("launcher", job, life=self.number, lane=newest.job_ids[0])
         self._state: State = "open"

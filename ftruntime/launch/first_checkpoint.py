@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint
+from ftruntime.checkpoints._earlier_runs import protect
 from ftruntime.checkpoints.catalogue import below
 from ftruntime.checkpoints.choice import Action, choose
 from ftruntime.checkpoints.inventory import launch_facts, note_launch, read_launch
-from ftruntime.checkpoints.jobs import chosen, given_jobs, note_job
+from ftruntime.checkpoints.jobs import chosen, given_jobs, job_notes, note_job
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.checkpoints.unlisted import seal_unlisted
@@ -77,9 +78,13 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
         ):
             start = start._replace(given=given_jobs(given))
     choice = chosen(start, jobs)
-    for job in choice.own:
-        if job.note.host and job.note != start.note:
-            note_job(checkpoints, job.id, start.note)
+    if homes := [job.note for job in choice.own if job.note.host and job.note != start.note]:
+        for job_id, note in job_notes(checkpoints).items():  # also of launches that have stored no run
+            if note in homes:
+                note_job(checkpoints, job_id, start.note)
+    base = location(choice.checkpoint).resolve()
+    if choice.action is Action.BRANCH and choice.own and base.parent.parent == checkpoints.resolve():
+        protect(base)
     if choice.message:
         say(choice.message)
     if given is not None and choice.action is Action.CONTINUE:

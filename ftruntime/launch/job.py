@@ -45,6 +45,7 @@ from ftruntime.stores.query import Connect, Unreachable, kept_token, look
 from ftruntime.wire import Endpoint, Loop, PeerIdentity, checked_token, local_address
 from ftruntime.wire.ends import family
 
+from ._continuity import Continuity
 from ._terms import Term
 from .first_checkpoint import first_checkpoint, forget_lost_store, has_run, loses_nothing
 from .job_state import Absences, await_view, count_lives_from, has_lost_store, is_empty, read_head
@@ -148,6 +149,7 @@ class LaunchedJob:
             options.command, self._token, self._address, self._errors, self._warm.start, self._logs
         )
         self._pool = self._listen_for_nodes(key) if options.ranks_per_node else None
+        self._continuity = Continuity(folder, self._checkpoints, begin_with)
         self._launcher = self._create_launcher(store, key)
         if self._term is not None and self._term.number:
             self._launcher.lost_time.waited_to_start(time.monotonic() - began_s)
@@ -283,6 +285,9 @@ class LaunchedJob:
             self._loop.run()
             if self._is_superseded:
                 return False
+            self._launcher.history.end_launch()
+            self._hand_over(is_last=True)  # before the term ends, upon which a successor reads it
+            self._continuity.close()
             if self._term is not None:
                 self._term.announce("open" if self._launcher.busy else "ended")
             self._errors.forward()
@@ -512,6 +517,12 @@ class LaunchedJob:
         if self._has_unexpected_trainer():
             self._stop()
         self._end_if_stuck()
+        self._hand_over()
+
+    def _hand_over(self, is_last: bool = False) -> None:
+        launcher = self._launcher
+        totals = launcher.lost_time.totals(self._loop.now())
+        self._continuity.update(launcher.head, launcher.history, totals, is_last)
 
     def _has_unexpected_trainer(self) -> bool:
         line = self._options.torchrun
@@ -547,6 +558,7 @@ class LaunchedJob:
             JobFailure(time.time(), WHOLE_JOB, code, reason, "job_ended", 0, step, (), (host_name(),))
         )
         history.end_launch()
+        self._hand_over()
 
     def _interrupted(self, number: int = signal.SIGTERM) -> None:
         self._was_interrupted |= self._states() != {ProcessState.DONE}
@@ -629,7 +641,7 @@ class LaunchedJob:
 def _reach_checkpoints(options: Options) -> Path:
     """Choose the checkpoint location, test it and return it. Raises ConfigError if a file system does not
     answer in time; object stores have their own timeouts."""
-    choose = partial(choose_checkpoints, options.folder, options.checkpoints, options.command)
+    choose = partial(choose_checkpoints, options.folder, options.checkpoints, options.command, options.job)
     place = location(options.checkpoints) if options.checkpoints else checkpoints_of(options.folder)
     if is_url(place):
         return choose()

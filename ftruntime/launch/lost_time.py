@@ -37,6 +37,14 @@ class Totals(msgspec.Struct, frozen=True):
     lost: dict[str, float] = {}
     step: int = 0
 
+    def extended_to(self, step: int) -> Totals:
+        """Count the steps up to ``step``, which the job has trained after this account was stored."""
+        if not 0 < self.step < step or not self.steps:
+            return self
+        more = step - self.step
+        more_s = max(0.0, min(more * self.useful_s / self.steps, time.time() - self.until))
+        return Totals(self.until + more_s, self.useful_s + more_s, self.steps + more, self.lost, step)
+
 
 @dataclass
 class _EarlyStep:

@@ -23,9 +23,9 @@ def lose_a_worker(cloud, victim):
     assert max(map(int, re.findall(rf"{new.name} seeks row (\d+)", cloud.output))) >= 10
     status, printed = cloud.operate("status")
     assert status == 0 and new.name in printed and "does not answer" in printed, printed
-    for command in (["check"], ["tell", "skip", 2]):
-        status, printed = cloud.operate(*command)
-        assert status == 2 and f"{cloud.disk}/run/node-" in printed, printed
+    assert "lost_host" in printed, printed
+    status, printed = cloud.operate("check")
+    assert status == 2 and f"{cloud.disk}/run/node-" in printed, printed
     return new
 
 

@@ -16,6 +16,7 @@ from .launched import SCRIPT, without_private
 
 EXAMPLES = ROOT / "examples/cluster"
 NODES = 5  # one is a spare
+JOBSET = "jobset.sigs.k8s.io/jobset-name"  # the label that its controller gives to pods
 SMALL = {
     "--replicas=4": "--replicas=2",
     "--ranks=16": "--ranks=2",
@@ -108,18 +109,34 @@ def manifests(text):
             for number in range(group["replicas"]):
                 name = f"{part['metadata']['name']}-{group['name']}-{number}"
                 spec = {"completionMode": "Indexed", **group["template"]["spec"]}
+                spec["template"].setdefault("metadata", {})["labels"] = {JOBSET: part["metadata"]["name"]}
                 yield {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name}, "spec": spec}
 
 
 def containers(**changes):
     """Return the launcher's container of the Kubernetes example, and a node's."""
     jobs = list(manifests(shrunk((EXAMPLES / "train-kubernetes.yaml").read_text(), **changes)))
-    return [job["spec"]["template"]["spec"]["containers"][0] for job in jobs[:2]]
+    return [expanded(job["spec"]["template"]) for job in jobs[:2]]
+
+
+def expanded(pod):
+    """Return the pod's container, with the variables from its metadata put in as a kubelet does."""
+    container = pod["spec"]["containers"][0]
+    fields = {f"metadata.labels['{key}']": value for key, value in pod["metadata"]["labels"].items()}
+    fields["metadata.namespace"] = "default"
+    for variable in container["env"]:
+        if "valueFrom" in variable and (value := fields.get(variable["valueFrom"]["fieldRef"]["fieldPath"])):
+            container["command"] = [
+                word.replace(f"$({variable['name']})", value) for word in container["command"]
+            ]
+    return container
 
 
 def start_pods(job, head, hosts, script=SCRIPT[1:]):
     """Start the Kubernetes example with a shared folder for its bucket. Returns the launcher, on ``head``."""
-    launcher, node = containers(**{"/scratch/run": str(job.folder), "s3://BUCKET/PREFIX": ""})
+    launcher, node = containers(
+        **{"/scratch/run": str(job.folder), "s3://BUCKET/PREFIX/$(NAMESPACE)/$(JOBSET)": ""}
+    )
     variables = {variable["name"]: variable["value"] for variable in node["env"] if "value" in variable}
     for host in hosts:
         job.start(*host.enter, *FTHSDP, *node["command"][1:-1], *script, **variables)

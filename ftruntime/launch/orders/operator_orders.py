@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import contextlib
+import shlex
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from ftruntime.checkpoints.catalogue import WITHDRAWN, damage, folder_of
+from ftruntime.checkpoints._earlier_runs import earlier_checkpoints, protect
+from ftruntime.checkpoints.catalogue import WITHDRAWN, BadCheckpoint, damage, folder_of, step_in
 from ftruntime.checkpoints.inventory import checkpoints_of
 from ftruntime.checkpoints.notes import write_note
 from ftruntime.checkpoints.object_path import location
 from ftruntime.checkpoints.rotation import note_forks
 from ftruntime.checkpoints.runs import write_skips
+from ftruntime.launch._step_ledgers import read_ledgers
 from ftruntime.observe import echo
 from ftruntime.observe.sample_log import samples_of_steps
 from ftruntime.protocol import steering
@@ -21,6 +24,7 @@ from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Checkpoint, Head
 from ftruntime.protocol.ids import Replica, Step
+from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.skips import ahead, merged
 from ftruntime.stores.query import Connect, look
 
@@ -79,6 +83,8 @@ class Operator:
         first, because the rollback makes the replicas drop their newer state.
         """
         head = current_head(self._at, self._folder)[0]
+        if 0 < step < head.chain[0].step:
+            self._refuse_earlier_run(head, step)
         planned = steering.go_back(head, step).rollback
         assert planned is not None
         folder = self._checkpoints(head)
@@ -99,6 +105,30 @@ class Operator:
                 note_forks(folder, head.forks)
         print(f"the job rolls back from step {back.from_step} to step {back.to_step} ({back.source})")
 
+    def _refuse_earlier_run(self, head: Head, step: Step) -> None:
+        """Raise ConfigError with the way to ``step``, if earlier runs of the job have checkpoints. The head
+        cannot list those, because each run has a lineage of its own."""
+        earlier = {step_in(path): path for path in self._earlier_checkpoints(head)}
+        if (path := earlier.get(step)) is not None:
+            protect(path)  # or the save with which the job stops could displace it
+            raise ConfigError(
+                f"step {step} was saved by an earlier launch: stop the job, and launch it with an empty "
+                f"--folder, as in new pods, and with --checkpoints {shlex.quote(str(path.parent.parent))} "
+                f"--begin-with {shlex.quote(str(path))}"
+            )
+        if earlier:
+            steps = sorted({*earlier, head.chain[0].step, *(one.step for one in head.checkpoints)})
+            raise ConfigError(
+                f"step {step} has no checkpoint: go back to one of {', '.join(map(str, steps))}"
+            )
+
+    def _earlier_checkpoints(self, head: Head) -> list[Path]:
+        folder = self._checkpoints(head)
+        try:
+            return earlier_checkpoints(folder) if folder is not None and head.chain[0].step else []
+        except BadCheckpoint as error:
+            raise ConfigError(str(error)) from None
+
     def forget(self, step: Step) -> None:
         head = self._give_and_withdraw(lambda head: steering.forget(head, step))
         newest = f"that of step {head.checkpoints[-1].step}" if head.checkpoints else "its initial state"
@@ -116,10 +146,14 @@ class Operator:
                 "the samples of a step are in the journals: name the run's folder, or set FTHSDP_JOURNALS"
             )
         head = current_head(self._at, self._folder)[0]
-        samples = merged(samples_of_steps(Path(journals), head, first, last))
+        samples = merged(self._samples(Path(journals), head, first, last))
         head = self._give(lambda head: steering.skip(head, samples))
+        earlier: list[Path] = []
         try:
             write_skips(self._existing_checkpoints(head), head.steering.skips)
+            earlier = self._earlier_checkpoints(head)
+            for run in dict.fromkeys(path.parent for path in earlier):  # the job may go back to any of them
+                write_skips(run, samples)
         except (OSError, ConfigError) as error:
             echo(f"warning: the command is not kept with the checkpoints, so repeat it later: {error}")
         count = sample_count(samples)
@@ -129,10 +163,33 @@ class Operator:
         if head.plan.base.step <= head.end.step:
             ledgers[head.plan.base.step] = head.plan.base.ledger
         clean = [step for step, ledger in ledgers.items() if sample_count(ahead(ledger, samples)) == count]
-        if head.end.step not in clean and len(head.chain) > 1:
+        if first <= head.chain[0].step:  # even this run's initial state has trained on them
+            clean = [step for step in map(step_in, earlier) if step < first]
+            if not clean:
+                print(f"the model has trained on them, and the job has no checkpoint before step {first}")
+                return
+        if head.end.step not in clean and (clean or len(head.chain) > 1):
             where = self._folder or self._at.store
             command = f"fthsdp tell {where} go-back {max(clean, default=0)}"
             print(f"the model has trained on them; to undo that: {command}")
+
+    def _samples(self, journals: Path, head: Head, first: Step, last: Step) -> list[SampleRange]:
+        """Look the steps up in the ranks' logs, or else in the launcher's ledgers."""
+        try:
+            return samples_of_steps(journals, head, first, last)
+        except ConfigError:
+            if self._folder is None:
+                raise
+            ledgers = read_ledgers(self._folder / "lives")
+            ledgers.see(head)
+            if (known := ledgers.known_around(first, last)) is None:
+                raise
+        if known != (first, last):
+            raise ConfigError(
+                f"the samples of steps {first} to {last} are known only together with those of steps around "
+                f"them: run fthsdp tell {shlex.quote(str(self._folder))} skip {known[0]} {known[1]}"
+            )
+        return ledgers.samples(first, last)
 
     def revive(self, replicas: Iterable[Replica]) -> None:
         """Have the launcher start ``replicas`` again, and wait until it has."""

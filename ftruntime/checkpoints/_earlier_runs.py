@@ -1,0 +1,180 @@
+"""Treats the runs of a job that has lost its folder again and again as one row of checkpoints.
+
+Each launcher with an empty disk begins a run (``runs.py``), and ranks rotate only their own run's
+checkpoints. The launcher deletes those of earlier runs, by the first row that applies:
+
+    what                                                            is deleted
+    --------------------------------------------------------------  ---------------------------------------
+    a run of another job, or with other settings, code or phase     never
+    a run that was not continued from its newest checkpoint         never: the job has forked there
+    a milestone, a branch's base, or a checkpoint with a ``KEEP``   never
+    a run's initial state                                           once the present run has its own
+    any other checkpoint                                            once ``checkpoints_kept`` newer exist
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from operator import attrgetter
+from pathlib import Path
+from typing import Final
+
+from ftruntime.protocol.config import SETTINGS
+from ftruntime.protocol.description import Program, differing
+from ftruntime.protocol.head import MILESTONE
+from ftruntime.protocol.ids import Step
+from ftruntime.protocol.setting import Scope
+
+from .catalogue import (
+    NAME,
+    delete,
+    durable,
+    forks_in,
+    is_published,
+    recorded,
+    remove_if_empty,
+    step_in,
+)
+from .inventory import _PASSING_VARIABLE
+from .phase_ends import EARLIER, STOPPED, earlier_ends, own_end
+from .rotation import NAME_OR_DRAFT, _delete_if_own
+from .runs import INITIAL, SKIPS, Run, read_run
+
+KEEP: Final = "keep-"  # begins the name of an empty file beside the checkpoint that it protects
+# In the order of their deletion. By its settings, a later launcher finds a run that is half deleted.
+NOTES: Final = ("weights-", "rollback-", SKIPS, STOPPED, EARLIER, "settings-")
+
+
+def keep_file(checkpoint: Path) -> Path:
+    return checkpoint.with_name(KEEP + checkpoint.name)
+
+
+def protect(checkpoint: Path) -> None:
+    """Keep later runs from deleting ``checkpoint``, which an operator has chosen. Raises OSError."""
+    durable(keep_file(checkpoint))
+
+
+def runs_in(place: Path) -> dict[Path, Run]:
+    """Return the runs of all jobs by their folders, the highest number first. Like all that follows, it
+    raises OSError, BadCheckpoint and ConfigError."""
+    folders = sorted({file.parent for file in place.glob("*/settings-*.json")})
+    runs = [(folder, run) for folder in folders if (run := read_run(folder))]
+    return dict(sorted(runs, key=lambda found: -found[1].number))
+
+
+def earlier_checkpoints(folder: Path) -> list[Path]:
+    """Return the valid checkpoints of earlier runs that lead to the run in ``folder``, the oldest first."""
+    runs = runs_in(folder.parent)
+    if (run := runs.get(folder)) is None or not run.key:
+        return []
+    found: list[Path] = []
+    last_step, phase = run.config.origin.step, earlier_ends(folder)
+    for other, earlier in runs.items():
+        if earlier.key == run.key and earlier.number < run.number and earlier_ends(other) == phase:
+            found += [path for path in recorded(other) if step_in(path) <= last_step]
+            last_step = min(last_step, earlier.config.origin.step)
+    return sorted(found, key=step_in)
+
+
+def rotate_earlier_runs(folder: Path, job_ids: Collection[str]) -> bool:
+    """Delete what the run in ``folder`` has made obsolete in those of its earlier ``job_ids``. Return whether
+    that is all, so that no later save needs another call."""
+    runs = runs_in(folder.parent)
+    own = recorded(folder)
+    if folder not in runs or not (own or is_published(folder / INITIAL)):
+        return False
+    earlier = dict(_continued_runs(folder, runs, job_ids))
+    valid = [*own, *(path for saved in earlier.values() for path in saved)]
+    steps = sorted({step_in(path) for path in valid if _rotates(path)})
+    kept = runs[folder].config.checkpoints_kept
+    oldest = steps[-kept] if len(steps) >= kept else 0
+    bases = {run.began_with for run in runs.values()}
+    is_done = True
+    for other, saved in reversed(earlier.items()):  # the oldest first, so that a kill leaves no gap
+        # Until this run has saved, a start may continue from that one's initial state (``jobs.py``).
+        if not (own or saved) and (forks_in(other) or (other / SKIPS).exists()):
+            is_done = False
+        else:
+            is_done &= _rotate(other, runs[other], oldest, bases)
+    return is_done
+
+
+def _rotates(checkpoint: Path) -> bool:
+    named = NAME.fullmatch(checkpoint.name)
+    return named is not None and not named["kind"]
+
+
+def _continued_runs(
+    folder: Path, runs: Mapping[Path, Run], job_ids: Collection[str]
+) -> Iterator[tuple[Path, list[Path]]]:
+    """Yield the runs that the one in ``folder`` merely continues, newest first, with their checkpoints."""
+    run = successor = runs[folder]
+    phase = earlier_ends(folder)
+    for other, earlier in runs.items():
+        if other == folder or earlier.job_id not in job_ids or earlier.number > run.number:
+            continue
+        if not _has_same_settings(earlier, run) or earlier_ends(other) != phase or own_end(other):
+            continue
+        saved = recorded(other)
+        if not saved:
+            yield other, saved
+        elif earlier.key == run.key and max(map(step_in, saved)) == successor.config.origin.step:
+            successor = earlier
+            yield other, saved
+
+
+def _has_same_settings(one: Run, other: Run) -> bool:
+    """Arguments and code count too, because they are all that tells the script of a launcher's nodes from
+    another experiment's."""
+    names = [
+        name for name, setting in SETTINGS.items() if setting.scope is Scope.STATE and not setting.derived
+    ]
+    settings_of = attrgetter(*names)
+    ours, theirs = one.program or Program(), other.program or Program()
+    return not (
+        settings_of(one.config) != settings_of(other.config)
+        or one.script != other.script
+        or ours.edits(theirs)
+        or differing(ours.constants, theirs.constants)
+        or differing(_lasting(ours.variables), theirs.variables)
+    )
+
+
+def _lasting(variables: Mapping[str, str]) -> dict[str, str]:
+    return {name: digest for name, digest in variables.items() if not _PASSING_VARIABLE.search(name)}
+
+
+def _rotate(folder: Path, run: Run, oldest: Step, bases: Collection[str]) -> bool:
+    """Delete the checkpoints of an earlier ``run`` before step ``oldest``, and its notes with the last one.
+    Return False if some have yet to become obsolete."""
+    paths = sorted(folder.iterdir(), key=lambda path: (step_in(path), path.name))
+    is_done = True
+    for path in paths:
+        checkpoint = path.with_name(path.name.partition(".")[0])  # ``path`` may be its upload or draft
+        if checkpoint.name == INITIAL:
+            if run.number or not run.began_with:  # a branch's first state may be the only copy of its base
+                delete(path)
+        elif NAME_OR_DRAFT.fullmatch(path.name):
+            if (
+                checkpoint.name.endswith(MILESTONE)
+                or checkpoint.name in bases
+                or keep_file(checkpoint) in paths
+            ):
+                continue
+            if step_in(path) < oldest:
+                _delete_if_own(path)
+            else:
+                is_done = False
+    left = list(folder.iterdir())
+    # Some object stores go on listing a prefix that has no objects.
+    if not any(_has_content(path) for path in left if not path.name.startswith(NOTES)):
+        for start in NOTES:
+            for path in (path for path in left if path.name.startswith(start)):
+                path.unlink(missing_ok=True)
+        remove_if_empty(folder)
+    return is_done
+
+
+def _has_content(path: Path) -> bool:
+    is_checkpoint = path.name.startswith(("step-", INITIAL))
+    return not is_checkpoint or any(path.glob("*"))
