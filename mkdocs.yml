@@ -90,6 +90,7 @@ nav:
       - benchmarks/cluster/soak.md
       - benchmarks/cluster/warm_spare.md
       - benchmarks/cluster/without_launcher.md
+      - benchmarks/cluster/preemptions.md
       - benchmarks/comparison/beside_torchrun.md
       - benchmarks/comparison/real_bytes.md
       - benchmarks/comparison/real_sizes.md

@@ -113,7 +113,11 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
             f"`{limits.LOG_MB:g}`",
             "The size at which logs, journals and error files rotate. With 0 they never do.",
         ),
-        "FTHSDP_METRICS_PORT": ("", "Each rank serves Prometheus metrics at this port plus its global rank."),
+        "FTHSDP_METRICS_PORT": (
+            "",
+            "Each rank serves Prometheus metrics at this port plus its global rank, and the launcher "
+            "those of the job at the port below.",
+        ),
         "FTHSDP_METRICS_HOST": (f"`{Observe().metrics_host}`", "The address at which metrics are served."),
         "FTHSDP_SPANS": ("", "`true` emits OpenTelemetry spans."),
         "FTHSDP_STATUS_SECONDS": (

@@ -67,7 +67,15 @@ WITH_TRAINER: Final = {"evaluation": 2, "corrupt_parameter": 2}
 def numbered(seed: int, number: int, script: Script | None = None) -> History:
     """Return history ``number`` of a campaign, which depends on nothing else."""
     script = script or ("trainer" if number % TRAINER_EVERY == TRAINER_EVERY - 1 else "driver")
-    return draw_history(Random(f"{seed}/{number}"), script)
+    r = Random(f"{seed}/{number}")
+    history = draw_history(r, script)
+    if (
+        script == "trainer"
+        and r.random() < 0.08
+        and fits_bucket(moved := _with_replaced_launcher(r, history))
+    ):
+        return moved
+    return history
 
 
 def draw_history(r: Random, script: Script) -> History:
@@ -110,6 +118,22 @@ def draw_history(r: Random, script: Script) -> History:
     if "frozen" in history.habits and r.random() < 0.4:
         history = replace(history, habits=(*history.habits, "teacher"))
     return replace(history, samples=samples, has_bucket=fits_bucket(history) and r.random() < 0.4)
+
+
+def _with_replaced_launcher(r: Random, history: History) -> History:
+    """Move a Trainer's job to private disks, where it loses a launcher. That takes five conditions, which
+    independent draws would hardly ever meet together."""
+    *earlier, last = (replace(one, way="nodes", experiment=0, is_trial=False) for one in history.launches)
+    first_step = earlier[-1].until if earlier else 0
+    onset = _onset(r, history, range(first_step, min(last.until, first_step + 6)), follows=False)
+    frozen = {"replica": 0, "duration": spread(r, 25, 300)}
+    kind, fields = r.choice((("launcher_killed", {}), ("launcher_down", frozen)))
+    make: Callable[..., Any] = (KINDS | JOB_KINDS)[kind]
+    others = [one for one in last.faults if not isinstance(one.fault, StoreEmpty)][: r.randrange(3)]
+    # With a spare, the successor can train although the old launcher keeps its nodes.
+    spares = 0 if last.elastic else r.randrange(2)
+    last = replace(last, spares=spares, faults=(Injection(make(**onset, **fields)), *others))
+    return replace(history, launches=(*earlier, last), has_bucket=True)
 
 
 def fits_bucket(history: History) -> bool:

@@ -319,15 +319,19 @@ class Effects:
             self._cluster.replace_head()
 
     def launcher_down(self, fault: operation.LauncherDown) -> None:
-        self._freeze("launcher", costs.LAUNCHER_OUTAGE, fault.duration)
-        launcher = self._cluster.main[0]
+        """Freeze the launcher. If it is replaced, the job may not wait for it to wake."""
+        history, launcher = self._judge.history, self._cluster.main[0]
+        if not (history.has_bucket and history.script == "trainer" and fault.duration > 2 * EVICTION_S):
+            self._freeze("launcher", costs.LAUNCHER_OUTAGE, fault.duration)
+            return
+        self._freeze("launcher", costs.LAUNCHER_OUTAGE, EVICTION_S)
+        signals.suspend(launcher, fault.duration)
 
         def evict() -> None:
             if launcher.status is None:
                 self._replace_launcher(launcher)
 
-        if self._judge.history.has_bucket and fault.duration > 2 * EVICTION_S:
-            kernel.after(EVICTION_S, evict)
+        kernel.after(EVICTION_S, evict)
 
     def _freeze(self, name: str, cost: Cost, seconds: float) -> None:
         self._faults.charge(cost, (), seconds)

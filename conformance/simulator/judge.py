@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Final
 
-from ftruntime.protocol.head import Head
+from ftruntime.protocol.head import Commit, Head
 
 from . import costs
 from .account import Account
@@ -26,6 +26,7 @@ from .timekeeper import Goodput, Timekeeper
 from .witness import Save, State, Witness
 
 PATIENCE_S: Final = 200.0  # a job that is overdue for so long is not simulated further
+UPLOAD_S: Final = 30.0  # of its account of time that a launcher may lose with its disk
 STEPS_LOST: Final = 3  # the launcher's exit status
 INTERRUPTED: Final = 130  # the same, after a signal that comes before it handles any
 RESTART: Final = 75  # that of a rank that asks for one
@@ -74,7 +75,8 @@ class Judge:
         self._witnesses: dict[int, Witness] = {}
         self._exports: dict[Rank, State] = {}
         self._mains: list[Rank] = []
-        self._submitted_s = 0.0
+        self._submitted_s = self._replaced_s = 0.0
+        self._old_commit: Commit | None = None
         self._unsaved_since = 0.0, 0  # a time, and the step then
         self._save_due_s = math.inf
         disk.on_write = self._written
@@ -103,6 +105,22 @@ class Judge:
             for head in heads_in(bytes(data)):
                 self._stored(self._heads.get(self.cluster.folder, head), head)
                 self._heads[self.cluster.folder] = head
+        elif kernel.process.name == "old store" and (mount := kernel.process.host.mount):
+            for head in heads_in(bytes(data)) if file is disk.find(log_of(mount[1])) else ():
+                self._stored_in_old_store(head)
+
+    def _stored_in_old_store(self, head: Head) -> None:
+        """Judge a commit under a launcher that was replaced. Its job trains on until the successor's nodes
+        have heard of that, and those steps are saved. Only a node that is cut off or frozen hears nothing."""
+        if not head.end.contributors or head.end.round != head.round - 1 or head.end == self._old_commit:
+            return
+        self._old_commit = head.end
+        if any(rank.started_s > self._submitted_s > self._replaced_s for rank in self.cluster.ranks):
+            if not any(charge.cost.is_silent for charge in self.account.charges):
+                self.report("two launchers", f"the old one commits step {head.end.step} beside its successor")
+        elif goodput := self._goodputs.get(self.cluster.folder):
+            share = len(head.end.contributors) / len(head.incarnations)
+            goodput.committed(kernel.now, head.end.step, share, is_first=True, is_slowed=False)
 
     def _stored(self, before: Head, head: Head) -> None:
         if head.plan.ring() != before.plan.ring() or head.plan.contributors != before.plan.contributors:
@@ -134,12 +152,18 @@ class Judge:
         self.calm_steps += 1
 
     def forget_goodput(self) -> None:
-        """Note that the launcher's account of the time is gone with its folder."""
-        self._goodputs.pop(self.cluster.folder, None)
+        """Note that the launcher's account of the time is gone with its folder, unless it has left a
+        copy with the checkpoints."""
+        copies = (path for path, _ in disk.walk(CHECKPOINTS) if "/history-" in path)
+        if not any(copies):
+            self._goodputs.pop(self.cluster.folder, None)
 
     def forget_folder(self) -> None:
         """Note that a running job has lost its folder, and with it the orders that its store had."""
         self.forget_goodput()
+        if goodput := self._goodputs.get(self.cluster.folder):
+            goodput.unseen_s += min(UPLOAD_S, kernel.now - self._submitted_s)
+        self._replaced_s = kernel.now
         self._heads.pop(self.cluster.folder, None)
         self.must_stop_at = math.inf
 
@@ -298,7 +322,7 @@ class Judge:
         if status and not account.may_fail_job:
             self.report("status", f"the job fails with status {status} without a cause: {lines[-1:]}")
         if main.name == "launcher" and not self.cluster.ranks and status == INTERRUPTED:
-            self.forget_goodput()  # it had not begun its account
+            self._goodputs.pop(self.cluster.folder, None)  # it had not begun its account
         elif main.name == "launcher" and status >= 0:
             self._check_last_lines(status, lines[-3:])
             self._check_goodput(lines[-3:])
@@ -386,6 +410,9 @@ class Judge:
             for path, _ in disk.walk(run):
                 if (draft := DRAFT.search(path)) and int(draft[1]) < ordinary[-kept - 1].step:
                     self.report("rotation", f"{path} was left by a save that failed, and is never deleted")
+        for save in saves if self.history.has_bucket else ():  # a launcher rotates earlier runs too
+            if save.counts and save.path.endswith("-milestone") and not save.exists:
+                self.report("rotation", f"the milestone {save.path} was deleted")
         for path in self.foreign_files:
             if disk.find(path) is None:
                 self.report("rotation", f"{path} was deleted, although the job did not write it")

@@ -14,6 +14,7 @@ checkpoints. The launcher deletes those of earlier runs, by the first row that a
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator, Mapping
 from operator import attrgetter
 from pathlib import Path
@@ -40,6 +41,7 @@ from .phase_ends import EARLIER, STOPPED, earlier_ends, own_end
 from .rotation import NAME_OR_DRAFT, _delete_if_own
 from .runs import INITIAL, SKIPS, Run, read_run
 
+INITIAL_OR_DRAFT: Final = re.compile(rf"{INITIAL}(\.(part|by)-\d+-\d+)?")
 KEEP: Final = "keep-"  # begins the name of an empty file beside the checkpoint that it protects
 # In the order of their deletion. By its settings, a later launcher finds a run that is half deleted.
 NOTES: Final = ("weights-", "rollback-", SKIPS, STOPPED, EARLIER, "settings-")
@@ -151,15 +153,12 @@ def _rotate(folder: Path, run: Run, oldest: Step, bases: Collection[str]) -> boo
     is_done = True
     for path in paths:
         checkpoint = path.with_name(path.name.partition(".")[0])  # ``path`` may be its upload or draft
-        if checkpoint.name == INITIAL:
+        if INITIAL_OR_DRAFT.fullmatch(path.name):
             if run.number or not run.began_with:  # a branch's first state may be the only copy of its base
                 delete(path)
         elif NAME_OR_DRAFT.fullmatch(path.name):
-            if (
-                checkpoint.name.endswith(MILESTONE)
-                or checkpoint.name in bases
-                or keep_file(checkpoint) in paths
-            ):
+            is_named = checkpoint.name in bases or keep_file(checkpoint) in paths
+            if is_named or (checkpoint.name.endswith(MILESTONE) and is_published(checkpoint)):
                 continue
             if step_in(path) < oldest:
                 _delete_if_own(path)
@@ -176,5 +175,5 @@ def _rotate(folder: Path, run: Run, oldest: Step, bases: Collection[str]) -> boo
 
 
 def _has_content(path: Path) -> bool:
-    is_checkpoint = path.name.startswith(("step-", INITIAL))
+    is_checkpoint = NAME_OR_DRAFT.fullmatch(path.name) or INITIAL_OR_DRAFT.fullmatch(path.name)
     return not is_checkpoint or any(path.glob("*"))

@@ -176,6 +176,7 @@ class Launcher:
         self._client = connect(loop, store, token, PeerIdentity("launcher", job), callbacks)
         self._store_has_reports = False
         self._spares: tuple[list[str], dict[str, str]] | None = None
+        loop.soon(self._show_metrics)
         loop.soon(self._start_all)
         loop.after(ACCOUNT_S, self._store_lost_time)
         loop.after(REPORT_S, self._refresh_reports)

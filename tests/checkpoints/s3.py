@@ -37,6 +37,7 @@ class Relay:
         self._listener = socket.create_server((host, 0))
         self.port = self._listener.getsockname()[1]
         self._target = port
+        self.requests = []  # the first line of each
         self.restore()
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -59,6 +60,8 @@ class Relay:
         delivering = False
         with contextlib.suppress(OSError):
             while data := source.recv(1 << 16):
+                if requests and data.startswith((b"GET /", b"HEAD /", b"PUT /", b"POST /", b"DELETE /")):
+                    self.requests.append(data.partition(b"\r")[0])
                 if requests and self._trigger and data.startswith(b"PUT") and self._trigger in data:
                     self._trigger, self.down, delivering = None, True, self._deliver
                 if self.down and not delivering and data != b"HTTP/1.1 100 Continue\r\n\r\n":

@@ -1,6 +1,10 @@
 """Jobs whose hosts share nothing but an object store."""
 
+from pathlib import Path
+
 import pytest
+
+from ftruntime.launch.nodes import node
 
 from .jobs import check, fault, job, restarted, times_of
 
@@ -47,6 +51,16 @@ def test_a_frozen_launcher_whose_store_still_serves_loses_the_job_and_ends(simul
     )
     assert times_of(outcome, "has taken over the job in s3://.* so this one ends")
     assert not times_of(outcome, "continues from step")
+    assert times_of(outcome, "continues at step")[0] < times_of(outcome, "so this one ends")[0]
+
+
+def test_the_judge_notices_if_both_launchers_train(simulator):
+    frozen = fault("launcher_down", replica=0, duration=200)
+    history = in_cloud(frozen, script="trainer", replicas=1, spares=1, step_s=2.0, start_s=3.0, until=30)
+    source = Path(node.__file__).read_text()
+    planted = source.replace("if is_later and not is_saving", "if is_later and not self._alive")
+    assert planted != source and "two launchers" in simulator.run(history, {node.__name__: planted}).labels
+    check(simulator, history)
 
 
 @pytest.mark.parametrize("loses_node", [False, True])

@@ -54,6 +54,9 @@ def test_drawn_histories_are_valid_and_span_all_kinds_and_durations():
         assert max(getattr(history, name) for history in histories) >= least_s
     assert any(min(history.fetch_s, history.replay_s) > history.step_s for history in histories)
     assert {history.script for history in histories if history.has_bucket} == {"driver", "trainer"}
+    in_cloud = [one.launches[-1] for one in histories if one.has_bucket and one.script == "trainer"]
+    firsts = [kind_of(launch.faults[0].fault) for launch in in_cloud if launch.faults]
+    assert min(firsts.count("launcher_killed"), firsts.count("launcher_down")) > len(histories) / 200
     assert {habit for history in histories for habit in history.habits} == set(get_args(Habit))
 
 
