@@ -32,6 +32,7 @@ from .catalogue import (
     durable,
     forks_in,
     is_published,
+    is_sealed,
     recorded,
     remove_if_empty,
     step_in,
@@ -158,7 +159,8 @@ def _rotate(folder: Path, run: Run, oldest: Step, bases: Collection[str]) -> boo
                 delete(path)
         elif NAME_OR_DRAFT.fullmatch(path.name):
             is_named = checkpoint.name in bases or keep_file(checkpoint) in paths
-            if is_named or (checkpoint.name.endswith(MILESTONE) and is_published(checkpoint)):
+            is_milestone = checkpoint.name.endswith(MILESTONE)
+            if is_named or (is_milestone and (is_sealed(checkpoint) or is_published(checkpoint))):
                 continue
             if step_in(path) < oldest:
                 _delete_if_own(path)

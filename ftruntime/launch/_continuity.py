@@ -60,6 +60,7 @@ class Continuity:
         self._earlier_ids: list[str] = []
         self._is_rotated = False
         self._rotated_for: object = None
+        self._noted: Head | None = None
         self._uploaded: History | None = None
         self._upload_at_s = self._ledgers_at_s = 0.0
         self._uploads = _Worker(f"the job's history cannot be copied to {place}")
@@ -117,8 +118,8 @@ class Continuity:
         if not self._outlives_folder:
             return
         now_s = time.monotonic()
-        if is_last or now_s >= self._ledgers_at_s:
-            self._ledgers_at_s = now_s + LEDGERS_S
+        if head is not self._noted and (is_last or now_s >= self._ledgers_at_s):
+            self._ledgers_at_s, self._noted = now_s + LEDGERS_S, head
             self._writes.do(partial(write_note, self._lives / _step_ledgers.FILE, keeper.ledgers.copy()))
         if is_last or now_s >= self._upload_at_s or keeper.current is not self._uploaded:
             self._upload_at_s, self._uploaded = now_s + UPLOAD_S, keeper.current

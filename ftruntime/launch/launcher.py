@@ -657,7 +657,8 @@ class Launcher:
         running = [number for number in self._replicas if self.state(number) is ProcessState.RUNNING]
         totals = None
         if self.head is not None or self.lost_time.earlier.steps:  # only a Trainer's job has either
-            running = list(filter(self.contributes, running))
+            members = set(self.head.plan.contributors if self.head else ())
+            running = [number for number in running if MemberId(number, self.incarnation(number)) in members]
             totals = self.lost_time.totals(self._loop.now())
         history = self.history.current
         self._monitoring.show(Snapshot(self.step, len(self._replicas), len(running), history, totals))

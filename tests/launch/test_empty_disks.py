@@ -95,6 +95,7 @@ def pods(request, tmp_path, monkeypatch):
     return Pods(tmp_path, monkeypatch, has_terms=request.param == "nodes")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_any_row_of_launches_keeps_what_one_launch_would(pods, seed):
     random, saves = Random(seed), []

@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from ftruntime._failure_causes import FailureCause, Limit
-from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.failure_record import HANG
 from ftruntime.protocol.ids import Position
 
@@ -79,7 +78,5 @@ def diagnose(evidence: Evidence) -> Diagnosis:
     if has_only_left and not charge.positions:
         if evidence.was_asked:
             return Diagnosis(FailureCause.PREEMPTED, reason=WAS_ASKED)
-        return Diagnosis(FailureCause.LEFT, positions)
-    if end.for_good and end.record is None and set(statuses) <= {AGAIN, FOR_GOOD}:
         return Diagnosis(FailureCause.LEFT, positions)
     return Diagnosis(FailureCause.EXCEPTION, positions)
