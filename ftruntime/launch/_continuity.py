@@ -91,7 +91,7 @@ class Continuity:
                 found.append(Handover(history, read_totals(aside), read_ledgers(aside)))
         found += filter(None, (read_note(self._file(job_id), Handover) for job_id in self._earlier_ids))
         latest = max(found, key=lambda handover: handover.history.launches)
-        base = self._base(location(begin_with)) if begin_with else None
+        base = self._base(location(begin_with), latest.history) if begin_with else None
         step = base.step if base else 0
         ledgers = latest.ledgers
         if base and keep_file(location(begin_with)).exists():  # it may lie on a history that was given up
@@ -100,7 +100,10 @@ class Continuity:
         totals = latest.totals and latest.totals.extended_to(step)
         return Handover(replace(latest.history, saves=(), base=base), totals, ledgers)
 
-    def _base(self, checkpoint: Path) -> Save:
+    def _base(self, checkpoint: Path, history: History) -> Save:
+        for save in filter(None, (*history.saves, history.base)):
+            if save.name == checkpoint.name != INITIAL:
+                return save
         saved_at = time.time()  # a branch from an old checkpoint has no unsaved work
         if self._earlier_ids and checkpoint.name != INITIAL:
             saved_at = (checkpoint / RECORDED).stat().st_mtime
