@@ -131,6 +131,7 @@ int cuEventCreate(void** out) { return new_marker(out); }
 int cuEventRecord(Marker* event, void* stream) { return cudaEventRecord(event, stream); }
 int cuEventQuery(Marker* event) { return cudaEventQuery(event); }
 int cuStreamQuery(void* stream) { return cudaEventQuery(marker_of(stream)); }
+STORES(cuStreamIsCapturing, (void* stream, int* status), *status = 0)
 SUCCEEDS(cuEventDestroy_v2)
 SUCCEEDS(cuStreamSynchronize) SUCCEEDS(cuStreamDestroy_v2) SUCCEEDS(cuThreadExchangeStreamCaptureMode)
 UNSUPPORTED(cuStreamAddCallback)

@@ -269,7 +269,7 @@ int cudaGetLastError() { return lasting_error; }
 int cudaPeekAtLastError() { return lasting_error; }
 SUCCEEDS(cudaFuncSetAttribute) SUCCEEDS(__cudaPopCallConfiguration)
 
-// -- cuBLAS, for matmuls without a bias; it computes nothing either ---------------------------------
+// -- cuBLAS, which computes nothing either ----------------------------------------------------------
 
 int cublasCreate_v2(void** out) { return new_marker(out); }
 

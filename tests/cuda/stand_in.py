@@ -18,6 +18,7 @@ def build(folder):
         subprocess.run([*compiler, f"-Wl,-soname,{name}", "-o", folder / name, *sources], check=True)
     return {
         "CUDA_VISIBLE_DEVICES": "0,1,2,3,4,5,6,7",
+        "DISABLE_ADDMM_CUDA_LT": "1",  # it has no cuBLASLt
         "LD_PRELOAD": str(folder / "libcuda.so.1"),
         "LD_LIBRARY_PATH": str(folder),
         "PYTHONPATH": os.pathsep.join(filter(None, [str(HERE.parents[1]), os.environ.get("PYTHONPATH")])),
