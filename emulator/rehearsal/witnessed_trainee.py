@@ -26,7 +26,7 @@ from ftruntime.protocol.config import Ftar
 from ftruntime.protocol.plan import Plan
 from ftruntime.rank_memory import slot_bytes
 from ftruntime.train.model.accelerator import as_tensor
-from ftruntime.train.model.bucket_groups import Group, Piece
+from ftruntime.train.model.bucket_groups import Group, Piece, floats_of
 from ftruntime.train.state.norms import Copies, SquareNorm
 from ftruntime.train.state.trainee import TorchTrainee
 
@@ -52,6 +52,11 @@ class WitnessedTrainee:
         self.in_place = trainee.in_place
         self.place = trainee.place
         self.groups = trainee.groups
+
+    @property
+    def _narrow_buckets(self) -> frozenset[int]:
+        """Those of ``trainee``, unless the driver sees only witnesses."""
+        return self._trainee._narrow_buckets if self.groups is self._trainee.groups else frozenset()
 
     def for_script(self, work: Work) -> Work:
         """Return the work that the script computes when the driver asks for ``work``."""
@@ -147,7 +152,7 @@ class WitnessedGradients(WitnessedTrainee):
         memory = copy.copy(place)
         if not place.on_cpu:
             vars(memory)["take"] = self._take
-        grads = GradientBlocks(memory, self._ftar.buckets).gradients()
+        grads = GradientBlocks(memory, self._ftar.buckets, self._trainee._narrow_buckets).gradients()
         if not work.is_ordered:
             work.grads = grads
             return work
@@ -196,7 +201,7 @@ class WitnessedGradients(WitnessedTrainee):
         full = (own or self._sums or list(map(self._take, self._ftar.buckets)))[: self._count]
         self._release()
         for group, block, small in zip(self._full_groups, full, self._on_host(sums), strict=True):
-            flat = as_tensor(block).view(torch.float32)
+            flat = floats_of(as_tensor(block), group)
             for (_, start, numel), value in zip(group.pieces, small.view(np.float32).tolist(), strict=False):
                 witnesses.keep(self._machine, flat[start : start + numel], value)
         return [*full, *sums[self._count :]]

@@ -97,6 +97,8 @@ class RankProcess:
             return
         self._execution = entry.execution
         self.audit |= self._execution.audit
+        if takes_scales(trainee.place, self.config) and me.layouts is None and self._script.form.totals:
+            trainee._narrow_buckets = self.body.gradients.narrow_buckets()
         self._open_feed(self.config)
         self.drivers = [self._execution.driver(self._settings(self.config, me.position), entry.shelf)]
         if me.journals is not None and me.position == 0:
@@ -261,7 +263,8 @@ class RankProcess:
 
     def _warm_up_work(self, config: JobConfig, ranges: Ranges) -> Work:
         begins = beginning(config)
-        grads = GradientBlocks(self.trainee.place, config.ftar.buckets).gradients()
+        trainee = self.trainee
+        grads = GradientBlocks(trainee.place, config.ftar.buckets, trainee._narrow_buckets).gradients()
         return Work(begins.lineage, begins.step, ranges, 0, grads, lambda work, bucket, event: None)
 
     def pause(self, paused: bool, final: bool = False) -> None:

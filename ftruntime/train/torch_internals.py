@@ -7,7 +7,10 @@ only here. A test compares the list with the source.
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import import_module
+from types import SimpleNamespace
 from typing import Any, Final
 
 import torch
@@ -31,10 +34,11 @@ NAMES: Final = {
     f"{NODES}.MeanBackward0": "_saved_self_sym_numel",
     f"{NODES}.NllLossBackward0": "_saved_reduction",
     f"{NODES}.SumBackward1": "_saved_dim",
-    "torch._dynamo.utils": "counters",
+    "torch._dynamo.utils": "counters get_optimize_ddp_mode",
     "torch._inductor.config": "use_static_cuda_launcher",
+    "torch._utils": "_unflatten_dense_tensors",
     "torch.amp.grad_scaler:GradScaler": "_scale",
-    "torch.distributed:ProcessGroup": "_get_backend",
+    "torch.distributed:ProcessGroup": "_get_backend _get_sequence_number_for_group",
     "torch.distributed:ProcessGroupGloo": "set_timeout|_set_default_timeout",
     "torch.distributed:ProcessGroupGloo._Options": "_timeout",
     "torch.distributed.checkpoint.filesystem": "_StorageInfo",
@@ -60,6 +64,7 @@ NAMES: Final = {
     "torch.distributed.tensor.parallel:ParallelStyle": "_apply",
     "torch.distributed.tensor.placement_types": "_StridedShard",
     "torch.nn:Module": "_buffers _parameters _non_persistent_buffers_set",
+    "torch.nn.parallel:DistributedDataParallel": "_active_ddp_module",
     "torch.nn.utils.clip_grad": "_clip_grads_with_norm_",
     "torch.optim:Optimizer": "_optimizer_step_post_hooks _optimizer_step_pre_hooks",
     "torch.optim.optimizer": "_global_optimizer_post_hooks _global_optimizer_pre_hooks",
@@ -94,6 +99,29 @@ def has_static_launches() -> bool:
     return has_compiled() and bool(import_module("torch._inductor.config").use_static_cuda_launcher)
 
 
+def views_like(flat: torch.Tensor, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Return consecutive views of ``flat`` with the shapes of ``tensors``, in one call for all of them."""
+    return list(_unflatten_dense_tensors(flat, tensors))  # type: ignore[no-untyped-call]
+
+
+@contextmanager
+def graphs_cut_at(bucket_bytes: int) -> Iterator[None]:
+    """Have ``torch.compile`` cut its graphs between buckets, as it does only within DDP's forward pass.
+    Otherwise all gradients of a graph arrive at its end. Dynamo's ``optimize_ddp`` turns this off."""
+    ddp: Any = torch.nn.parallel.DistributedDataParallel
+    before = ddp._active_ddp_module
+    ddp._active_ddp_module = SimpleNamespace(bucket_bytes_cap=bucket_bytes)
+    try:
+        yield
+    finally:
+        ddp._active_ddp_module = before
+
+
+def has_uncut_graphs() -> bool:
+    """Return whether the script has compiled a graph, and has turned ``graphs_cut_at`` off."""
+    return has_compiled() and import_module("torch._dynamo.utils").get_optimize_ddp_mode() != "ddp_optimizer"
+
+
 def _find(place: str) -> Any:
     module, _, path = place.partition(":")
     try:
@@ -115,6 +143,7 @@ def _has(owner: Any, name: str) -> bool:
 
 check_torch()
 
+from torch._utils import _unflatten_dense_tensors  # noqa: E402
 from torch.distributed.checkpoint.filesystem import _StorageInfo as StorageInfo  # noqa: E402
 from torch.distributed.fsdp._fully_shard._fsdp_common import TrainingState  # noqa: E402
 from torch.distributed.tensor.placement_types import _StridedShard as StridedShard  # noqa: E402

@@ -15,6 +15,7 @@ from emulator.rehearsal.mock_ftar import MockPlatform
 from emulator.timing.recording import LAUNCH
 from fthsdp import ConfigError, RandomBatches, Trainer, replica_mesh
 from ftruntime.ftar import backends
+from ftruntime.train.loop import gradients
 from ftruntime.train.state.optimizers import fused_on_shards
 
 from .cases import run_cases, sum_as_several_replicas_do
@@ -49,14 +50,14 @@ def costs_of_a_step(model, **more):
     return found
 
 
-def case_a_sharded_step_waits_only_for_its_backward_pass_and_for_the_norm():
+def case_a_sharded_step_waits_only_for_the_norm():
     *waits, launches = costs_of_a_step(network(50), accumulation=2)
-    assert waits == [1, 1] and 0 < launches < 50, (waits, launches)
+    assert waits == [0, 1] and 0 < launches < 50, (waits, launches)
 
 
 def case_a_step_with_an_all_reduce_waits_no_more_often():
     sum_as_several_replicas_do()
-    case_a_sharded_step_waits_only_for_its_backward_pass_and_for_the_norm()
+    case_a_sharded_step_waits_only_for_the_norm()
 
 
 def case_a_step_without_fsdp_launches_for_each_bucket_too():
@@ -64,7 +65,8 @@ def case_a_step_without_fsdp_launches_for_each_bucket_too():
     assert waits == [0, 1] and 0 < launches < 50, (waits, launches)
 
 
-def case_a_gradient_that_a_late_step_changes_through_data_is_refused_before_its_commit():
+def case_a_gradient_that_a_checked_step_changes_through_data_is_refused_before_its_commit():
+    gradients.CHECK_EVERY_STEPS = 5
     model = network(3)
     job = trainer_of(model)
     with pytest.raises(ConfigError, match=r"the gradient of 1\.bias was changed before replicas summed it"):

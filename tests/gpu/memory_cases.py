@@ -88,7 +88,7 @@ def peak_without_fsdp(widths, rows, accumulation):
     return torch.cuda.max_memory_allocated() - before, sent[-1]
 
 
-def case_buckets_that_leave_during_backward_take_no_more_memory():
+def case_buckets_that_leave_during_backward_take_at_most_a_copy_of_the_gradients():
     sum_as_several_replicas_do()
     rounds._has_all_reduce = lambda config: True
     bucket_groups.PLAIN_BYTES = 1 << 18
@@ -97,7 +97,38 @@ def case_buckets_that_leave_during_backward_take_no_more_memory():
         peak_bytes, sent = peak_without_fsdp(*shape)
         with patch.object(OverlappedGradients, "suits", return_value=False):
             usual_bytes, _ = peak_without_fsdp(*shape)
-        assert sent and peak_bytes <= usual_bytes + (32 << 10)  # the checksums take a block each
+        gradient_bytes = sum(4 * (inputs + 1) * outputs for inputs, outputs in pairwise(shape[0]))
+        assert sent and peak_bytes <= usual_bytes + gradient_bytes
+
+
+def case_one_replica_with_bfloat16_weights_takes_the_memory_of_the_plain_loop():
+    bucket_groups.PLAIN_BYTES = 1 << 18
+    mesh = replica_mesh()
+
+    def peak(is_sharded, is_plain):
+        gc.collect()
+        before = torch.cuda.memory_allocated()
+        model = torch.nn.Sequential(*(torch.nn.Linear(512, 512, bias=False) for _ in range(32)))
+        model.to("cuda", torch.bfloat16)
+        for module in (*model, model) if is_sharded else ():
+            fully_shard(module, mesh=mesh)
+        optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+        x = torch.ones(1, 512, dtype=torch.bfloat16, device="cuda")
+        torch.cuda.reset_peak_memory_stats()
+        for _ in range(2 * is_plain):
+            model(x).mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        for step in (
+            () if is_plain else Trainer(model, optimizer, torch.utils.data.DataLoader(range(9))).steps(2)
+        ):
+            for _ in step:
+                step.backward(model(x).mean())
+        return torch.cuda.max_memory_allocated() - before
+
+    for is_sharded in (False, True):
+        plain_bytes, own_bytes = peak(is_sharded, True), peak(is_sharded, False)
+        assert own_bytes <= 1.02 * plain_bytes, (is_sharded, own_bytes / plain_bytes)
 
 
 if __name__ == "__main__":

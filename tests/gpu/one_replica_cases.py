@@ -50,9 +50,9 @@ def plain_loop(accumulation, max_norm):
     return list(model.parameters()), norms
 
 
-def train(sharded, accumulation, max_norm, fails_in=None, **settings):
+def train(sharded, accumulation, max_norm, fails_in=None, dtype=torch.float32, **settings):
     """Return the weights and the gradient norms. ``sharded`` picks the modules for FSDP."""
-    mesh, model, norms = replica_mesh(), scripts.network().cuda(), []
+    mesh, model, norms = replica_mesh(), scripts.network().to("cuda", dtype), []
     for module in sharded(model):
         fully_shard(module, mesh=mesh)
     settings |= {"after_update": lambda update: norms.append(update.grad_norm), "max_norm": max_norm}
@@ -61,7 +61,7 @@ def train(sharded, accumulation, max_norm, fails_in=None, **settings):
     for step in job.steps(STEPS):
         for index, (x, y) in enumerate(step):
             weight = torch.tensor(weight_of(step.number, index), device="cuda")
-            step.backward(scripts.loss_of(model, x.cuda(), y.cuda()), weight=weight)
+            step.backward(scripts.loss_of(model, x.to("cuda", dtype), y.to("cuda", dtype)), weight=weight)
         if step.number == fails_in:
             raise KeyError("a fault of the script")
     torch.cuda.synchronize()
@@ -86,6 +86,12 @@ def case_fsdp_trains_like_the_plain_loop():
 
 def case_a_model_without_fsdp_trains_like_the_plain_loop():
     compare(lambda model: ())
+
+
+def case_bfloat16_weights_train_like_the_plain_loop_but_for_rounding():
+    for sharded in (whole, lambda model: ()):
+        found = train(sharded, 2, MAX_NORM, dtype=torch.bfloat16)
+        assert_close(found, plain_loop(2, MAX_NORM), rtol=0.03, atol=0.005, check_dtype=False)
 
 
 def case_an_offloaded_optimizer_trains_like_the_plain_loop():

@@ -26,6 +26,7 @@ from torch.utils.data import DataLoader
 
 from fthsdp import Trainer, job_size, replica_mesh
 from ftruntime.driver.device import round_sums
+from ftruntime.train.loop import gradients as collection
 from ftruntime.train.loop._overlap import OverlappedGradients
 from ftruntime.train.model import bucket_groups
 
@@ -36,7 +37,8 @@ STEADY = (
 # These begin at step SURPRISE, for only some samples, after a bucket has left.
 SURPRISES = ["late_pass", "late_own_pass", "late_reentry", "late_write"]
 HABITS = [*STEADY, *SURPRISES, "collective", "write"]
-# These are only given by name: bfloat16, idle_expert, inner_branches, late_collective, late_nan, layer_drop.
+# These are only given by name: bfloat16, idle_expert, inner_branches, late_collective, late_nan, layer_drop,
+# and mixed, which has bfloat16 weights and float32 biases.
 
 
 class Synchronized(torch.autograd.Function):
@@ -144,7 +146,7 @@ def optimizer_of(model):
     return torch.optim.SGD(model.parameters(), 0.1, momentum=0.5, weight_decay=0.05)
 
 
-def plain_loop(habits, batch, norms):
+def plain_loop(habits, batch, norms, tolerance):
     model = Model(habits, is_plain=True)
     optimizer = optimizer_of(model)
     for number in range(STEPS):
@@ -152,7 +154,7 @@ def plain_loop(habits, batch, norms):
         for loss, weight, _ in losses:
             (loss * weight / sum(weight for _, weight, _ in losses)).backward()
         norm = float(nn.utils.clip_grad_norm_(model.parameters(), torch.inf))
-        assert abs(norms.get(number + 1, norm) / norm - 1) < 1e-5, habits  # a restart misses some updates
+        assert abs(norms.get(number + 1, norm) / norm - 1) < tolerance, habits  # a restart misses updates
         optimizer.step()
         optimizer.zero_grad()
     return list(model.parameters())
@@ -162,7 +164,10 @@ def train(habits, loader, accumulation, name, norms):
     device = replica_mesh().device_type
     model, counts = Model(habits, is_plain=False).to(device), Counter()
     model.to(torch.bfloat16 if "bfloat16" in habits else torch.float32)
-    torch.empty(1 << 20, device=device)  # the peak of memory, which activations make in a larger model
+    if "mixed" in habits:
+        for layer in model.layers:
+            layer.weight.data = layer.weight.data.bfloat16()
+            layer.forward = lambda x, layer=layer: x.float() @ layer.weight.float().T + layer.bias
     seen = []
     job = Trainer(
         model,
@@ -208,15 +213,17 @@ def main(name):
     habits = draw.sample(HABITS, 4) + draw.sample(SURPRISES, 1) if name.isdigit() else name.split("+")
     accumulation = draw.randint(1, 3)
     bucket_groups.PLAIN_BYTES = draw.choice([4, 160, 180])
+    collection.CHECK_EVERY_STEPS = 1 if "late_write" in habits else 101  # a GPU finds it only then
     loader = DataLoader(range(1000))
     size, norms = job_size(loader, accumulation), {}
     job = "job" if size.replicas > 1 else f"a{name}"
     weights, seen, counts = train(habits, loader, accumulation, job, norms)
-    if "bfloat16" not in habits:
-        expected = plain_loop(habits, size.global_batch, norms)
-        torch.testing.assert_close(
-            weights, expected, rtol=1e-5, atol=1e-6, msg=lambda text: f"{habits}: {text}"
-        )
+    is_coarse = "bfloat16" in habits or "mixed" in habits
+    rtol, atol = (0.03, 0.005) if is_coarse else (1e-5, 1e-6)
+    expected = plain_loop(habits, size.global_batch, norms, rtol)
+    torch.testing.assert_close(
+        weights, expected, rtol=rtol, atol=atol, check_dtype=False, msg=lambda text: f"{habits}: {text}"
+    )
     if "--twice" in sys.argv:
         with patch.object(OverlappedGradients, "suits", return_value=False):
             without_overlap, own, _ = train(habits, loader, accumulation, f"b{name}", {})

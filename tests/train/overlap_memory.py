@@ -1,55 +1,48 @@
-"""Compares the peak of a GPU's memory with and without overlap, and counts the buckets that leave early."""
+"""Counts the buckets that leave early on a GPU, and the copies of the gradients at its peak of memory."""
 
 import gc
 import json
-from unittest.mock import patch
 
 import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
 from fthsdp import Trainer, replica_mesh
-from ftruntime.train.loop._overlap import OverlappedGradients
+from ftruntime.train.loop._pass_memory import RESERVE
 
 WIDTH = 4096
 BUCKET_BYTES = 4 * WIDTH**2
 
 
-def train(name, rows, dtype=torch.float32):
-    model, options = models[dtype], {"device": "cuda", "dtype": dtype}
-    job = Trainer(model, torch.optim.SGD(model.parameters()), DataLoader(range(99)), job=name)
+def train(name):
+    dtype = torch.bfloat16 if name == "bfloat16" else torch.float32
+    model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, False, "cuda", dtype) for _ in range(6)))
+    job = Trainer(model, torch.optim.SGD(model.parameters()), DataLoader(range(99)), job=name.split()[0])
+    model(torch.ones(8, WIDTH, device="cuda", dtype=dtype)).sum().backward()  # for cuBLAS's workspaces
+    model.zero_grad()
     gc.collect()
     torch.cuda.empty_cache()
     torch.cuda.reset_peak_memory_stats()
-    if name.startswith("full"):
-        torch.empty((torch.cuda.mem_get_info()[0] - BUCKET_BYTES // 2) // 4, **options)
+    before, early = torch.cuda.memory_allocated(), []
+    if "full" in name:
+        usable = torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved()
+        room = (2.5 if "nearly" in name else 0.5) * BUCKET_BYTES
+        torch.empty(int((1 - RESERVE) * usable - before - room) // 4, device="cuda")
     for step in job.steps(3):
         for _ in step:
-            is_long = name.startswith("longer") and step.number == 2 and job.me.position == 1
-            step.backward(model(torch.ones(rows * (1 + is_long), WIDTH, **options)).mean())
-        early = len(getattr(job._body.gradients, "_early", ()))
-    return torch.cuda.max_memory_allocated(), early
+            rows = 512 if name == "longer batch" and step.number and job.me.position == 1 else 8
+            step.backward(model(torch.ones(rows, WIDTH, device="cuda", dtype=dtype)).mean())
+        if name == "evaluation":
+            step.due(2)
+        if not step.warm_up:
+            early.append(len(job._body.gradients._early))
+    copies = (torch.cuda.max_memory_allocated() - before) / sum(p.nbytes for p in model.parameters())
+    return {"name": name, "early": early, "copies": copies}
 
-
-CASES = {
-    "large batch": (4 * WIDTH,),
-    "bfloat16": (8 * WIDTH, torch.bfloat16),
-    "medium batch": (5 * WIDTH // 4,),
-    "longer batch": (4 * WIDTH,),
-    "small batch": (8,),
-    "full GPU": (4 * WIDTH,),
-}
 
 if __name__ == "__main__":
     replica_mesh()
-    models = {
-        dtype: nn.Sequential(*(nn.Linear(WIDTH, WIDTH, False, "cuda", dtype) for _ in range(6)))
-        for dtype in (torch.float32, torch.bfloat16)
-    }
     gc.freeze()  # each Trainer searches the heap
-    for name, case in CASES.items():
-        peak, early = train(name.replace(" ", "-"), *case)
-        with patch.object(OverlappedGradients, "suits", return_value=False):
-            plain_peak, _ = train(name.replace(" ", "_") + "-plain", *case)
+    for name in ("float32", "bfloat16", "longer batch", "evaluation", "nearly full GPU", "full GPU"):
         with open("counts.jsonl", "a") as file:
-            print(json.dumps({"name": name, "early": early, "growth": peak - plain_peak}), file=file)
+            print(json.dumps(train(name)), file=file)

@@ -31,14 +31,22 @@ def test_overlap_changes_no_bit_and_only_a_surprise_repeats_an_all_reduce(tmp_pa
     steady = [
         "unused+tied+branches+collective+weights+hook+reentrant",
         "reversed+checkpoint+chunks+own_backward",
+        "bfloat16+weights+unused",
+        "mixed+weights+unused",
     ]
     surprises = [f"weights+{habit}" for habit in (*SURPRISES, "late_nan")]
     counts = counts_of(tmp_path, *TORCHRUN, SCRIPT, "--twice", *steady, *surprises, "write")
     assert {row["bodies"] for row in counts.values()} == {STEPS}
-    assert [(counts[name]["early"], counts[name]["withdrawals"]) for name in steady] == [(STEPS, 0)] * 2
+    assert [(counts[name]["early"], counts[name]["withdrawals"]) for name in steady] == [(STEPS, 0)] * 4
     assert all(counts[name]["withdrawals"] for name in surprises)
     assert counts["write"]["early"] == counts["write"]["withdrawals"] == 0
     assert not (counts["write"]["overlaps"] or counts["weights+late_write"]["overlaps"])
+
+
+def test_the_ranks_of_a_replica_communicate_as_under_ddp(tmp_path):
+    with Processes(tmp_path, PYTHONPATH=str(Path(__file__).parents[2])) as job:
+        job.start(sys.executable, *TORCHRUN, "-m", "tests.train.replica_traffic")
+        assert job.statuses() == [0], job.diagnosis()
 
 
 def test_drawn_models_train_like_the_plain_loop(tmp_path):
@@ -57,16 +65,12 @@ def test_drawn_models_train_like_the_plain_loop_through_a_kill(tmp_path, monkeyp
     assert any(row["withdrawals"] for row in rows)
 
 
-def test_replicas_name_the_parameter_whose_late_gradient_holds_back_the_other_buckets(tmp_path):
-    with Processes(tmp_path) as job:
-        job.fthsdp("launch", "--replicas=2", "--", SCRIPT, "reversed")
-        assert job.statuses() == [0], job.diagnosis()
-        assert job.output.count("waits for the gradient of layers.4.") == 2, job.output
-
-
 @pytest.mark.parametrize(
     ("steady", "late"),
-    [("collective+weights+reentrant", "unused+late_pass"), ("bfloat16+weights+tied", "weights+late_write")],
+    [
+        ("collective+weights+reentrant", "unused+late_pass"),
+        ("bfloat16+weights+tied+unused", "mixed+weights+late_write"),
+    ],
 )
 def test_overlap_on_gpus_changes_no_bit_of_a_weight_or_of_a_ranks_own_gradient(tmp_path, steady, late):
     counts = counts_of(tmp_path, *MOCK, "--", SCRIPT, "--twice", steady, late)
@@ -80,17 +84,24 @@ def test_a_late_collective_meets_no_bucket_of_a_gpu_with_other_branches(tmp_path
     assert all(row["early"] for row in counts_of(tmp_path, *MOCK, "--", SCRIPT, *names).values())
 
 
-@pytest.mark.parametrize("name", ["branches+weights+chunks+late_reentry+late_pass", "unused+late_reentry"])
+@pytest.mark.parametrize(
+    "name", ["branches+weights+chunks+late_reentry+late_pass", "bfloat16+reversed+unused+late_reentry"]
+)
 def test_replicas_of_one_gpu_withdraw_buckets_from_ftar(tmp_path, name):
     assert counts_of(tmp_path, *MOCK, "--replicas=2", "--ranks=1", "--", SCRIPT, name)[name]["withdrawals"]
 
 
-def test_early_buckets_leave_the_peak_of_memory_as_it_is(tmp_path):
+def test_early_buckets_take_free_memory_up_to_a_copy_of_the_gradients(tmp_path):
     counts = counts_of(tmp_path, *MOCK, "--", Path(SCRIPT).with_name("overlap_memory.py"))
-    assert all(row["growth"] < 1 << 20 for row in counts.values()), counts  # a bucket has 64 MiB
-    early = {name: row["early"] for name, row in counts.items()}
-    assert early["large batch"] == early["bfloat16"] == 6 > early["medium batch"] > 0, early
-    assert early["small batch"] == early["full GPU"] == early["longer batch"] == 0, early
+    assert {name: row["early"] for name, row in counts.items()} == {
+        "float32": [6, 6, 6],
+        "bfloat16": [6, 6, 6],
+        "longer batch": [6, 0, 6],
+        "evaluation": [0, 6, 6],
+        "nearly full GPU": [2, 2, 2],
+        "full GPU": [0, 0, 0],
+    }
+    assert counts["float32"]["copies"] < 2.02 > counts["bfloat16"]["copies"], counts
 
 
 WIDE_MODEL = """

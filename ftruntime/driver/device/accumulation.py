@@ -7,7 +7,7 @@ attempt has its own buffers, because transfers of the failed round may still rea
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any
 
 from ftruntime.driver.compute_memory import ComputeMemory
@@ -27,9 +27,11 @@ class Accumulation:
         dtype: str,
         ready: Callable[[Work, int, Any], object],
         earlier: Accumulation | None,
+        narrow: Container[int] = (),
     ) -> None:
         self._memory = memory
         self._dtype = dtype
+        self._narrow = narrow
         self._ready = ready
         self._totals: dict[int, tuple[Any, Any, Any]] = {}  # by bucket: block, last event, scale
         self._earlier: dict[int, tuple[Any, Any, Any]] | None = None if earlier is None else earlier._totals
@@ -52,11 +54,13 @@ class Accumulation:
         scale = (work.scales or {}).get(bucket, 1.0)
         if self._earlier is not None:
             kept, kept_event, kept_scale = self._earlier.pop(bucket)
-            event = self._add(block, event, kept, kept_event, lambda: kept_scale / scale)
+            event = self._add(bucket, block, event, kept, kept_event, lambda: kept_scale / scale)
         self._totals[bucket] = block, event, scale
         self._ready(work, bucket, event)
 
-    def _add(self, block: Any, event: Any, kept: Any, kept_event: Any, factor: Callable[[], Any]) -> Any:
+    def _add(
+        self, bucket: int, block: Any, event: Any, kept: Any, kept_event: Any, factor: Callable[[], Any]
+    ) -> Any:
         if self._memory.on_cpu:
             adder(self._dtype)(kept, block, block)
             return event
@@ -65,7 +69,8 @@ class Accumulation:
         for awaited in (kept_event, event):
             if awaited is not None:
                 awaited.synchronize()
-        total, addend = (self._memory.tensor(b).view(getattr(torch, self._dtype)) for b in (block, kept))
+        dtype = torch.bfloat16 if bucket in self._narrow else getattr(torch, self._dtype)
+        total, addend = (self._memory.tensor(b).view(dtype) for b in (block, kept))
         total.add_(addend, alpha=float(factor()))
         added = self._memory.mark()
         if added is not None:

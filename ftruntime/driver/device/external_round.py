@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from concurrent.futures import Future, wait
 from typing import Any
 
@@ -24,6 +24,7 @@ class ExternalRound:
 
     scales:   a factor for each bucket; the scaled gradients are written to ``sums`` and reduced in place
     in_place: whether ``grads`` serve as the sums, without their ``scales`` (``Gradients.in_place``)
+    narrow:   the buckets of ``grads`` that hold bfloat16
     held_in:  at a replica that catches up on a GPU, the host memory to which the result is moved
     reader:   background work that may still read the result of an earlier round; on a GPU it returns the
               event after which the device does not either
@@ -41,6 +42,7 @@ class ExternalRound:
         held_in: Future[list[Bytes]] | None,
         reader: Future[Any] | None,
         in_place: bool = False,
+        narrow: Container[int] = (),
     ) -> None:
         self._memory = memory
         self._sizes = geometry.buckets
@@ -49,6 +51,7 @@ class ExternalRound:
         self._held_in = held_in
         self._reader = reader
         self._in_place = in_place
+        self._narrow = narrow
         self.grads = grads
         self.sums: list[Any] = []
 
@@ -65,7 +68,7 @@ class ExternalRound:
         tensors = offered or [memory.tensor(memory.take(whole_units(size))) for size in self._sizes]
         blocks = [tensor.numpy() if memory.on_cpu else tensor for tensor in tensors]
         self.sums = [block[:size] for block, size in zip(blocks, self._sizes, strict=True)]
-        grads = None if wanted.grads is None else weighted(wanted.grads, self._scales, tensors)
+        grads = None if wanted.grads is None else weighted(wanted.grads, self._scales, tensors, self._narrow)
         return wanted._replace(grads=grads, sums=tensors)
 
     def complete(self) -> None:

@@ -7,7 +7,7 @@ steps at once.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any
 
 from ftruntime.driver.compute_memory import ComputeMemory
@@ -41,32 +41,44 @@ def takes_scales(memory: ComputeMemory, config: JobConfig) -> bool:
 
 
 def weighted(
-    grads: Sequence[Any], scales: Mapping[int, Any] | None, into: Sequence[Any] | None = None
+    grads: Sequence[Any],
+    scales: Mapping[int, Any] | None,
+    into: Sequence[Any] | None = None,
+    narrow: Container[int] = (),
 ) -> Sequence[Any]:
     """Return a lazy sequence of the buckets ``grads``, each multiplied by its factor in ``scales``.
 
     The multiplication runs on the caller's stream each time a bucket is looked up. The product is written to
-    the same bucket of ``into``, or to new memory if ``into`` is None.
+    the same bucket of ``into``, or to new memory if ``into`` is None. It is float32 also for the
+    ``narrow`` buckets.
     """
     if scales is None:
         return grads
     import torch  # a driver on the host runs without torch
 
     def product(bucket: int) -> Any:
-        if bucket not in scales:
+        if bucket not in scales and bucket not in narrow:
             return grads[bucket]
         target = None if into is None else into[bucket].view(torch.float32)
+        if bucket in narrow:
+            values = grads[bucket].view(torch.bfloat16)
+            wide = values.float() if target is None else target.copy_(values[: len(target)])
+            return wide.mul_(scales.get(bucket, 1.0)).view(torch.uint8)
         return torch.mul(grads[bucket].view(torch.float32), scales[bucket], out=target).view(torch.uint8)
 
     return BucketViews(len(grads), product)
 
 
 class GradientBlocks:
-    """Holds a block of ``memory`` for each bucket of ``sizes`` bytes. Any thread may use it."""
+    """Holds a block of ``memory`` for each bucket of ``sizes`` bytes. Any thread may use it.
 
-    def __init__(self, memory: ComputeMemory, sizes: Sequence[int]) -> None:
+    The ``narrow`` buckets hold bfloat16 in place of float32, and so have half their size. That needs
+    ``takes_scales``, because they become float32 as they are scaled.
+    """
+
+    def __init__(self, memory: ComputeMemory, sizes: Sequence[int], narrow: Container[int] = ()) -> None:
         self._memory = memory
-        self._sizes = sizes
+        self._sizes = [size // 2 if bucket in narrow else size for bucket, size in enumerate(sizes)]
         self._blocks: dict[int, Any] = {}
         self._lock = threading.Lock()
 

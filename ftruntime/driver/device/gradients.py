@@ -75,6 +75,7 @@ class Gradients:
         self._scaled = scaled
         self._audit = audit
         self.in_place: bool = getattr(state.trainee, "in_place", False)
+        self.narrow: frozenset[int] = getattr(state.trainee, "_narrow_buckets", frozenset())
         self.bucket_bytes = bucket_bytes
         self.work: Work | None = None
         self.launched: Ranges = ()  # all samples in the gradients, also those of earlier parts
@@ -111,10 +112,10 @@ class Gradients:
         buckets: set[int] = set()
         finished = partial(self._bucket_finished, callbacks, buckets)
         dtype = self._state.trainee.dtype
-        self._accumulation = Accumulation(self._memory, dtype, finished, self._accumulation)
+        self._accumulation = Accumulation(self._memory, dtype, finished, self._accumulation, self.narrow)
         if kept and not self._memory.on_cpu:
             self._state.worker.put(Order(self._accumulation.move_earlier_to_host, lambda: None))
-        self.blocks = GradientBlocks(self._memory, self.bucket_bytes)
+        self.blocks = GradientBlocks(self._memory, self.bucket_bytes, self.narrow)
         report = self._accumulation.__call__
         if (differs := callbacks.differs) is not None:
             passes = Duplication(
@@ -222,7 +223,7 @@ class Gradients:
         ready: Callable[[Work, int, Any], object],
         repeated: bool = False,
     ) -> Work:
-        grads = GradientBlocks(self._memory, self.bucket_bytes).gradients()
+        grads = GradientBlocks(self._memory, self.bucket_bytes, self.narrow).gradients()
         work = Work(self._state.lineage, self._state.step, ranges, plan.round if plan else 0, grads, ready)
         work.plan = plan
         work.discarded = True
@@ -250,7 +251,7 @@ class Gradients:
 
         def check_and_report_bucket() -> None:
             _wait_for(event)
-            if not self._memory.finite(work.grads[bucket], self._state.trainee.dtype):
+            if not self.has_finite_values(bucket, work.grads[bucket]):
                 work.not_finite.add(bucket)
             report_bucket()
 
@@ -279,6 +280,14 @@ class Gradients:
             work.events += [self._events[bucket] for bucket in range(first, self.reported)]
             self.news.set()
 
+    def _dtype_of(self, bucket: int, block: Any) -> str:
+        """Return the type in ``block``, which has the gradients or the sums of ``bucket``."""
+        is_narrow = bucket in self.narrow and len(block) < self.bucket_bytes[bucket]
+        return "bfloat16" if is_narrow else self._state.trainee.dtype
+
+    def has_finite_values(self, bucket: int, block: Any) -> bool:
+        return self._memory.finite(block, self._dtype_of(bucket, block))
+
     def is_finite(self, bucket: int) -> bool:
         """Return False if a check found an infinity or a NaN in this bucket of the current work."""
         return self.work is None or bucket not in self.work.not_finite
@@ -290,13 +299,14 @@ class Gradients:
 
     def work_as_lists(self, work: Work) -> list[list[float]]:
         """Return the weighted gradients of ``work`` as lists of numbers, for an audit's journal."""
-        return self.as_lists(work.grads if self.in_place else weighted(work.grads, work.scales))
+        return self.as_lists(weighted(work.grads, None if self.in_place else work.scales, None, self.narrow))
 
     def as_lists(self, blocks: Sequence[Any]) -> list[list[float]]:
         """Return gradients or sums as lists of numbers, for an audit's journal."""
         for event in self._events.values() if self.work else ():  # their streams may still write
             _wait_for(event)
-        return as_lists([self._memory.fetch(block) for block in blocks], self._state.trainee.dtype)
+        fetched = enumerate(map(self._memory.fetch, blocks))
+        return [as_lists([block], self._dtype_of(bucket, block))[0] for bucket, block in fetched]
 
     def _forget_work(self) -> None:
         self._wait_times_s = []

@@ -8,6 +8,7 @@ import mmap
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import nullcontext
+from itertools import starmap
 from typing import Any, Final
 
 from ftruntime.driver.ring_bytes import ITEM, HeldBytes, RingBytes, adder
@@ -84,7 +85,14 @@ class RoundSums:
         # event is recorded on another thread, because a CUDA call may block, and this one sends heartbeats.
         reader = self._measuring if memory.on_cpu else self._threads.norm(self._mark)
         opened = ExternalRound(
-            memory, geometry, own, scales=scales, held_in=held_in, reader=reader, in_place=gradients.in_place
+            memory,
+            geometry,
+            own,
+            scales=scales,
+            held_in=held_in,
+            reader=reader,
+            in_place=gradients.in_place,
+            narrow=gradients.narrow,
         )
         self.rounds[plan.round] = opened
         return wanted, opened
@@ -144,13 +152,13 @@ class RoundSums:
         """Compute the squared norm of the round's all-reduced gradients. ``done`` gets the norm, and whether
         this rank's own gradient contains an infinity or a NaN."""
         opened = self.rounds[round]
-        dtype = self._state.trainee.dtype
 
         def measured() -> Callable[[], object]:
             with opened.measuring() if isinstance(opened, RingBytes) else nullcontext():
                 norm = self._norm(opened.sums)
             own = [] if isinstance(opened, HeldBytes) else opened.grads
-            at_fault = not (math.isfinite(norm) or all(self._memory.finite(grad, dtype) for grad in own))
+            are_finite = starmap(self._gradients.has_finite_values, enumerate(own))
+            at_fault = not (math.isfinite(norm) or all(are_finite))
             return lambda: done((norm,), at_fault)
 
         if self._memory.on_cpu and sum(map(len, opened.sums)) <= SMALL_BYTES:

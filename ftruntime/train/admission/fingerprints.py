@@ -18,6 +18,7 @@ from ftruntime.protocol.proof import Result, packed_sketch
 from ftruntime.train.loop.body import Body
 from ftruntime.train.loop.loss_graphs import before_backward, has_coarse_nodes
 from ftruntime.train.loop.sketch import STRIDE, folded, strided_sums
+from ftruntime.train.model.bucket_groups import floats_of
 from ftruntime.train.runs.script_program import parts_of
 from ftruntime.train.state.optimizers import is_torch_optimizer
 from ftruntime.train.state.trainee import TorchTrainee
@@ -35,9 +36,9 @@ def fingerprinted(work: Work, body: Body, trainee: TorchTrainee) -> Generator[Wo
     local, reduced = torch.zeros(2, len(parts), STRIDE, dtype=torch.float32, device=trainee.device)
     is_coarse: list[bool] = []
 
-    def add_local(param: Tensor, gradient: Tensor) -> None:
+    def add_local(param: Tensor, gradient: Tensor, factor: Tensor | float) -> None:
         if (name := names.get(param)) in part_of:  # a parameter that the script has thawed is reported later
-            local[part_of[name]] += strided_sums(gradient.detach().reshape(-1))
+            local[part_of[name]] += strided_sums(gradient.detach().reshape(-1)) * factor
 
     body.gradients.watch_local(add_local)
     with before_backward(lambda root: is_coarse.append(has_coarse_nodes(root))):
@@ -45,9 +46,10 @@ def fingerprinted(work: Work, body: Body, trainee: TorchTrainee) -> Generator[Wo
     body.gradients.watch_local(None)
 
     for bucket in range(body.gradients.buckets):
-        flat = trainee.place.tensor(work.grads[bucket]).view(torch.float32)
+        group = body.groups[bucket % len(body.groups)]
+        flat = floats_of(trainee.place.tensor(work.grads[bucket]), group)
         scale = (work.scales or {}).get(bucket, 1.0)
-        for param, start, numel in body.groups[bucket % len(body.groups)].pieces:
+        for param, start, numel in group.pieces:
             reduced[part_of[names[param]]] += strided_sums(flat[start : start + numel]) * scale
 
     on_gpu = not trainee.place.on_cpu

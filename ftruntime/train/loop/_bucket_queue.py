@@ -10,77 +10,84 @@ checkpointing runs further passes that the graph does not show. Those are known 
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Mapping, Sequence
-from itertools import accumulate
+from collections.abc import Sequence
+from operator import itemgetter
 from typing import Any, Final
 
 from torch import Tensor
 from torch.autograd.function import BackwardCFunction
 
 from ftruntime.train.model.bucket_groups import Group
+from ftruntime.train.torch_internals import tree_leaves
 
-from .loss_graphs import nodes_of
-
-LONG_DELAY: Final = 0.1  # of a pass, for the mean element; it is 0.5 if all buckets wait for the pass's end
-
-
-def graph_uses(root: Any, numbers: Mapping[Tensor, int]) -> list[int]:
-    """Return the ``numbers`` of the parameters in the order of all their uses in the graph of ``root``, with
-    -1 for each custom function. Other operators may differ with the input, as attention does with a mask."""
-    uses = []
-    for node in sorted(nodes_of(root), key=lambda node: node._sequence_nr()):
-        if isinstance(node, BackwardCFunction):
-            uses.append(-1)
-        for child, _ in node.next_functions:
-            if type(child).__name__ == "AccumulateGrad" and child.variable in numbers:
-                uses.append(numbers[child.variable])
-    return uses
+CUSTOM: Final = -1
 
 
 class BucketQueue:
     """Counts the gradients that the buckets ``groups`` still await in a backward pass.
 
+    numbers:      the number of each parameter by its ``id``, which is much quicker to hash than a tensor
+    bucket_of:    the bucket of each such number
+    uses:         the numbers in the order of all their uses in the pass's graph, with ``CUSTOM`` for each
+                  custom function. Other operators may differ with the input, as attention does with a mask
     order:        the buckets in the order of their all-reduces
     finished_at:  for each bucket, the most gradients that any pass had computed when it last added to it
     """
 
     def __init__(self, groups: Sequence[Group]) -> None:
-        self.bucket_of: dict[Tensor, int] = {p.param: at for at, one in enumerate(groups) for p in one.pieces}
+        params = (piece.param for group in groups for piece in group.pieces)
+        self.numbers = {id(param): number for number, param in enumerate(params)}
+        self.bucket_of = [bucket for bucket, group in enumerate(groups) for _ in group.pieces]
+        self.uses: list[int] = []
         self.order = list(range(len(groups)))
         self.finished_at = [0] * len(groups)
-        self._elements = [group.elements for group in groups]
-        self._last_of: dict[int, Tensor] = {}  # the parameter that has last added to each bucket
         self._operators: set[str] = set()
-        self._nested = Counter[Tensor]()  # the most gradients that a parameter has had from nested passes
-        self._awaited = Counter[Tensor]()
-        self._awaited_in = Counter[int]()
+        self._nested = [0] * len(self.numbers)  # the most gradients that each has had from nested passes
+        self._awaited: list[int] = []
+        self._awaited_in: list[int] = []
         self._arrivals = 0
 
     def begin_pass(self, root: Any) -> bool:
         """Await the gradients of ``root``. Returns whether earlier passes have had all of its operators."""
         known = len(self._operators)
-        self._awaited = self._nested.copy()
-        for node in nodes_of(root):
-            self._operators.add(name := node.name())
-            if name == "torch::autograd::AccumulateGrad" and node.variable in self.bucket_of:
-                self._awaited[node.variable] += 1
-        self._awaited_in.clear()
-        for param, count in self._awaited.items():
-            self._awaited_in[self.bucket_of[param]] += count
+        self.uses = self._walk(root)
+        used = set(self.uses)
+        self._awaited = [count + (number in used) for number, count in enumerate(self._nested)]
+        self._awaited_in = [0] * len(self.order)
+        for bucket, count in zip(self.bucket_of, self._awaited, strict=True):
+            self._awaited_in[bucket] += count
         self._arrivals = 0
         return len(self._operators) == known
 
-    def arrived(self, param: Tensor) -> None:
-        """Count a gradient of ``param``. If it was not awaited, later passes await one more."""
-        bucket = self.bucket_of[param]
-        if self._awaited[param]:
-            self._awaited[param] -= 1
+    def _walk(self, root: Any) -> list[int]:
+        """Return ``uses``, and note the operators. This visits every node in every step."""
+        roots = (one.grad_fn for one in tree_leaves(root) if isinstance(one, Tensor))
+        nodes: list[Any] = list(dict.fromkeys(filter(None, roots)))
+        seen = {None, *nodes}
+        uses = []
+        for node in nodes:
+            if isinstance(node, BackwardCFunction):
+                uses.append((node._sequence_nr(), CUSTOM))
+            for child, _ in node.next_functions:
+                if child in seen:
+                    continue
+                if type(child).__name__ != "AccumulateGrad":
+                    seen.add(child)
+                    nodes.append(child)
+                elif (number := self.numbers.get(id(child.variable))) is not None:
+                    uses.append((node._sequence_nr(), number))
+        self._operators.update([node.name() for node in nodes])
+        return [number for _, number in sorted(uses, key=itemgetter(0))]
+
+    def arrived(self, number: int) -> None:
+        """Count a gradient of a parameter. If it was not awaited, later passes await one more."""
+        bucket = self.bucket_of[number]
+        if self._awaited[number]:
+            self._awaited[number] -= 1
             self._awaited_in[bucket] -= 1
         else:
-            self._nested[param] += 1
+            self._nested[number] += 1
         self._arrivals += 1
-        self._last_of[bucket] = param
         self.finished_at[bucket] = max(self.finished_at[bucket], self._arrivals)
 
     def is_full(self, bucket: int) -> bool:
@@ -89,18 +96,3 @@ class BucketQueue:
     def reorder(self, finished_at: Sequence[int]) -> None:
         """Sort the buckets by the largest ``finished_at`` of all ranks."""
         self.order = sorted(range(len(finished_at)), key=finished_at.__getitem__)
-
-    def blocker(self) -> Tensor | None:
-        """Return a parameter whose gradient comes so late that it delays many full buckets, or None.
-
-        Only a replica's own ranks follow ``order``. Buckets go to other replicas in the order of their
-        numbers, because a round's plan has no other.
-        """
-        leaves_at = accumulate(self.finished_at, max)
-        delays = Counter[int]()  # by the bucket that is awaited
-        for elements, finished, leaves in zip(self._elements, self.finished_at, leaves_at, strict=True):
-            if finished:
-                delays[self.finished_at.index(leaves)] += elements * (leaves - finished)
-        if delays.total() <= LONG_DELAY * sum(self._elements) * max(self.finished_at):
-            return None
-        return self._last_of[delays.most_common(1)[0][0]]

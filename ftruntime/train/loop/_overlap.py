@@ -20,7 +20,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from typing import Any, Final
 
@@ -31,13 +31,15 @@ from torch.distributed.tensor import DTensor
 
 from ftruntime.driver import Work
 from ftruntime.driver.compute_memory import ComputeMemory
-from ftruntime.observe import inform
-from ftruntime.train.model.bucket_groups import Group
+from ftruntime.train.model.bucket_groups import PLAIN_BYTES, Group
 from ftruntime.train.model.layout import ReplicaLayout
+from ftruntime.train.model.replica_collectives import largest_each
+from ftruntime.train.torch_internals import graphs_cut_at, has_uncut_graphs
 
+from ._bucket_parts import Part, Reduction
 from ._bucket_queue import BucketQueue
 from .gradients import Gradients, elements_of
-from .loss_scale import Number, is_one, ratio
+from .loss_scale import Number, ratio
 
 MAX_WITHDRAWALS: Final = 4  # each costs an all-reduce
 # A rank may take its buckets before a long pause, and another after it. A hang shows in the default group.
@@ -62,12 +64,11 @@ class OverlappedGradients(Gradients):
         super().__init__(model, groups, place, layout)
         self._queue = BucketQueue(groups)
         self._group = self._group_for_buckets() if layout.ranks > 1 else None
-        self._reducing: deque[tuple[int, dist.Work | None]] = deque()
+        self._reducing: deque[tuple[int, list[Reduction]]] = deque()
         self._most_passes = 0  # that any rank has run for the last microbatch of a step
         self._withdrawals = 0
         self._is_off = False
-        self._has_checked_order = False
-        self._has_grown = False  # a GPU's activations, beyond what was measured; after ``_agree``, any rank's
+        self._has_grown = False  # a GPU's memory, beyond what was measured; after ``_agree``, any rank's
         self._in_pass = self._is_watching = self._is_taking = False
         self._is_last_microbatch = self._is_first_loss = False
 
@@ -97,19 +98,19 @@ class OverlappedGradients(Gradients):
         super().set_last(last)
         self._passes = 0
 
-    def complete(self, work: Work) -> None:
-        """Also say, once, if the order of the parameters costs the overlap between replicas."""
-        super().complete(work)
-        has_peers = work.plan is not None and len(work.plan.contributors) > 1
-        if self._has_checked_order or self._layout.position or not (self._early and has_peers):
-            return
-        self._has_checked_order = True
-        if (late := self._queue.blocker()) is not None:
-            name = next(name for name, param, _ in self._params if param is late)
-            inform(
-                f"the all-reduce between replicas waits for the gradient of {name}, which is defined after "
-                "modules that run later: in a new job, define modules in the order in which they run"
-            )
+    def compiling(self) -> AbstractContextManager[None]:
+        return graphs_cut_at(PLAIN_BYTES)
+
+    def why_late(self) -> str:
+        if self._withdrawals == MAX_WITHDRAWALS:
+            return f"gradients have changed after their all-reduce began, in {MAX_WITHDRAWALS} steps"
+        if self._is_off:
+            return "the script writes to param.grad; do that in before_update="
+        if self._passes < self._most_passes:
+            return "the last microbatch has fewer backward passes than in an earlier step"
+        if has_uncut_graphs():
+            return "optimize_ddp is off, so a compiled graph yields its gradients at its end"
+        return ""
 
     # -- backward passes -----------------------------------------------------------------------
 
@@ -173,6 +174,7 @@ class OverlappedGradients(Gradients):
         """Wrap a pass that may be the last. If it ``takes`` buckets, all ranks have taken the same when it
         ends. A new operator may do anything, so its first pass is only observed."""
         is_known = self._queue.begin_pass(root)
+        self.is_checked |= not is_known
         self._is_watching = True
         self._is_taking = takes and is_known
         if not self._is_taking:
@@ -185,11 +187,12 @@ class OverlappedGradients(Gradients):
 
     def arrived(self, param: Tensor) -> None:
         """Take the buckets that this gradient completes, or note that it comes too late."""
-        is_late = self._queue.bucket_of[param] in self._early
+        number = self._queue.numbers[id(param)]
+        is_late = self._queue.bucket_of[number] in self._early
         self.is_stale |= is_late
         if not self._is_watching:
             return
-        self._queue.arrived(param)
+        self._queue.arrived(number)
         if is_late:
             self._checksums.pop(param, None)
         elif not self._is_taking:
@@ -221,40 +224,28 @@ class OverlappedGradients(Gradients):
         for bucket in buckets:
             self._copy(bucket, 1.0, self._unit)
 
-    @torch.no_grad()
-    def _copy(self, bucket: int, first: Number, second: Number) -> None:
-        """Fill and reduce ``bucket``. Its gradients are multiplied by two factors in turn, so that they are
-        rounded as if they had been rescaled before."""
-
-        def scaled(grad: Tensor | None) -> Tensor | None:
-            if grad is None:
-                return None
-            return (grad if is_one(first) else grad * first).to_dense()
-
+    def _copy(self, bucket: int, rescale: Number, unit: Number) -> None:
         assert self._work is not None
-        gradients = [(piece, scaled(piece.param.grad)) for piece in self._groups[bucket].pieces]
-        self._hand_in(self._work, bucket, gradients, self._factor(self._work, bucket, second))
-
-    def _filled(self, work: Work, bucket: int) -> None:
-        if not self._overlaps:
-            super()._filled(work, bucket)
-            return
-        handle = None
-        if self._layout.ranks > 1:
-            handle = dist.all_reduce(self._floats(work, bucket), group=self._group, async_op=True)
-        self._reducing.append((bucket, handle))
+        self._reducing.append((bucket, self._reduce(self._work, bucket, rescale, unit)))
         self._send_reduced(wait=False)
+
+    def _all_reduce(self, part: Part, values: Tensor) -> dist.Work | None:
+        # After the pass, a GPU has nothing to compute meanwhile.
+        if part.dims and self._overlaps and (self._in_pass or self._place.on_cpu):
+            handle: dist.Work = dist.all_reduce(values, group=self._group, async_op=True)
+            return handle
+        return super()._all_reduce(part, values)
 
     def _send_reduced(self, wait: bool) -> None:
         """Send the buckets that the replica has reduced. Only ``wait`` sends the last of the round (!)."""
         work = self._work
         assert work is not None
         while self._reducing and (wait or len(self._sent) < len(work.grads) - 1):
-            bucket, handle = self._reducing[0]
-            if handle is not None:
-                if not (wait or handle.is_completed()):
-                    return
-                handle.wait()
+            bucket, reductions = self._reducing[0]
+            if not (wait or all(reduction.is_done() for reduction in reductions)):
+                return
+            for reduction in reductions:
+                reduction.finish()
             self._reducing.popleft()
             self._send(work, bucket)
 
@@ -263,7 +254,7 @@ class OverlappedGradients(Gradients):
         if self._overlaps:
             self._take_after_body(self._queue.order[len(self._early) :])
         else:
-            super()._send_rest(work)
+            self._send_in_order(work, self._queue.order)
         if self._must_agree and self._agree():
             self._withdraw(work)
             self._take_after_body(self._queue.order)
@@ -271,44 +262,35 @@ class OverlappedGradients(Gradients):
 
     def _withdraw(self, work: Work) -> None:
         while self._reducing:
-            if (handle := self._reducing.popleft()[1]) is not None:
-                handle.wait()
+            for reduction in self._reducing.popleft()[1]:
+                reduction.finish()
         assert work.withdraw is not None
         self.is_stale = True
         work.withdraw()
         self._sent = set()
-        self._lacking = [len(group.pieces) for group in self._groups]
 
     @property
     def _must_agree(self) -> bool:
         return (self._overlaps or self._first_step) and not self._is_off
-
-    def _largest(self, own: list[int]) -> list[int]:
-        if self._layout.ranks == 1:
-            return own
-        largest = torch.tensor(own, device=self._device)
-        dist.all_reduce(largest, dist.ReduceOp.MAX)
-        return largest.tolist()
 
     def _agree(self) -> bool:
         """Learn from this step with all ranks, and return whether any has taken a bucket too early."""
         is_written = any(map(bool, self._writes))
         is_stale = self.is_stale or (is_written and bool(self._early))
         facts = [int(is_stale), int(is_written), int(self._has_grown), self._passes, *self._queue.finished_at]
-        stale, unsafe, grown, passes, *finished_at = self._largest(facts)
+        stale, unsafe, grown, passes, *finished_at = largest_each(*facts)
         self._has_grown = bool(grown)
         self._queue.reorder(finished_at)
         self._most_passes = max(self._most_passes, passes)
         self._withdrawals += stale
         self._is_off = bool(unsafe) or self._withdrawals == MAX_WITHDRAWALS
-        if self._is_off and self._overlaps and not self._layout.position:
-            inform("the all-reduce now waits for the backward pass (docs/limits.md in fthsdp's sources)")
         return bool(stale)
 
     # -- writes by the script ------------------------------------------------------------------
 
     def _note_checksums(self, params: Iterable[Tensor]) -> None:
-        self._checksums.update((param, _checksum(param)) for param in params)
+        if self.is_checked:
+            self._checksums.update((param, _checksum(param)) for param in params)
 
     def _compare_checksums(self) -> None:
         """Note whether a gradient has changed without autograd, as through ``.data`` in a hook."""

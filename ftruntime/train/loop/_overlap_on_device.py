@@ -1,11 +1,11 @@
-"""Takes buckets during the backward pass on a GPU (``_overlap``), as far as they fit below its peak memory.
+"""Takes buckets during the backward pass on a GPU (``_overlap``), as far as they fit into its free memory.
 
 Note [The order of collectives]
 A second NCCL communicator would take memory, and needs one order of launches at all ranks just as well. So
 the buckets use the replica's group, as may any hook or operator of the script, in any step. All ranks must
 therefore take each bucket at the same place in their passes:
 
-1. Only a pass that all ranks are known to run takes buckets, and only if they have the same ``graph_uses``.
+1. Only a pass that all ranks are known to run takes buckets, and only if they have the same ``uses``.
 2. A *tick* is the arrival of a gradient of that graph, or the end of a nested pass. Buckets leave at ticks.
 3. What only one rank knows, its memory and the gradients of its nested passes, decides nothing at once. It
    goes into the first tick of each bucket, on which the ranks agree after a step.
@@ -17,7 +17,7 @@ import zlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import takewhile
+from itertools import accumulate, takewhile
 from typing import Any, Final
 
 import torch
@@ -26,32 +26,37 @@ from torch import Tensor, nn
 
 from ftruntime.driver import Work
 from ftruntime.driver.compute_memory import ComputeMemory
-from ftruntime.train.model.bucket_groups import Group
+from ftruntime.train.model.bucket_groups import Group, gradient_dtype
 from ftruntime.train.model.layout import ReplicaLayout
+from ftruntime.train.model.replica_collectives import is_quick_on_host, largest_each
 
-from ._bucket_queue import graph_uses
+from ._bucket_queue import CUSTOM
 from ._overlap import OverlappedGradients
-from ._pass_memory import NEVER, PassMemory
-from .gradients import Gradients
+from ._pass_memory import PassMemory
+from .gradients import CHECK_EVERY_STEPS, FIRST_CHECKED_STEPS
 
-FIRST_MEASURED_STEPS: Final = 3  # the first ones compile, tune and evaluate
-MEASURE_EVERY_STEPS: Final = 101  # a prime, so that it seldom meets a periodic evaluation
+NEVER: Final = 1 << 40  # a tick that no pass reaches
+MAX_PERIODS: Final = 16
 
 
 class _Comparison:
     """Compares the ranks' digests in the background. A digest of None differs from all."""
 
     def __init__(self, digest: int | None, device: torch.device) -> None:
-        extremes = torch.full((2,), 1 + (digest or 0), dtype=torch.int64, device=device)
+        place = torch.device("cpu") if is_quick_on_host() else device
+        extremes = torch.full((2,), 1 + (digest or 0), dtype=torch.int64, device=place)
         if digest is not None:
             extremes[1:].neg_()
-        dist.all_reduce(extremes, dist.ReduceOp.MAX)
+        handle = dist.all_reduce(extremes, dist.ReduceOp.MAX, async_op=extremes.is_cpu)
         self._extremes = extremes.to("cpu", non_blocking=True)
-        self._copied = torch.accelerator.current_stream(device).record_event()
+        if extremes.is_cpu:
+            self._wait = handle.wait
+        else:
+            self._wait = torch.accelerator.current_stream(device).record_event().synchronize
 
     def are_equal(self) -> bool:
-        """Wait until the device has finished the forward pass. It has a bucket's kernels queued by then."""
-        self._copied.synchronize()
+        """Wait until all ranks have begun the pass. The device has a bucket's kernels queued by then."""
+        self._wait()
         return not sum(self._extremes.tolist())
 
 
@@ -64,25 +69,46 @@ class OverlappedOnDevice(OverlappedGradients):
         super().__init__(model, groups, place, layout)
         self._side = torch.Stream(self._device)
         self._memory = PassMemory(self._device)
-        self._numbers: dict[Tensor, int] = {param: number for number, param in enumerate(self._plain)}
+        self._ddp_bytes = sum(param.numel() * gradient_dtype(param).itemsize for param in self._plain)
+        self._periods: dict[int, bool] = {}  # of work after the passes, and whether its memory is measured
         self._first_ticks: dict[int, int] = {}  # of the buckets that fit, in their order
         self._nested_ticks = [0] * len(groups)  # by which nested passes have finished each bucket
-        self._steps = 0
         self._depth = 0  # of nested passes
 
     @property
     def _current(self) -> torch.Stream:
         return torch.accelerator.current_stream(self._device)
 
-    @property
-    def _is_measured(self) -> bool:
-        return self._steps < FIRST_MEASURED_STEPS or self._steps % MEASURE_EVERY_STEPS == 0
-
     def _group_for_buckets(self) -> Any:
         return None
 
     def _allows_overlap(self, work: Work) -> bool:
         return super()._allows_overlap(work) and self._scales_of(work) is not None
+
+    def begin(self, work: Work) -> None:
+        super().begin(work)
+        self._copied_bytes = 0
+        self._has_other_graph = False
+
+    def set_last(self, last: bool) -> None:
+        super().set_last(last)
+        if last and self._must_agree:
+            self._memory.begin_microbatch()
+
+    def note_period(self, every: int, is_due: bool) -> None:
+        if every in self._periods or len(self._periods) < MAX_PERIODS:
+            self._periods[every] = is_due or self._periods.get(every, False)
+
+    def why_late(self) -> str:
+        if reason := super().why_late():
+            return reason
+        if not self._overlaps:
+            return "on a GPU, a source of bytes and an all-reduce plug-in wait for the backward pass"
+        if self._layout.ranks > 1 and not self._is_last_pass():
+            return "the last microbatch has several backward passes, or one that step.backward has not run"
+        if len(self._first_ticks) < len(self._groups):
+            return f"only {len(self._first_ticks)} of {len(self._groups)} buckets fit into the GPU's memory"
+        return "the ranks use different parameters" if self._has_other_graph else ""
 
     # -- backward passes -----------------------------------------------------------------------
 
@@ -108,32 +134,37 @@ class OverlappedOnDevice(OverlappedGradients):
     def _watched_pass(self, root: Any, takes: bool) -> Iterator[None]:
         self._stream = self._current
         self._is_on_one_stream = True
-        self._tick = self._copied_bytes = 0
+        self._tick = 0
         self._planned: dict[int, int] = {}  # ``_first_ticks``, unless this pass must take nothing
         self._comparison: _Comparison | None = None
         self._awaited = Counter[int]()  # the gradients of the graph itself, by bucket
         try:
             with super()._watched_pass(root, takes):
-                self._has_grown |= self._memory.begin_pass(
-                    self._is_measured, self._steps < FIRST_MEASURED_STEPS
-                )
+                self._has_grown |= self._memory.begin_pass() or self._may_evaluate()
                 self._planned = self._first_ticks if self._is_taking and not self._has_grown else {}
                 if takes and self._first_ticks and self._layout.ranks > 1:
-                    self._compare_graphs(root)
+                    self._compare_graphs()
                 yield
         except Exception:
             if self._layout.ranks > 1:  # the script may go on, with a collective
                 self._take_rest_early()
             raise
+        self._has_grown |= self._memory.note_peak(self._copied_bytes)  # before the script can reset it
         if self._early:
             assert self._work is not None
             self._work.note_wait()
             self._current.wait_stream(self._side)
             self._work.note_wait()
 
-    def _compare_graphs(self, root: Any) -> None:
-        uses = graph_uses(root, self._numbers)
-        self._awaited.update(self._queue.bucket_of[self._plain[use]] for use in set(uses) if use >= 0)
+    def _may_evaluate(self) -> bool:
+        """Return whether work of unknown size may follow this pass, while the buckets hold their memory."""
+        work = self._work
+        assert work is not None
+        return any(work.step % every == 0 for every, is_measured in self._periods.items() if not is_measured)
+
+    def _compare_graphs(self) -> None:
+        uses = self._queue.uses
+        self._awaited.update(self._queue.bucket_of[use] for use in set(uses) - {CUSTOM})
         digest = zlib.crc32(repr(uses).encode()) if self._planned else None
         self._comparison = _Comparison(digest, self._device)
 
@@ -141,7 +172,7 @@ class OverlappedOnDevice(OverlappedGradients):
         """Count a gradient of the graph itself, or note by which tick a nested pass has added one."""
         if self._is_watching:
             self._is_on_one_stream &= self._current == self._stream
-            bucket = self._queue.bucket_of[param]
+            bucket = self._queue.bucket_of[self._queue.numbers[id(param)]]
             if self._depth:
                 self._nested_ticks[bucket] = max(self._nested_ticks[bucket], self._tick + 1)
             else:
@@ -152,9 +183,7 @@ class OverlappedOnDevice(OverlappedGradients):
         if self._depth:
             return
         self._tick += 1
-        self._memory.end_stretch()
         super()._advance()
-        self._memory.begin_stretch(self._copied_bytes)
 
     # -- buckets -------------------------------------------------------------------------------
 
@@ -168,6 +197,7 @@ class OverlappedOnDevice(OverlappedGradients):
 
     def _are_graphs_equal(self) -> bool:
         if self._comparison is not None and not self._comparison.are_equal():
+            self._has_other_graph = True
             self._planned = {}
         self._comparison = None
         return bool(self._planned)
@@ -178,14 +208,8 @@ class OverlappedOnDevice(OverlappedGradients):
                 self._take_early(bucket)
 
     def _take_early(self, bucket: int) -> None:
-        self._copied_bytes += 4 * self._groups[bucket].elements
+        self._copied_bytes += self._bucket_bytes[bucket]
         super()._take_early(bucket)
-
-    def _filled(self, work: Work, bucket: int) -> None:
-        if self._in_pass:
-            super()._filled(work, bucket)
-        else:
-            Gradients._filled(self, work, bucket)
 
     def _send_reduced(self, wait: bool) -> None:
         if self._reducing:  # only the side stream waits, and the totals follow the last bucket
@@ -195,24 +219,26 @@ class OverlappedOnDevice(OverlappedGradients):
 
     def _send_rest(self, work: Work) -> None:
         """Agree first, so that each gradient can be freed when its bucket is known to be right."""
-        self._memory.end_stretch()
         self._current.wait_stream(self._side)
         self._compare_checksums()
-        if self._must_agree and self._agree():
-            self._withdraw(work)
-        for bucket in self._sent:
-            for piece in self._groups[bucket].pieces:
-                piece.param.grad = None
-        Gradients._send_rest(self, work)
-
-    def _agree(self) -> bool:
         before = self._queue.order
-        is_stale = super()._agree()
-        order = self._queue.order
-        if is_stale or self._has_grown or self._is_measured or order != before:
-            fitting = self._memory.first_ticks(4 * self._groups[bucket].elements for bucket in order)
-            ticks = self._largest(list(map(max, fitting, (self._nested_ticks[bucket] for bucket in order))))
-            self._first_ticks = dict(zip(order, takewhile(lambda tick: tick < NEVER, ticks), strict=False))
-        self._steps += 1
+        if must_agree := self._must_agree:
+            self._has_grown |= self._memory.note_peak(self._copied_bytes)
+            if self._agree():
+                self._withdraw(work)
+        for bucket in self._sent:
+            self._free(self._groups[bucket])
+        self._send_in_order(work, self._queue.order)
+        is_due = self._steps < FIRST_CHECKED_STEPS or self._steps % CHECK_EVERY_STEPS == 0
+        if must_agree and (is_due or self.is_stale or self._has_grown or self._queue.order != before):
+            self._plan(work)
         self._has_grown = False
-        return is_stale
+
+    def _plan(self, work: Work) -> None:
+        """Agree on the buckets that fit at all ranks, and on their first ticks."""
+        order = self._queue.order
+        self._bucket_bytes = list(map(len, work.grads[: self.buckets]))
+        room_bytes = min(self._memory.free_bytes(), self._ddp_bytes)
+        held = zip(order, accumulate(self._bucket_bytes[bucket] for bucket in order), strict=True)
+        ticks = largest_each(*(self._nested_ticks[at] if size <= room_bytes else NEVER for at, size in held))
+        self._first_ticks = dict(zip(order, takewhile(lambda tick: tick < NEVER, ticks), strict=False))

@@ -1,77 +1,55 @@
-"""Finds the moments of a backward pass from which buckets fit into the memory that activations have freed.
+"""Finds how much of a GPU's memory is free for early buckets at the peak of a step.
 
-The allocator's peak belongs to the script, and is never reset here. So the memory of a stretch of the pass is
-bounded by what was allocated when it began, plus all that it has allocated.
+The allocator's peak belongs to the script, and is never reset here.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
 from typing import Final
 
 import torch
 
-NEVER: Final = 1 << 40  # a tick that no pass reaches
+RESERVE: Final = 1 / 16  # of the memory, for the gaps between the allocator's blocks
 
 
 class PassMemory:
-    """Measures the memory of ``device`` between the ticks of a pass. ``peak_bytes`` is that of all steps."""
+    """Follows the peak that the steps on ``device`` would have without early buckets."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self.peak_bytes = 0
-        self._needed_bytes: list[int] = []  # from each tick to the next, without the buckets
-        self._offset_bytes: int | None = None
-        self._start_bytes = 0  # that were allocated when the measured pass began
-        self._is_measuring = False
+        self._peak_bytes = 0
+        self._seen_peak_bytes = 0  # the allocator's, with the buckets
+        self._idle_bytes = 0  # that were allocated before the last forward pass
+        self._start_bytes = 0  # that were allocated when the largest backward pass began
+        self._activation_bytes = 0  # of that pass
 
-    def begin_pass(self, is_due: bool, may_be_smaller: bool) -> bool:
-        """Return whether this pass has more activations than the measured one, whose ticks then do not suit
-        it. Such a pass is always measured, and another if that ``is_due``."""
-        start_bytes = self._allocated_bytes()[0]
-        slack_bytes = max(1 << 20, start_bytes // 100)
-        is_larger = start_bytes > self._start_bytes + slack_bytes
-        is_smaller = start_bytes < self._start_bytes - slack_bytes
-        self._is_measuring = is_larger or (is_due and (may_be_smaller or not is_smaller))
-        if self._is_measuring:
-            self._start_bytes = start_bytes
-            self._needed_bytes = []
-        self.begin_stretch(0)
-        return is_larger
+    def begin_microbatch(self) -> None:
+        self._idle_bytes = torch.accelerator.memory_allocated(self._device)
 
-    def begin_stretch(self, bucket_bytes: int) -> None:
-        """Begin to measure. ``bucket_bytes`` of the allocated memory are due to early buckets."""
-        if self._is_measuring:
-            current_bytes, total_bytes = self._allocated_bytes()
-            self._offset_bytes = current_bytes - total_bytes - bucket_bytes
+    def begin_pass(self) -> bool:
+        """Return whether this pass begins with more memory than any before, so that its peak is unknown."""
+        start_bytes = torch.accelerator.memory_allocated(self._device)
+        growth_bytes = start_bytes - self._start_bytes
+        if growth_bytes <= max(1 << 20, self._activation_bytes // 100):
+            return False
+        # The new peak may hide below one with buckets. Assume that the pass has grown like its activations.
+        factor = max(1.0, (self._peak_bytes - self._idle_bytes) / max(1, self._activation_bytes))
+        hidden_bytes = min(self._peak_bytes + int(factor * growth_bytes), self._seen_peak_bytes)
+        self._peak_bytes = max(self._peak_bytes, hidden_bytes)
+        self._start_bytes = start_bytes
+        self._activation_bytes = start_bytes - self._idle_bytes
+        return True
 
-    def end_stretch(self) -> None:
-        if self._offset_bytes is not None:
-            self._needed_bytes.append(self._offset_bytes + self._allocated_bytes()[1])
-            self._offset_bytes = None
+    def note_peak(self, bucket_bytes: int) -> bool:
+        """Return whether the peak has risen, in a step whose early buckets have taken ``bucket_bytes``."""
+        before = self._peak_bytes
+        peak_bytes = torch.accelerator.max_memory_allocated(self._device)
+        if peak_bytes != self._seen_peak_bytes:
+            self._seen_peak_bytes = peak_bytes
+            self._peak_bytes = max(before, peak_bytes - bucket_bytes)
+        return self._peak_bytes > before
 
-    def _allocated_bytes(self) -> tuple[int, int]:
-        """Return what is allocated now, and the sum of all allocations so far."""
-        stats = torch.accelerator.memory_stats(self._device)
-        return stats.get("allocated_bytes.all.current", 0), stats.get("allocated_bytes.all.allocated", 0)
-
-    def first_ticks(self, sizes: Iterable[int]) -> Iterator[int]:
-        """Yield for each of the buckets' ``sizes`` the tick from which it and all before it fit, or NEVER.
-
-        They must stay below the peak until the loop's body ends. They must also fit on top of the peak,
-        because a later step may do more after its pass, such as an evaluation.
-        """
-        accelerator = torch.accelerator
-        self.peak_bytes = max(self.peak_bytes, accelerator.max_memory_allocated(self._device))
-        usable_bytes = accelerator.get_memory_info(self._device)[0] + accelerator.memory_reserved(
-            self._device
-        )
-        held_bytes = 0
-        for size in sizes:
-            held_bytes += size
-            room_bytes = self.peak_bytes - held_bytes - size  # rescaling takes a temporary copy
-            tick = len(self._needed_bytes)
-            while tick and self._needed_bytes[tick - 1] <= room_bytes:
-                tick -= 1
-            fits = tick < len(self._needed_bytes) and self.peak_bytes + held_bytes <= usable_bytes
-            yield tick if fits else NEVER
+    def free_bytes(self) -> int:
+        accelerator, device = torch.accelerator, self._device
+        usable_bytes = accelerator.get_memory_info(device)[0] + accelerator.memory_reserved(device)
+        return int((1 - RESERVE) * usable_bytes) - self._peak_bytes

@@ -32,7 +32,6 @@ from ftruntime.train.state.totals import TotalsFormat
 
 from ._overlap import OverlappedGradients
 from ._overlap_on_device import OverlappedOnDevice
-from ._overlap_on_one_gpu import OverlappedOnOneGpu
 from .gradients import Gradients
 from .step import Microbatches, Step, WeightedStep, needs_data
 from .submitted import SubmittedGradients
@@ -87,8 +86,7 @@ def _collector(
     layout: ReplicaLayout,
     losses: NamedLosses | None = None,
 ) -> Gradients:
-    on_device = OverlappedOnOneGpu if layout.ranks == 1 else OverlappedOnDevice
-    overlapped = OverlappedGradients if place.on_cpu else on_device
+    overlapped = OverlappedGradients if place.on_cpu else OverlappedOnDevice
     if losses is None and overlapped.suits(model, groups, layout):
         return overlapped(model, groups, place, layout)
     return Gradients(model, groups, place, layout, losses)

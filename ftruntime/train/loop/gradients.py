@@ -13,10 +13,9 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from itertools import groupby
 from typing import Any, Final
 
 import torch
@@ -27,7 +26,7 @@ from torch.distributed.tensor import DTensor
 from ftruntime.driver import Work
 from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.model.bucket_groups import WRAPPERS, Group, Piece, device_of, local
+from ftruntime.train.model.bucket_groups import WRAPPERS, Group, device_of, gradient_dtype, local
 from ftruntime.train.model.fsdp import FsdpGroup, changed_requires_grad
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.layout_checks import check_model, check_schedules
@@ -35,10 +34,14 @@ from ftruntime.train.model.tensor_memory import bytes_of, parameter_tensors
 from ftruntime.train.model.unused import UNUSED, markable
 from ftruntime.train.state.named_losses import Loss, NamedLosses
 
-from .loss_scale import Number, add_scaled, copy_scaled, is_one, mean_weight, not_zero, ratio
+from ._bucket_parts import Part, Reduction, parts_of
+from ._pass_collectives import PassCollectives
+from .loss_scale import Number, add_scaled, copy_scaled, is_one, mean_weight, multiply, not_zero, ratio
 from .submitted import SubmittedGradients
 
 HEAP_BYTES: Final = 32 << 20  # glibc gives a larger block a mapping of its own
+FIRST_CHECKED_STEPS: Final = 3  # with the warm-up
+CHECK_EVERY_STEPS: Final = 101  # a prime, so that it meets all phases of a script's own periods
 
 
 class Gradients(SubmittedGradients):
@@ -46,6 +49,9 @@ class Gradients(SubmittedGradients):
 
     The constructor checks ``model`` against ``layout`` (ConfigError), and broadcasts replicated parameters.
     With several named ``losses``, gradients are collected after each pass, inside ``around_named_pass``.
+
+    is_checked:  whether this step reads all gradients to find writes through ``.data``. On a GPU few do,
+                 because the host must then wait for the device
     """
 
     def __init__(
@@ -70,14 +76,19 @@ class Gradients(SubmittedGradients):
         self._unit: Number = 1.0
         self._weight: Number = 0.0  # the sum of the mean weights of the step's passes
         self.around_named_pass: Callable[[], AbstractContextManager[object]] = nullcontext
-        self.on_moved: Callable[[Tensor], object] = lambda param: None  # its ``grad`` is now another tensor
+        self._parts = [parts_of(group, layout) for group in groups]
+        can_be_apart = not self._sharded and _can_be_apart(model, layout)
+        self._collectives = PassCollectives(layout) if can_be_apart else None
+        self._is_apart: bool | None = None  # whether each rank has its own unit; None before the first pass
+        self._is_accumulating = False  # on ranks that could be apart
+        self._steps = 0
+        self.is_checked = True
         # Whether a pass needs no other rank, so that ranks may have different named losses.
         self._is_local = not any(isinstance(param, DTensor) for param in model.parameters())
         self._loss: Loss | None = None  # the named loss whose pass is running
         self._last = True
-        self._first_step = True
         self._top_of_heap: Tensor | None = None
-        self._seen_local: Callable[[Tensor, Tensor], None] | None = None
+        self._seen_local: Callable[[Tensor, Tensor, Number], None] | None = None
         self._reductions = Counter[int]()  # of each bucket, in the last backward pass
         self._expected = Counter[int]()
         self._being_read: dict[int, Tensor] = {}  # FSDP's newest buffer of each bucket that has had one
@@ -88,6 +99,24 @@ class Gradients(SubmittedGradients):
                 group.module.set_gradient_divide_factor(1.0)
                 group.module.set_force_sum_reduction_for_comms(True)
                 group.module.set_all_reduce_hook(partial(self._reduced, bucket))
+
+    @property
+    def _first_step(self) -> bool:
+        return not self._steps
+
+    def narrow_buckets(self) -> frozenset[int]:
+        """Return the buckets whose gradients are all bfloat16. Named losses are added up in float32."""
+        kinds = ({gradient_dtype(piece.param) for piece in group.pieces} for group in self._groups)
+        return frozenset(at for at, own in enumerate(kinds) if own == {torch.bfloat16} and not self.losses)
+
+    def why_late(self) -> str:
+        if self.losses is not None:
+            return "named losses are reduced after the step's last backward pass"
+        if self._sharded:
+            return "" if self._expected else "the last microbatch has several backward passes"
+        if len(self._groups) == 1:
+            return "all gradients fit into one bucket, which is full when the backward pass ends"
+        return "without FSDP, only plain parameters on a mesh of one dimension are reduced during backward"
 
     def mark_unused(self) -> None:
         """From now on, mark missing gradients, so that the update skips parameters that no replica used."""
@@ -114,6 +143,11 @@ class Gradients(SubmittedGradients):
         self._changes = []
         self._unit = 1.0
         self._weight = 0.0
+        self._is_apart = None
+        self._is_accumulating = False
+        self.is_checked = (
+            self._place.on_cpu or self._steps < FIRST_CHECKED_STEPS or self._steps % CHECK_EVERY_STEPS == 0
+        )
         for _, param, _ in self._params:
             param.grad = None
         for bucket in range(self.buckets if self.losses else 0):
@@ -125,7 +159,7 @@ class Gradients(SubmittedGradients):
         for sharded in self._sharded:
             sharded.reshard()
 
-    def watch_local(self, seen: Callable[[Tensor, Tensor], None] | None) -> None:
+    def watch_local(self, seen: Callable[[Tensor, Tensor, Number], None] | None) -> None:
         self._seen_local = seen
         for sharded in self._sharded:
             sharded.before_reduce = seen
@@ -133,6 +167,8 @@ class Gradients(SubmittedGradients):
     def set_last(self, last: bool) -> None:
         """Say whether the next backward pass is the step's last, which sends each bucket when it is full."""
         self._last = last
+        if self._first_step and self._collectives is not None:
+            self._collectives.begin_microbatch()
 
     def backward(
         self,
@@ -147,25 +183,36 @@ class Gradients(SubmittedGradients):
     ) -> None:
         """Run the backward pass of ``loss``, a mean over ``weight`` items, scaled as in an ordinary loop.
 
-        first:  whether this is the first loss of its microbatch. Without FSDP, later losses reuse its scale
-                factor, because ranks may have different numbers of losses and so cannot all-reduce a new one
+        first:  whether this is the first loss of its microbatch. Without FSDP, later losses all-reduce no
+                new unit, because ranks may have different numbers of them
         last:   whether this is the step's last microbatch. ``param.grad`` then becomes the weighted mean
         """
         self._loss = None if self.losses is None or name is None else self.losses.by_name[name]
         if self._loss is not None:
             self._named_pass(self._loss, loss, weight, accumulation, retain_graph)
             return
+        if self._is_apart is None:
+            self._is_apart = self._choose_apart(accumulation > 1 or not (last and self._last))
         if self._layout.stages > 1:  # the other stages run their passes without knowing the weight
             self._change_unit(1.0)
-        elif first or self._sharded or self._layout.data_ranks == 1:
-            mean = mean_weight(weight, self._layout, self._device)
+        elif first or self._sharded or self._is_apart or self._layout.data_ranks == 1:
+            mean = not_zero(weight) if self._is_apart else mean_weight(weight, self._layout, self._device)
             # With one microbatch both are the same tensor, which spares a rescaling (``ratio``).
             self._change_unit(mean if accumulation == 1 else mean * accumulation)
             has_weight = isinstance(self._weight, Tensor) or self._weight
             self._weight = self._weight + mean if has_weight else mean
-        self._run(loss, weight, retain_graph)
+        watched = self._collectives if self._is_accumulating and not (last and self._last) else None
+        with watched.watching() if watched else nullcontext():
+            self._run(loss, weight, retain_graph)
         if last and self._layout.stages == 1:
             self._change_unit(self._weight)
+
+    def _choose_apart(self, has_microbatches: bool) -> bool:
+        """Return whether the ranks keep their own units in this step, and so do not wait for each other."""
+        if self._collectives is None or self._collectives.are_known or not has_microbatches:
+            return False
+        self._is_accumulating = True
+        return not (self._first_step and self._collectives.are_likely())
 
     def _run(self, loss: Tensor, weight: Number, retain_graph: bool) -> None:
         self.in_backward = True
@@ -210,17 +257,23 @@ class Gradients(SubmittedGradients):
         self.before_own_backward()
         return nullcontext()
 
+    def compiling(self) -> AbstractContextManager[None]:
+        """Return the context in which a job with an all-reduce runs its loop's body, which may compile."""
+        return nullcontext()
+
     def arrived(self, param: Tensor) -> None:
         """Note that a backward pass has reached ``param``, perhaps without a gradient."""
 
     def close(self) -> None:
         """Release what only the training loop needs."""
 
-    @property
-    def _common_unit(self) -> Number:
-        """A unit that all ranks have. ``_unit`` is 1 only at those that ended with a pass of their own."""
+    def _common_unit(self, unit: Number) -> Number:
+        """Return a unit that all ranks have, where this one ends its step with ``unit``. That is 1 only at
+        those that end with a pass of their own."""
         if self._layout.data_ranks == 1:
-            return self._unit
+            return unit
+        if self._is_apart:
+            return 1.0
         return self._weight if isinstance(self._weight, Tensor) else self._weight or 1.0
 
     @property
@@ -276,7 +329,7 @@ class Gradients(SubmittedGradients):
             self._reductions[bucket] += 1
             if self._reductions[bucket] == self._expected[bucket]:
                 self._send(work, bucket)
-        if scales is not None and bucket not in self._sent:
+        if self.is_checked and scales is not None and bucket not in self._sent:
             self._norms[bucket] = self._norm(work, bucket)
         return divisor
 
@@ -285,7 +338,7 @@ class Gradients(SubmittedGradients):
         return scales.setdefault(bucket, next(iter(scales.values()), own) if self.has_one_scale else own)
 
     def _norm(self, work: Work, bucket: int) -> Tensor:
-        norm: Tensor = torch.linalg.vector_norm(self._floats(work, bucket))
+        norm: Tensor = torch.linalg.vector_norm(self._floats(work, bucket), dtype=torch.float32)
         return norm.nan_to_num()
 
     def _compare_norm(self, work: Work, bucket: int) -> None:
@@ -328,33 +381,46 @@ class Gradients(SubmittedGradients):
             if 1 in self._reductions.values():  # or else there were several passes, and next time maybe more
                 self._expected = self._reductions
         self._send_rest(work)
+        if self._collectives is not None and self._is_accumulating:
+            self._collectives.agree()
         self.reshard()
         super().complete(work)
-        self._first_step = False
+        self._steps += 1
         self._being_read = {}
         if self._place.on_cpu:
             self._top_of_heap = self._highest_gradient()
 
     def _send_rest(self, work: Work) -> None:
-        for bucket in range(self.buckets):
+        self._send_in_order(work, range(self.buckets))
+
+    def _send_in_order(self, work: Work, order: Iterable[int]) -> None:
+        """Fill, reduce and send the buckets that are not sent yet, one after the other."""
+        for bucket in order:
             group = self._groups[bucket % len(self._groups)]
-            factor = self._factor(work, bucket, self._unit)
             if bucket in self._sent:
                 continue
-            if group.module is None and self.losses is None:
-                self._hand_in(work, bucket, self._taken(group), factor)
-            elif group.module is None:
-                self._filled(work, bucket)
-            else:
-                if bucket not in self._being_read and self.losses is None:
-                    self._clear(group, self._floats(work, bucket))
-                self._send(work, bucket)
+            if group.module is None:
+                for reduction in self._reduce(work, bucket, 1.0, self._unit):
+                    reduction.finish()
+                self._free(group)  # makes room for the next bucket
+            elif bucket not in self._being_read and self.losses is None:
+                self._clear(group, self._floats(work, bucket))
+            self._send(work, bucket)
 
-    def _factor(self, work: Work, bucket: int, unit: Number) -> Number:
-        """Return the factor with which gradients in ``unit`` enter ``bucket``."""
-        if self.has_one_scale and self.losses is None and (scales := self._scales_of(work)) is not None:
-            return ratio(unit, self._scale(scales, bucket, self._common_unit))
-        return unit
+    def _free(self, group: Group) -> None:
+        if not self._place.on_cpu:  # where the update reuses them
+            for piece in group.pieces:
+                piece.param.grad = None
+
+    def _pending_scale(self, work: Work, bucket: int, flat: Tensor, common: Number) -> Number | None:
+        """Return the factor that the driver or the update applies to ``bucket``, if they apply one."""
+        if self.losses is not None or (scales := self._scales_of(work)) is None:
+            return None
+        if self.has_one_scale:
+            return self._scale(scales, bucket, common)
+        if flat.dtype == torch.bfloat16:  # the product is then not rounded to that type
+            scales[bucket] = common
+        return scales.get(bucket)
 
     def _highest_gradient(self) -> Tensor | None:
         """Return the gradient with the highest address in the heap, to be held during the next step.
@@ -406,29 +472,67 @@ class Gradients(SubmittedGradients):
         if missing and all(missing) and not self._being_read and self.losses is None:
             raise ConfigError("no parameter has a gradient: a step's body must call backward on its loss")
 
-    def _taken(self, group: Group) -> Iterator[tuple[Piece, Tensor | None]]:
-        """Yield (span in the bucket, dense gradient or None) for each parameter of a non-FSDP bucket. On a
-        GPU, each ``param.grad`` is freed after it was yielded."""
-        for piece in group.pieces:
-            grad = piece.param.grad
-            yield piece, grad if grad is None or _is_plain(grad) else _flat_gradient(piece.param)
-            if not self._place.on_cpu:
-                piece.param.grad = None  # makes room for the next bucket
-
-    def _filled(self, work: Work, bucket: int) -> None:
-        """All-reduce a full bucket of non-FSDP gradients within the replica, except along tp, and send it."""
-        group = self._groups[bucket % len(self._groups)]
+    @torch.no_grad()
+    def _reduce(self, work: Work, bucket: int, rescale: Number, unit: Number) -> list[Reduction]:
+        """Begin to sum a bucket outside FSDP over the replica. Times ``rescale``, its gradients have
+        ``unit``. The two factors are applied in turn, which rounds as if ``_rescale`` had run before."""
         flat = self._floats(work, bucket)
-        if self._seen_local is not None:
-            for param, start, numel in group.pieces:
-                self._seen_local(param, flat[start : start + numel])
-        for dims, run in groupby(group.pieces, lambda piece: self._layout.outside(piece.param)):
-            pieces = list(run)
-            span = flat[pieces[0].start : pieces[-1].start + pieces[-1].numel]
-            for dim in dims:
-                if dim.name != "tp":
-                    dist.all_reduce(span, group=self._layout.group(dim))
-        self._send(work, bucket)
+        parts = self._parts[bucket % len(self._groups)]
+        if not any(part.elements for part in parts):
+            flat.zero_()
+        if self.losses is not None:  # the passes have added their weighted gradients to the bucket
+            unit = 1.0
+        common = self._common_unit(unit)
+        pending = self._pending_scale(work, bucket, flat, common)
+        reductions = []
+        for part in parts:
+            values = span = part.span_in(flat)
+            scale = pending  # the factor that ``values`` lack
+            if values is None or part.dtype not in (None, flat.dtype):
+                values = flat.new_empty(part.elements, dtype=part.dtype)
+                scale = common
+            if self.losses is None:
+                self._gather(part, values, rescale, _over(unit, scale))
+            elif values is not span:
+                values.copy_(torch.cat([flat.narrow(0, start, numel) for _, start, numel in part.pieces]))
+            if self._seen_local is not None:
+                for param, start, numel in part.packed:
+                    self._seen_local(param, values.narrow(0, start, numel), 1.0 if scale is None else scale)
+            handle = self._all_reduce(part, values)
+            into = None if values is span else flat
+            reductions.append(Reduction(part, values, handle, into, _over(common, pending)))
+        return reductions
+
+    def _gather(self, part: Part, values: Tensor, first: Number, second: Number) -> None:
+        """Copy the gradients of ``part`` into ``values``, times ``first`` and then times ``second``."""
+        gradients = [(piece, _dense_gradient(piece.param)) for piece in part.packed]
+        if is_one(first) and values.is_cpu:
+            self._fill(values, gradients, second)
+            return
+        if not is_one(first) and any(g is not None and g.dtype != values.dtype for _, g in gradients):
+            gradients = [(piece, None if grad is None else grad * first) for piece, grad in gradients]
+            first = 1.0
+        self._fill(values, gradients, 1.0)
+        if not is_one(first):
+            torch._foreach_mul_([values], first)  # the kernel of ``_rescale``
+        multiply(values, second)
+
+    def _all_reduce(self, part: Part, values: Tensor) -> dist.Work | None:
+        for dim in part.dims:
+            dist.all_reduce(values, group=self._layout.group(dim))
+        return None
+
+
+def _over(unit: Number, scale: Number | None) -> Number:
+    return unit if scale is None or is_one(scale) else ratio(unit, scale)
+
+
+def _can_be_apart(model: nn.Module, layout: ReplicaLayout) -> bool:
+    """Return whether the replica has several shares of samples, and no parameter spans two of them."""
+    if layout.batch_ranks == 1 or layout.stages > 1 or layout.data_ranks > layout.batch_ranks:
+        return False
+    meshes = {param.device_mesh for param in model.parameters() if isinstance(param, DTensor)}
+    return all(set(mesh.mesh.flatten().tolist()) <= set(layout.dim("tp").ranks) for mesh in meshes)
 
 
 def _changed_between_passes(index: int) -> ConfigError:
@@ -438,13 +542,11 @@ def _changed_between_passes(index: int) -> ConfigError:
     )
 
 
-def _is_plain(grad: Tensor) -> bool:
-    return (
-        type(grad) is Tensor
-        and grad.layout == torch.strided
-        and grad.is_contiguous()
-        and not grad.requires_grad
-    )
+def _dense_gradient(param: Tensor) -> Tensor | None:
+    grad = param.grad
+    if grad is None or (type(grad) is Tensor and grad.layout == torch.strided):
+        return grad
+    return _flat_gradient(param)
 
 
 def _flat_gradient(param: Tensor) -> Tensor:

@@ -2,9 +2,9 @@
 
 The loop's body may run twice, or not at all in a replica that catches up, so it must only compute gradients.
 Changes are detected by tensor version counters. Writes through ``.data`` bypass the counters, so gradient
-norms are compared too. In a process's first steps, the norms of the state tensors are also compared. Any
-other change is left to the comparison of replicas (design 3.10). What only looks like a mistake gets a
-warning.
+norms are compared too (``Gradients.is_checked``). In a process's first steps, the norms of the state tensors
+are also compared. Any other change is left to the comparison of replicas (design 3.10). What only looks like
+a mistake gets a warning.
 """
 
 from __future__ import annotations
@@ -157,7 +157,7 @@ class Guards(StateGuards):
         named = body.gradients.losses is not None
         self._collected = {p.param for g in groups if named or g.module is not None for p in g.pieces}
         body.gradients.around_named_pass = self._around_named_pass
-        body.gradients.on_moved = self._remember
+        self._alone = alone
         self._compares_norms = bool(self._collected) or not alone
         self._norms: Tensor | None = None  # of ``_grads`` after the step's last loss
         tables = enumerate(one.param_groups for one in trainee.optimizers.all)
@@ -192,7 +192,9 @@ class Guards(StateGuards):
         self._averages = [(count, count._version) for count in counters if count.data_ptr() not in known]
 
     def _arrived(self, param: Tensor) -> None:
-        if self._step is not None and param.grad is not None:
+        if self._step is None:
+            return
+        if (grad := param.grad) is not None:
             self._step.gradient_arrived()
             if not (self._gradients.in_backward or self._gradients.in_unit_of_sums):
                 raise ConfigError(
@@ -201,15 +203,12 @@ class Guards(StateGuards):
                 )
             self._reached.add(self._optimizer_of.get(param))
             self._norms = None
-            self._check_accumulated(param)
-            if param not in self._grads and param not in self._collected and _is_part(param.grad):
-                param.grad = param.grad.data  # the same memory with a version counter of its own
-            self._remember(param)
-        if self._step is not None:  # also if a custom function gave None, as it may at only one rank (!)
-            self._gradients.arrived(param)
-
-    def _remember(self, param: Any) -> None:
-        self._grads[param] = param.grad, param.grad._version
+            if param in self._grads:
+                self._check_accumulated(param)
+            elif _is_part(grad) and param not in self._collected:
+                grad = param.grad = grad.data  # the same memory with a version counter of its own
+            self._grads[param] = grad, grad._version
+        self._gradients.arrived(param)  # also if a custom function gave None, as it may at only one rank (!)
 
     def _check_second_loss(self, first: bool) -> None:
         """Warn if a later loss of a microbatch trains other optimizers than the first loss did.
@@ -248,6 +247,8 @@ class Guards(StateGuards):
             stack.enter_context(_clipping_refused(clip_grad, "_clip_grads_with_norm_", self._names))
             stack.enter_context(_clipping_refused(nn.utils, "clip_grads_with_norm_", self._names))
             stack.enter_context(around_backward(self._gradients.own_backward))
+            if not self._alone:
+                stack.enter_context(self._gradients.compiling())
             if self._forgotten is not None:
                 stack.enter_context(self._forgotten.watching(step.first_attempt))
             if self._attempts < ATTEMPTS_COMPARED:
@@ -322,7 +323,8 @@ class Guards(StateGuards):
         """Record the norms of the gradients after a pass, to notice if the script changes them."""
         for param in [p for p in self._collected if p.grad is None]:
             self._grads.pop(param, None)
-        self._norms = self._present_norms() if self._compares_norms and self._grads else None
+        is_due = self._compares_norms and self._gradients.is_checked
+        self._norms = self._present_norms() if is_due and self._grads else None
 
     def _present_norms(self) -> Tensor:
         norms = torch._foreach_norm([elements_of(grad) for grad, _ in self._grads.values()])

@@ -7,6 +7,9 @@ functions attach, hooks that clamp, and clipping. So the weight is applied in tw
 The *root* multiplies the loss. It is this rank's weight / (accumulation x the ranks' mean weight), and cannot
 be applied later, because gradients are reduced across ranks during the backward pass. The *unit* multiplies
 the finished gradients. It is accumulation x the mean weight, and equal at all ranks.
+
+The mean takes an all-reduce, at which ranks wait for each other. So ranks that accumulate microbatches
+without exchanging gradients each use their own weight for it, as if each were a replica.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ def ratio(one: Number, other: Number) -> Number:
 def add_scaled(total: Tensor, addend: Tensor, factor: Number) -> None:
     """Add ``addend`` x ``factor`` to ``total`` in one pass."""
     if isinstance(factor, Tensor):
-        total.addcmul_(addend, factor)
+        total.addcmul_(addend, _unrounded(factor, total))
     else:
         total.add_(addend, alpha=factor)
 
@@ -61,6 +64,17 @@ def copy_scaled(target: Tensor, source: Tensor, factor: Number) -> None:
     if is_one(factor):
         target.copy_(source)
     elif source.dtype == target.dtype:
-        torch.mul(source, factor, out=target)
+        torch.mul(source, _unrounded(factor, target) if isinstance(factor, Tensor) else factor, out=target)
     else:
-        target.copy_(source).mul_(factor)
+        multiply(target.copy_(source), factor)
+
+
+def multiply(values: Tensor, factor: Number) -> None:
+    """Multiply ``values`` by ``factor`` in place, unless that is known to be 1."""
+    if not is_one(factor):
+        values.mul_(_unrounded(factor, values) if isinstance(factor, Tensor) else factor)
+
+
+def _unrounded(factor: Tensor, values: Tensor) -> Tensor:
+    """Give ``factor`` a dimension if torch would otherwise round it to the type of ``values``."""
+    return factor if factor.dtype == values.dtype else factor.reshape([1] * values.ndim)

@@ -20,7 +20,7 @@ from torch import Tensor
 from ftruntime.driver import Work
 from ftruntime.protocol.proof import Result, packed_sketch
 from ftruntime.seams import Ranges
-from ftruntime.train.model.bucket_groups import sampled_elements
+from ftruntime.train.model.bucket_groups import floats_of, sampled_elements
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.replica_collectives import replica_digest
 from ftruntime.train.state.trainee import TorchTrainee
@@ -110,13 +110,13 @@ class Sketch:
         if self._is_reported or bucket >= buckets:
             return event
         work = self._works[number]
-        flat = self._place.tensor(work.grads[bucket]).view(torch.float32)
         scale = (work.scales or {}).get(bucket, 1.0)
         # The trainee has the groups of one position after another. Named losses may repeat the buckets.
         count = len(self._trainee.groups) // len(self._works)
-        pieces = self._trainee.groups[number * count + bucket % count].pieces
+        group = self._trainee.groups[number * count + bucket % count]
+        flat = floats_of(self._place.tensor(work.grads[bucket]), group)
         self._addends[number, bucket] = [
-            self._addend(param, flat[start : start + numel], scale) for param, start, numel in pieces
+            self._addend(param, flat[start : start + numel], scale) for param, start, numel in group.pieces
         ]
         return self._place.mark()
 

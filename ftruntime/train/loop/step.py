@@ -226,6 +226,12 @@ class WeightedStep(Step):
             if buffers is not None:
                 self._buffers.revert(buffers)
 
+    def due(self, every: int, all_replicas: bool = False) -> bool:
+        is_due = super().due(every, all_replicas)
+        if self._reported and (all_replicas or self.main_replica or self.warm_up):  # after a pass
+            self._gradients.note_period(every, is_due)
+        return is_due
+
     def _moved(self, value: Any) -> Any:
         if isinstance(value, Tensor):
             return value.to(self._device, non_blocking=True)

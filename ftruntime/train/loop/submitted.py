@@ -13,13 +13,14 @@ from torch import Tensor, nn
 from ftruntime.driver import Work
 from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.model.bucket_groups import Group, Piece
+from ftruntime.train.model.bucket_groups import Group, Piece, floats_of
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.shards import Shards
 from ftruntime.train.model.unused import UNUSED, mark_used
 from ftruntime.train.state.named_losses import NamedLosses
+from ftruntime.train.torch_internals import views_like
 
-from .loss_scale import Number, copy_scaled, is_one
+from .loss_scale import Number, copy_scaled, is_one, multiply
 
 
 class SubmittedGradients:
@@ -114,47 +115,51 @@ class SubmittedGradients:
         self.is_stale = True
 
     def _hand_in(
-        self, work: Work, bucket: int, gradients: Iterable[tuple[Piece, Tensor | None]], scale: Number
+        self, work: Work, bucket: int, gradients: Sequence[tuple[Piece, Tensor | None]], scale: Number
     ) -> None:
-        """Copy ``gradients`` times ``scale`` into ``bucket``, and pass the bucket on once it is full."""
+        """Copy ``gradients`` times ``scale`` into ``bucket``, and send the leading buckets that are full."""
         flat = self._floats(work, bucket)
-        targets = []
-        sources = []
-        starts = []
-        for (param, start, numel), gradient in gradients:
-            target = flat[start : start + numel]
-            if gradient is None:
-                target.fill_(UNUSED if param in self._marked else 0.0)
-            else:
-                targets.append(target if gradient.ndim == 1 else target.view(gradient.shape))
-                sources.append(gradient)
-                if numel:
-                    starts.append(start)
-            self._lacking[bucket] -= 1
-        if targets:
-            factor = scale.reshape(()) if isinstance(scale, Tensor) else scale
-            if flat.is_cpu and all(source.is_cpu for source in sources):  # one pass instead of two
-                if not is_one(factor):  # or each call would convert it
-                    factor = torch.as_tensor(factor, dtype=flat.dtype, device=flat.device)
-                for target, source in zip(targets, sources, strict=True):
-                    copy_scaled(target, source, factor)
-            else:
-                torch._foreach_copy_(targets, sources)
-                if not is_one(factor):
-                    torch._foreach_mul_(targets, factor)
-            mark_used(flat, starts)
+        self._fill(flat, gradients, scale.reshape(()) if isinstance(scale, Tensor) else scale)
+        self._lacking[bucket] -= len(gradients)
         if not self._lacking[bucket]:
             flat[sum(piece.numel for piece in self._groups[bucket].pieces) :].zero_()
-            self._filled(work, bucket)
-
-    def _filled(self, work: Work, bucket: int) -> None:
-        """Send unsent buckets in the order of their numbers, up to the first one that is not full yet."""
         while (first := len(self._sent)) < self.buckets and not self._lacking[first]:
             self._send(work, first)
 
+    def _fill(self, flat: Tensor, gradients: Sequence[tuple[Piece, Tensor | None]], factor: Number) -> None:
+        """Set the pieces of ``flat`` to their ``gradients`` times ``factor``."""
+        pieces = []
+        sources = []
+        end = 0  # of the pieces that follow each other from the start
+        for piece, gradient in gradients:
+            if gradient is None:
+                flat.narrow(0, piece.start, piece.numel).fill_(UNUSED if piece.param in self._marked else 0.0)
+            elif piece.numel:
+                pieces.append(piece)
+                sources.append(gradient)
+                end += piece.numel if piece.start == end else 0
+        if not sources:
+            return
+        if is_whole := end == flat.numel():
+            targets = views_like(flat, sources)
+        else:
+            spans = (flat.narrow(0, start, numel) for _, start, numel in pieces)
+            targets = list(map(Tensor.view_as, spans, sources))
+        if flat.is_cpu and all(source.is_cpu for source in sources):  # one pass instead of two
+            if not is_one(factor) and flat.dtype == torch.float32:  # or each call would convert it
+                factor = torch.as_tensor(factor, dtype=flat.dtype, device=flat.device)
+            for target, source in zip(targets, sources, strict=True):
+                copy_scaled(target, source, factor)
+        else:
+            torch._foreach_copy_(targets, sources)
+            if is_whole:
+                multiply(flat, factor)
+            elif not is_one(factor):
+                torch._foreach_mul_(targets, factor)
+        mark_used(flat, [piece.start for piece in pieces])
+
     def _floats(self, work: Work, bucket: int) -> Tensor:
-        block: Tensor = self._place.tensor(work.grads[bucket])
-        return block.view(torch.float32)
+        return floats_of(self._place.tensor(work.grads[bucket]), self._groups[bucket % len(self._groups)])
 
     def _send(self, work: Work, bucket: int) -> None:
         self._sent.add(bucket)
@@ -206,12 +211,23 @@ class SubmittedGradients:
         available yet. All ranks must call it."""
         return None
 
-    def watch_local(self, seen: Callable[[Tensor, Tensor], None] | None) -> None:
-        """Have ``seen`` get each parameter with this rank's gradient, before the ranks reduce it. Ignored
-        here: a framework submits reduced gradients."""
+    def watch_local(self, seen: Callable[[Tensor, Tensor, Number], None] | None) -> None:
+        """Have ``seen`` get each parameter with this rank's gradient and its factor, before the ranks
+        reduce it. Ignored here: a framework submits reduced gradients."""
 
     def set_last(self, last: bool) -> None:
         """Say whether the next backward pass is the step's last. Ignored here: the framework tracks that."""
+
+    def narrow_buckets(self) -> frozenset[int]:
+        """Return the buckets that may hold bfloat16. None here: a framework's gradients may have any type."""
+        return frozenset()
+
+    def note_period(self, every: int, is_due: bool) -> None:
+        """Note that the script does more in every ``every``-th step, and whether in this one."""
+
+    def why_late(self) -> str:
+        """Return why this step's buckets have not left during its backward pass, if that is known."""
+        return ""
 
     def mark_unused(self) -> None:
         """Make the update skip parameters without a gradient. Ignored here: None counts as zeros."""

@@ -1,15 +1,15 @@
 """Divides a model's gradients into buckets, and records where each parameter lies in its bucket.
 
 Each FSDP2 parameter group is a bucket: the flat reduced shard of its trained parameters. Parameters outside
-FSDP are cut into buckets of some megabytes. Buckets are numbered in the order in which a backward pass
-finishes them. Their sizes may differ between the ranks of a replica, since each position has its own ring.
+FSDP are cut into buckets of some megabytes. Buckets are numbered from the last parameter to the first.
+Their sizes may differ between the ranks of a replica, since each position has its own ring.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Sized
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import torch
@@ -53,6 +53,22 @@ class Grouped(Protocol):
     """A model that defines its own gradient buckets."""
 
     def groups(self) -> list[Group]: ...
+
+
+def gradient_dtype(param: torch.Tensor) -> torch.dtype:
+    """Return the type in which plain torch would all-reduce the gradient of ``param``."""
+    is_half = param.dtype == torch.bfloat16 and getattr(param, "grad_dtype", None) == torch.bfloat16
+    return torch.bfloat16 if is_half else torch.float32
+
+
+def is_narrow(block: Sized, group: Group) -> bool:
+    """Return whether ``block``, the bytes of the bucket ``group``, holds bfloat16 in place of float32."""
+    return len(block) == 2 * group.elements
+
+
+def floats_of(block: torch.Tensor, group: Group) -> torch.Tensor:
+    """View ``block``, the bytes of the bucket ``group``, as its numbers."""
+    return block.view(torch.bfloat16 if is_narrow(block, group) else torch.float32)
 
 
 def one_module(model: nn.Module | Sequence[nn.Module]) -> nn.Module:

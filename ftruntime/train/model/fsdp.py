@@ -51,7 +51,7 @@ class FsdpGroup:
                 )
         self.params: list[nn.Parameter] = [param.sharded_param for param in trained]
         *self.starts, self.elements = accumulate(map(_padded, trained), initial=0)
-        self.before_reduce: Callable[[Tensor, Tensor], None] | None = None  # gets unsharded gradients
+        self.before_reduce: Callable[[Tensor, Tensor, float], None] | None = None  # gets unsharded gradients
         self.marked: set[Tensor] = set()
         self._start_of = dict(zip(trained, self.starts, strict=True))
         self._by_module = [
@@ -108,7 +108,7 @@ class FsdpGroup:
             if self.before_reduce is not None:
                 for param in self._reducing:
                     for gradient in _unreduced(param):
-                        self.before_reduce(param.sharded_param, local(gradient))
+                        self.before_reduce(param.sharded_param, local(gradient), 1.0)
         type(self._group).post_backward(self._group)
 
     def _packed(self) -> list[Any]:

@@ -114,10 +114,19 @@ def largest(own: int, group: dist.ProcessGroup | None = None) -> int:
 
 
 def largest_each(*own: int) -> list[int]:
-    """Return ``largest`` of each value in ``own``. A large replica needs only one pass for all of them."""
-    if not _uses_tree(None):
-        return [largest(value) for value in own]
-    return _merged(list(own), lambda one, other: list(map(max, one, other)), None)
+    """Return ``largest`` of each value in ``own``, with one collective for all of them."""
+    if _uses_tree(None):
+        return _merged(list(own), lambda one, other: list(map(max, one, other)), None)
+    if not dist.is_initialized() or dist.get_world_size() == 1:
+        return list(own)
+    values = torch.tensor(own, dtype=torch.int64, device=_device(None))
+    dist.all_reduce(values, dist.ReduceOp.MAX)
+    return values.tolist()
+
+
+def is_quick_on_host() -> bool:
+    """Return whether the replica can all-reduce a tensor of the host, and its ring is short."""
+    return dist.get_world_size() <= FEW_RANKS and _device(None) == "cpu"
 
 
 def of_first_rank(own: T) -> T:

@@ -13,11 +13,10 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from .bucket_groups import Group
+from .bucket_groups import Group, is_narrow
 from .replica_collectives import distinct
 
 UNUSED: Final = -0.0
-UNUSED_BITS: Final = -(1 << 31)  # as an int32
 
 
 def markable(groups: Sequence[Group], names: dict[Tensor, str]) -> set[Tensor]:
@@ -33,7 +32,7 @@ def markable(groups: Sequence[Group], names: dict[Tensor, str]) -> set[Tensor]:
 
 def mark_used(flat: Tensor, starts: list[int]) -> None:
     """Remove any negative zero from the first elements, at ``starts``, of the gradients in ``flat``."""
-    if flat.is_cpu:
+    if flat.is_cpu and flat.dtype == torch.float32:
         flat.numpy()[starts] += 0.0
     elif starts:
         torch._foreach_add_([flat[start : start + 1] for start in starts], 0.0)
@@ -43,16 +42,21 @@ class UnusedParameters:
     """Finds the parameters that no replica has used, by the negative zeros in the summed buckets."""
 
     def __init__(self, groups: Sequence[Group], device: torch.device) -> None:
+        self._groups = groups
         pieces = [[piece for piece in group.pieces if piece.numel] for group in groups]
         self._pieces = [(bucket, piece) for bucket, some in enumerate(pieces) for piece in some]
         self._starts = [
             torch.tensor([p.start for p in some], dtype=torch.int64).to(device) for some in pieces
         ]
 
+    def _bit_types(self, sums: Sequence[Tensor]) -> list[torch.dtype]:
+        """Return for each bucket the type of integers whose lowest value has the bits of a negative zero."""
+        return [torch.int16 if narrow else torch.int32 for narrow in map(is_narrow, sums, self._groups)]
+
     def firsts(self, sums: Sequence[Tensor]) -> Tensor:
-        """Return the first element of each parameter's gradient in the buckets ``sums``, viewed as int32."""
-        starts = zip(sums, self._starts, strict=False)
-        return torch.cat([flat.view(torch.int32).index_select(0, at.to(flat.device)) for flat, at in starts])
+        """Return the bits of the first element of each parameter's gradient in the buckets ``sums``."""
+        starts = zip(sums, self._bit_types(sums), self._starts, strict=False)
+        return torch.cat([flat.view(kind).index_select(0, at.to(flat.device)) for flat, kind, at in starts])
 
     def find(self, sums: Sequence[Tensor], firsts: Tensor | None = None) -> set[Tensor]:
         """Return the parameters that got no gradient in any replica, given the summed buckets ``sums``.
@@ -61,11 +65,12 @@ class UnusedParameters:
         copy holds no negative zero, all parameters were used, and the call does not wait for the device.
         """
         firsts = self.firsts(sums) if firsts is None else firsts
-        marked = [
-            pair for pair, first in zip(self._pieces, firsts.tolist(), strict=True) if first == UNUSED_BITS
-        ]
+        kinds = self._bit_types(sums)
+        marks = [torch.iinfo(kind).min for kind in kinds]
+        pairs = zip(self._pieces, firsts.tolist(), strict=True)
+        marked = [(bucket, piece) for (bucket, piece), first in pairs if first == marks[bucket]]
         if not marked:
             return set()
-        bits = [block.view(torch.int32) for block in sums]
+        bits = [block.view(kind) for block, kind in zip(sums, kinds, strict=False)]
         highest = torch.stack([bits[bucket][p.start : p.start + p.numel].max() for bucket, p in marked])
-        return {p.param for (_, p), most in zip(marked, highest.tolist(), strict=True) if most == UNUSED_BITS}
+        return {p.param for (at, p), most in zip(marked, highest.tolist(), strict=True) if most == marks[at]}

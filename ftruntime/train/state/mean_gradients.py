@@ -11,12 +11,15 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from ftruntime.train.model.bucket_groups import Group, local
+from ftruntime.train.torch_internals import views_like
 
 
 def set_gradients(group: Group, sums: Tensor, divisor: float, clip: float, in_place: bool = False) -> None:
     """Set each parameter's gradient to its slice of ``sums``, divided by ``divisor`` and then multiplied by
     ``clip``. This order makes the result bitwise equal to that of torch's own HSDP. With ``in_place``, the
     gradients may be views of ``sums``."""
+    if sums.dtype == torch.bfloat16:  # in which each pass would round
+        divisor, clip = divisor / clip, 1.0
 
     def mean(into: Tensor) -> Tensor:
         if not (in_place and divisor == 1 and into.data_ptr() == sums.data_ptr()):
@@ -26,10 +29,10 @@ def set_gradients(group: Group, sums: Tensor, divisor: float, clip: float, in_pl
     if (block := _block_of_gradients(group)) is not None:
         mean(block)
         return
-    if in_place and all(_can_view(piece.param) for piece in group.pieces):
-        mean(sums)
-        for param, start, numel in group.pieces:
-            param.grad = sums[start : start + numel].view_as(param)
+    params: list[Tensor] = [piece.param for piece in group.pieces]
+    if in_place and all(map(_can_view, params)):
+        for param, view in zip(params, views_like(mean(sums), params), strict=True):
+            param.grad = view if param.dtype == sums.dtype else _narrowed(view, param.dtype)
         return
     if sums.is_cpu:  # where a pass over the memory costs more than a call
         converted = sums.new_tensor(divisor)  # once, and not by each call
@@ -49,7 +52,12 @@ def set_gradients(group: Group, sums: Tensor, divisor: float, clip: float, in_pl
 
 
 def _can_view(param: Tensor) -> bool:
-    return type(param.data) is Tensor and param.dtype == torch.float32 and param.is_contiguous()
+    return type(param.data) is Tensor and param.is_contiguous() and param.numel() > 0
+
+
+def _narrowed(values: Tensor, dtype: torch.dtype) -> Tensor:
+    """Convert ``values`` to the shorter ``dtype`` within their own memory."""
+    return values.view(-1).view(dtype)[: values.numel()].view_as(values).copy_(values.to(dtype))
 
 
 def _block_of_gradients(group: Group) -> Tensor | None:

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from ftruntime.driver.compute_memory import ComputeMemory
-from ftruntime.train.model.bucket_groups import Group
+from ftruntime.train.model.bucket_groups import Group, is_narrow
 
 
 class Copies(Protocol):
@@ -22,18 +22,21 @@ class SquareNorm:
 
     def __init__(self, groups: Sequence[Group], place: ComputeMemory, layout: Copies) -> None:
         self._place = place
-        self._spans: dict[float, list[tuple[int, slice]]] = {}  # by number of copies: bucket, and bytes of it
+        self._groups = groups
+        self._spans: list[tuple[float, int, int, int]] = []  # copies, bucket, and a range of its elements
         for bucket, group in enumerate(groups):
             runs = [
                 (n, next(run).start) for n, run in groupby(group.pieces, lambda p: layout.copies(p.param))
             ]
             ends = [start for _, start in runs[1:]] + [group.elements]
             for (copies, start), end in zip(runs, ends, strict=False):
-                self._spans.setdefault(copies, []).append((bucket, slice(4 * start, 4 * end)))
+                self._spans.append((copies, bucket, start, end))
 
     def __call__(self, sums: Sequence[Any]) -> float:
         """Return this rank's part of the squared gradient norm of the buckets ``sums``, deterministically."""
-        return sum(
-            self._place.norm([sums[bucket][span] for bucket, span in spans], "float32") / copies
-            for copies, spans in self._spans.items()
-        )
+        alike: dict[tuple[float, str], list[Any]] = {}
+        for copies, bucket, start, end in self._spans:
+            block = sums[bucket]
+            dtype, item = ("bfloat16", 2) if is_narrow(block, self._groups[bucket]) else ("float32", 4)
+            alike.setdefault((copies, dtype), []).append(block[item * start : item * end])
+        return sum(self._place.norm(blocks, dtype) / copies for (copies, dtype), blocks in alike.items())

@@ -8,7 +8,6 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 from torch.profiler import record_function
 
@@ -18,7 +17,7 @@ from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.accelerator import as_tensor, place_of
-from ftruntime.train.model.bucket_groups import Group, device_of, groups_of, local
+from ftruntime.train.model.bucket_groups import Group, device_of, floats_of, groups_of, local
 from ftruntime.train.model.copy_lanes import copy_queue_of
 from ftruntime.train.model.shards import stored_groups
 from ftruntime.train.model.unused import UnusedParameters
@@ -68,6 +67,7 @@ class TorchTrainee:
     dtype = "float32"
     in_place = False
     scale: Tensor | float = 1.0
+    _narrow_buckets: frozenset[int] = frozenset()  # see ``GradientBlocks``
     _is_plain_step = True
 
     def __init__(
@@ -411,7 +411,7 @@ class TorchTrainee:
         blocks = [as_tensor(block) for block in sums[: len(self.groups)]]
         unused = self._unused.find(blocks, self._read_ahead(sums)[1])
         for group, block in zip(self.groups, blocks, strict=True):
-            flat = block.to(self.device).view(torch.float32)  # held sums reach a GPU one at a time
+            flat = floats_of(block.to(self.device), group)  # held sums reach a GPU one at a time
             set_gradients(group, flat, divisor, clip, self.in_place)
         for param in unused:
             param.grad = None
