@@ -29,20 +29,21 @@ class TimedAllReduce:
         self._config = config
         self._group = f"ring {position}"
         self._report = report
-        self._ready: set[int] = set()
+        self._ready: list[int] = []  # the order that a job's plans have after its first steps
         self._sent = 0
 
     def __call__(self, work: Work, bucket: int, event: Any) -> None:
         config, recorder = self._config, self._machine.recorder
         current = self._machine.backend.current_stream(-1)
         stream = STREAM_NUMBER * MAX_DEVICES + current % MAX_DEVICES
-        self._ready.add(bucket)
+        if bucket not in self._ready:
+            self._ready.append(bucket)
         is_last = len(self._ready) == len(config.ftar.buckets)
         overlaps = config.ftar.sums != "nccl" or nccl_overlaps(config.ranks_per_replica)
         with self._machine.lock:
             recorder.order(current, stream)
-            while self._sent in self._ready and (overlaps or is_last):  # buckets leave in their order
-                recorder.add_work(REPLAY, stream, self._collective(self._sent))
+            while self._sent < len(self._ready) and (overlaps or is_last):
+                recorder.add_work(REPLAY, stream, self._collective(self._ready[self._sent]))
                 self._sent += 1
             if is_last:
                 recorder.add(SYNC_STREAM, stream)

@@ -205,6 +205,7 @@ class Work:
         self.before_ready: Callable[[int, Any], Any] | None = None
         self.withdraw: Callable[[], object] | None = None
         self.note_wait: Callable[[], object] = lambda: None
+        self._why_late = ""  # why its buckets have not left during the backward pass, if the loop knows
         self._report = ready
 
     @property

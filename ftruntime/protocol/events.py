@@ -38,7 +38,7 @@ class TimerFired(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class BucketReady(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """The local gradient of ``bucket`` is ready (buckets come in order 0, 1, ...).
+    """The local gradient of ``bucket`` is ready (they count 0, 1, ... in the order of the plan).
 
     finite: False if some of it is infinite or NaN; it is checked only if ``not_finite`` needs that
     """
@@ -55,6 +55,12 @@ class Withdrawn(Event, frozen=True, array_like=True, tag=True, gc=False):
     """
 
     round: Round
+
+
+class BucketsOrdered(Event, frozen=True, array_like=True, tag=True):
+    """The leader's rank finishes its buckets in ``order``, which is empty for that of their numbers."""
+
+    order: tuple[int, ...]
 
 
 class StepTimed(Event, frozen=True, array_like=True, tag=True, gc=False):

@@ -281,8 +281,9 @@ def mark(head: Head) -> str:
     defaults = list(Head.__struct_defaults__)
     while len(fields) > RELEASED_FIELDS and fields[-1] == defaults.pop():
         fields.pop()
-    if head.plan.main is None:
-        fields[Head.__struct_fields__.index("plan")] = msgspec.structs.astuple(head.plan)[:-1]
+    if not head.plan.bucket_order:
+        unset = 2 if head.plan.main is None else 1
+        fields[Head.__struct_fields__.index("plan")] = msgspec.structs.astuple(head.plan)[:-unset]
     return hashlib.blake2b(msgspec.msgpack.encode(fields), digest_size=8).hexdigest()
 
 

@@ -66,6 +66,7 @@ class Leader(Orders):
         "_timed",
         "announcer",
         "ending",
+        "bucket_order",
         "layout",
         "leaving",
         "place",
@@ -84,6 +85,7 @@ class Leader(Orders):
         super().__init__(config, replica, nonce, attempt)
         self.layout = layout
         self.place: Place = ()
+        self.bucket_order: tuple[int, ...] = ()
         self._timed: Round = 0  # the newest round whose timers were set
         self._due: Round = 0  # the newest round whose close timer has fired
         self._expired: Round = 0  # the newest round that has timed out here under a launcher
@@ -600,6 +602,7 @@ class Leader(Orders):
             awaited=(self._awaited and self._paused) or self._asks_for_halt(head),
             place=self.place,
             saving=self.saving.status,
+            bucket_order=self.bucket_order,
             step_s=self.step_times.published_s,
         )
         self.session.draft = record
@@ -620,6 +623,7 @@ class Leader(Orders):
             self.session.publish(record, out)
         if (
             said is None
+            or record.bucket_order != (said.bucket_order or ())
             or stance is Stance.NO
             or not undisturbed
             or late

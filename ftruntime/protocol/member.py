@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from . import messages as m
+from ._bucket_order import shape_of
 from .config import JobConfig
 from .congestion import Tier, Window, fresh_window
 from .effects import Apply, Effect, Exit, Finish, FreeSums, Hold, KeepSums, Launch, Note, Send, Try
@@ -154,7 +155,7 @@ class Member(Voter):
 
     def _summed_share(self, begin: m.Begin, contributing: bool) -> Share:
         task, ftar, round = begin.task, self._config.ftar, begin.plan.round
-        shape = ftar.shape(task.members)
+        shape = shape_of(ftar, begin.plan, task.members)
         ring = self._ring_of(begin, shape, contributing) if ftar.sums == "ring" else None
         external = ExternalSum(round, shape.finished_total) if ring is None else None
         source = None

@@ -75,6 +75,7 @@ class Plan(msgspec.Struct, frozen=True, array_like=True):
     lineage_after:  lineage of the state if the round commits; "" for a plan of kind CATCH_UP
     reason:         one line for people
     main:           the member whose script evaluates and exports ``base``; None means the first contributor
+    bucket_order:   the buckets in the order in which they are summed; empty for that of their numbers
     """
 
     round: Round
@@ -90,6 +91,7 @@ class Plan(msgspec.Struct, frozen=True, array_like=True):
     lineage_after: Lineage = ""
     reason: str = ""
     main: MemberId | None = None
+    bucket_order: tuple[int, ...] = ()
 
     def main_member(self) -> MemberId | None:
         return self.main or next(iter(self.contributors), None)

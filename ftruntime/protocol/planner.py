@@ -11,6 +11,7 @@ from functools import cached_property
 
 import msgspec
 
+from ._bucket_order import chosen_order
 from .batch import Ranges, deal, passes, sample_count, stretch
 from .blame import is_stalled
 from .config import JobConfig
@@ -209,6 +210,9 @@ def make_plan(
         lineage_after=after,
         reason=_reason(config, head, contributors, catchers),
         main=_main(config, head, base, contributors, members),
+        bucket_order=chosen_order(
+            [members.record(m) for m in (*contributors, *(c.member for c in catchers))]
+        ),
     )
 
 

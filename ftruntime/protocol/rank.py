@@ -153,6 +153,10 @@ class Rank:
     def _computed(self, event: e.Computed, now: float, out: list[Effect]) -> None:
         self.member.computed(event.step, event.samples, event.seconds, event.waited_s, out)
 
+    def _buckets_ordered(self, event: e.BucketsOrdered, now: float, out: list[Effect]) -> None:
+        assert self.leader is not None, "only leaders publish an order"
+        self.leader.bucket_order = event.order
+
     def _step_timed(self, event: e.StepTimed, now: float, out: list[Effect]) -> None:
         assert self.leader is not None, "only leaders publish their step time"
         self.leader.step_times = self.leader.step_times.add(event.seconds)
@@ -265,6 +269,7 @@ _EVENTS: Final[dict[type[e.Event], Callable[..., None]]] = {
     e.BucketReady: Rank._bucket_ready,
     e.Withdrawn: Rank._withdrawn,
     e.Computed: Rank._computed,
+    e.BucketsOrdered: Rank._buckets_ordered,
     e.StepTimed: Rank._step_timed,
     e.Summed: Rank._summed,
     e.Sent: Rank._sent,

@@ -19,7 +19,7 @@ def launched(callbacks):
         worker=Worker(),
     )
     gradients = Gradients(loop, state, None, (4, 4), check_finite=False, scaled=False, audit=True)
-    gradients.launch(SimpleNamespace(round=1), Task(Part.CONTRIBUTE, 1), False, 0, callbacks)
+    gradients.launch(SimpleNamespace(round=1, bucket_order=()), Task(Part.CONTRIBUTE, 1), False, 0, callbacks)
     return gradients, state.worker.next()
 
 
@@ -50,3 +50,15 @@ def test_a_bucket_reaches_the_all_reduce_only_after_the_journal_has_seen_it():
     work.ready(1)
     work.ready(0)
     assert listed == [0] and len(work.events) == 2
+
+
+def test_a_retry_takes_the_ready_buckets_in_the_order_of_its_own_plan():
+    heard = []
+    callbacks = GradientCallbacks(lambda work, places: heard.extend(places))
+    gradients, work = launched(callbacks)
+    failed = work.events
+    work.ready(1, "second")
+    retry = SimpleNamespace(round=2, bucket_order=(1, 0))
+    assert gradients.launch(retry, Task(Part.CONTRIBUTE, 1), True, 0, callbacks) and gradients.reported == 1
+    work.ready(0, "first")
+    assert (failed, work.events, heard) == ([], ["second", "first"], [1])

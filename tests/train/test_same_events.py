@@ -16,6 +16,7 @@ from tests.emulator.whole_job import run
 from .running import ROOT
 
 ONLY_REAL = {
+    "BucketsOrdered": "emulated ranks finish their buckets by number; the simulator's Trainer does not",
     "RangesLost": "it comes from real connections, which the simulator resets during a fetch",
     "Reading": "emulated ranks have no loader that must seek",
     "SelfTested": "emulated ranks have no script; tests/train/test_admission.py has real ones",

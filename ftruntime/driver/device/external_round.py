@@ -13,7 +13,7 @@ from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.layout import layout
 from ftruntime.seams import Summing
 
-from .gradient_blocks import weighted
+from .gradient_blocks import by_number, in_order, weighted
 
 
 class ExternalRound:
@@ -25,6 +25,7 @@ class ExternalRound:
     scales:   a factor for each bucket; the scaled gradients are written to ``sums`` and reduced in place
     in_place: whether ``grads`` serve as the sums, without their ``scales`` (``Gradients.in_place``)
     narrow:   the buckets of ``grads`` that hold bfloat16
+    order:    the buckets in the order of ``geometry`` and ``sums``; the other arguments go by number
     held_in:  at a replica that catches up on a GPU, the host memory to which the result is moved
     reader:   background work that may still read the result of an earlier round; on a GPU it returns the
               event after which the device does not either
@@ -43,6 +44,7 @@ class ExternalRound:
         reader: Future[Any] | None,
         in_place: bool = False,
         narrow: Container[int] = (),
+        order: Sequence[int] = (),
     ) -> None:
         self._memory = memory
         self._sizes = geometry.buckets
@@ -52,6 +54,7 @@ class ExternalRound:
         self._reader = reader
         self._in_place = in_place
         self._narrow = narrow
+        self._order = order or range(len(self._sizes))
         self.grads = grads
         self.sums: list[Any] = []
 
@@ -68,8 +71,10 @@ class ExternalRound:
         tensors = offered or [memory.tensor(memory.take(whole_units(size))) for size in self._sizes]
         blocks = [tensor.numpy() if memory.on_cpu else tensor for tensor in tensors]
         self.sums = [block[:size] for block, size in zip(blocks, self._sizes, strict=True)]
-        grads = None if wanted.grads is None else weighted(wanted.grads, self._scales, tensors, self._narrow)
-        return wanted._replace(grads=grads, sums=tensors)
+        if wanted.grads is None:
+            return wanted._replace(sums=tensors)
+        grads = weighted(wanted.grads, self._scales, by_number(tensors, self._order), self._narrow)
+        return wanted._replace(grads=in_order(grads, self._order), sums=tensors)
 
     def complete(self) -> None:
         """Move the all-reduce result to host memory, if this is a catcher on a GPU. Raises MemoryError."""
@@ -77,7 +82,7 @@ class ExternalRound:
             self.sums = list(self.grads)  # only now, because looking a bucket up allocates it
         elif self._held_in is not None:
             summed = self._memory.mark()
-            held = self._held_in.result()
+            held = list(in_order(self._held_in.result(), self._order))
             for block, into in zip(self.sums, held, strict=True):
                 self._memory.save(block, into, summed)
             self.sums = held

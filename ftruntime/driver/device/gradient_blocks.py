@@ -30,6 +30,17 @@ class BucketViews(Sequence[Any]):
         return list(map(self._view, found)) if isinstance(found, range) else self._view(found)
 
 
+def in_order(blocks: Sequence[Any], order: Sequence[int]) -> Sequence[Any]:
+    """Return the buckets ``blocks`` in ``order``. A lazy sequence stays lazy."""
+    views = BucketViews(len(order), lambda place: blocks[order[place]])
+    return views if isinstance(blocks, BucketViews) else list(views)
+
+
+def by_number(blocks: Sequence[Any], order: Sequence[int]) -> Sequence[Any]:
+    """Undo ``in_order``."""
+    return in_order(blocks, sorted(range(len(blocks)), key=order.__getitem__))
+
+
 def takes_scales(memory: ComputeMemory, config: JobConfig) -> bool:
     """Return whether the training loop may leave the scaling of its gradient buckets to the driver.
 

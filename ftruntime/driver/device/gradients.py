@@ -7,11 +7,13 @@ import time
 import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from ftruntime.driver.ring_bytes import as_lists
 from ftruntime.driver.worker import Order, Work
 from ftruntime.ftar.device.cuda_driver import await_driver
+from ftruntime.protocol._bucket_order import order_of
 from ftruntime.protocol.effects import Try
 from ftruntime.protocol.plan import Plan
 from ftruntime.protocol.proof import Result
@@ -30,7 +32,7 @@ from .threads import DeviceThreads
 class GradientCallbacks(NamedTuple):
     """The callbacks by which one computation of gradients reports its progress, on the control thread.
 
-    ready:    gets the indices of the buckets that have just become ready, in order
+    ready:    gets the places, in the plan's order, of the buckets that have just become ready
     timed:    gets the time at which the last bucket was finished; None if the work is not timed
     differs:  gets a bucket whose two results differ. Passing this callback makes the computation run twice
     attest:   gets a fingerprint of the computation, if one was requested to check that a catcher agrees
@@ -81,7 +83,8 @@ class Gradients:
         self.launched: Ranges = ()  # all samples in the gradients, also those of earlier parts
         self.earlier_parts: list[Work] = []  # parts that ``work`` adds to, and that the journal lacks
         self.blocks: GradientBlocks | None = None  # the gradients of ``work``
-        self.reported = 0  # the number of leading buckets of ``work`` that are ready
+        self.order = list(range(len(bucket_bytes)))  # in which the latest plan sums the buckets
+        self.reported = 0  # the number of leading buckets in that order that are ready
         self.news = threading.Event()  # see ``Summing.news``
         self._accumulation: Accumulation | None = None
         self._events: dict[int, Any] = {}  # the device's event for each bucket that is ready
@@ -99,8 +102,12 @@ class Gradients:
         """
         work = self.work
         lineage = self._state.lineage
+        earlier_order, self.order = self.order, order_of(plan, len(self.bucket_bytes))
         if reuse and work is not None and (work.base, self.launched) == (lineage, task.ranges):
             work.round = plan.round
+            if self.order != earlier_order:  # the failed all-reduce keeps the old list of events
+                work.events = self._events_from(0)
+                self.reported = len(work.events)
             return True
         if kept:
             assert work is not None and (work.base, self.launched) == (lineage, task.ranges[:kept])
@@ -272,13 +279,21 @@ class Gradients:
             return
         self._events[bucket] = event
         first = self.reported
-        while self.reported in self._events:
-            self.reported += 1
-        if self.reported > first:
+        if events := self._events_from(first):
+            self.reported += len(events)
             callbacks.ready(work, range(first, self.reported))
             # An external all-reduce sends a bucket as soon as it is listed here, so the journal comes first.
-            work.events += [self._events[bucket] for bucket in range(first, self.reported)]
+            work.events += events
             self.news.set()
+
+    def _events_from(self, place: int) -> list[Any]:
+        """Return the events of the buckets from ``place`` in the order, up to the first that is not ready."""
+        return [self._events[bucket] for bucket in takewhile(self._events.__contains__, self.order[place:])]
+
+    @property
+    def finished_order(self) -> tuple[int, ...]:
+        """The ready buckets in the order in which the training thread has finished them."""
+        return tuple(self._events)
 
     def _dtype_of(self, bucket: int, block: Any) -> str:
         """Return the type in ``block``, which has the gradients or the sums of ``bucket``."""

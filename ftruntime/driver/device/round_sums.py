@@ -15,6 +15,7 @@ from ftruntime.driver.ring_bytes import ITEM, HeldBytes, RingBytes, adder
 from ftruntime.driver.worker import ComputesNorm
 from ftruntime.ftar.device.cuda_driver import await_driver
 from ftruntime.memory import Bytes, Pool
+from ftruntime.protocol._bucket_order import order_of
 from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.ids import Round
 from ftruntime.protocol.plan import Plan
@@ -22,6 +23,7 @@ from ftruntime.seams import Summing
 from ftruntime.wire import Loop
 
 from .external_round import ExternalRound
+from .gradient_blocks import by_number, in_order
 from .gradients import Gradients
 from .rank_state import RankState
 from .threads import DeviceThreads
@@ -50,10 +52,21 @@ class RoundSums:
             state.trainee.square_norm if isinstance(state.trainee, ComputesNorm) else self._plain_norm
         )
         self.rounds: dict[Round, RingBytes | HeldBytes | ExternalRound] = {}
+        self._orders: dict[Round, list[int]] = {}  # of the buckets in ``rounds``, unless they go by number
         self.kept: dict[Round, list[Any]] = {}
         # A catch-up may hold a whole window of rounds, which is too much memory to pin.
         self._held_in = self._memory.pool if self._memory.on_cpu else Pool()
         self._measuring: Future[Any] | None = None
+
+    def note_order(self, plan: Plan) -> None:
+        """Note the order of the buckets in ``plan``, before its round is opened or held."""
+        if plan.bucket_order:
+            self._orders[plan.round] = order_of(plan, len(self._gradients.bucket_bytes))
+
+    def sums_of(self, round: Round) -> Sequence[Any]:
+        """Return the all-reduced buckets of ``round`` by their numbers."""
+        sums = self.rounds[round].sums
+        return by_number(sums, self._orders[round]) if round in self._orders else sums
 
     def open(self, round: Round, geometry: Geometry, index: int, zeros: bool) -> None:
         """Allocate a round's buffers for the built-in ring all-reduce, where this rank is member
@@ -61,7 +74,7 @@ class RoundSums:
         work = self._gradients.work
         assert round not in self.rounds, f"round {round} is open already"
         assert zeros or work is not None, "FTAR sums gradients that were launched"
-        grads = None if zeros or work is None else work.grads
+        grads = None if zeros or work is None else in_order(work.grads, self._gradients.order)
         item = ITEM[self._state.trainee.dtype]
         self.rounds[round] = RingBytes(self._memory.pool, geometry, index, grads, self._add, item)
 
@@ -71,7 +84,7 @@ class RoundSums:
         memory = self._memory
         gradients = self._gradients
         assert plan.round not in self.rounds, f"round {plan.round} is open already"
-        wanted = Summing(plan.round, plan.ring(), gradients.bucket_bytes, None, ())
+        wanted = Summing(plan.round, plan.ring(), geometry.buckets, None, ())
         own: Sequence[Any] = ()
         scales = None
         if not zeros:
@@ -93,6 +106,7 @@ class RoundSums:
             reader=reader,
             in_place=gradients.in_place,
             narrow=gradients.narrow,
+            order=self._orders.get(plan.round, ()),
         )
         self.rounds[plan.round] = opened
         return wanted, opened
@@ -116,6 +130,7 @@ class RoundSums:
 
     def drop(self, round: Round) -> bool:
         """Free the all-reduce buffers of ``round``, and return whether it had any."""
+        self._orders.pop(round, None)
         return self.rounds.pop(round, None) is not None
 
     def finished(self, round: Round, index: int, done: Callable[[Bytes], object]) -> None:
@@ -152,10 +167,11 @@ class RoundSums:
         """Compute the squared norm of the round's all-reduced gradients. ``done`` gets the norm, and whether
         this rank's own gradient contains an infinity or a NaN."""
         opened = self.rounds[round]
+        sums = self.sums_of(round)
 
         def measured() -> Callable[[], object]:
             with opened.measuring() if isinstance(opened, RingBytes) else nullcontext():
-                norm = self._norm(opened.sums)
+                norm = self._norm(sums)
             own = [] if isinstance(opened, HeldBytes) else opened.grads
             are_finite = starmap(self._gradients.has_finite_values, enumerate(own))
             at_fault = not (math.isfinite(norm) or all(are_finite))
@@ -171,7 +187,8 @@ class RoundSums:
 
     def apply(self, plan: Plan, scalars: Sequence[float], done: Callable[[], object]) -> None:
         """Queue the optimizer step with the round's all-reduced gradients, and forget the round."""
-        self._state.apply(self.rounds.pop(plan.round).sums, plan, scalars, done)
+        self._state.apply(self.sums_of(plan.round), plan, scalars, done)
+        self.drop(plan.round)
         if plan.base.step % TRIM_EVERY_STEPS == 0:
             for pool in {self._memory.pool, self._held_in}:
                 self._threads.transfer(pool.trim)

@@ -11,6 +11,7 @@ from ftruntime.driver.device.gradients import GradientCallbacks
 from ftruntime.driver.worker import Work
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
+from ftruntime.protocol._bucket_order import shape_of
 from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ErrorClass, ErrorReport, passes_differ
@@ -18,6 +19,7 @@ from ftruntime.protocol.ids import Round
 from ftruntime.protocol.plan import Plan
 from ftruntime.protocol.task import Part, Task
 
+from ._long_waits import LongWaits
 from .bulk_pause import BulkPause
 from .chunks import Chunks
 from .driver_parts import DriverParts, Handlers
@@ -45,6 +47,8 @@ class Rounds:
         self._snapshots = parts.device.snapshots
         self._bulk_pause = BulkPause(parts.loop, self._pause_bulk, lambda: self._snapshots.serving)
         self._launched_s = self._step_s = 0.0
+        self._finished_order: tuple[int, ...] | None = None  # of the previous work
+        self._long_waits = LongWaits(parts)
         self.handlers: Handlers = {
             f.Launch: self.launch,
             f.Hold: self.hold,
@@ -89,6 +93,7 @@ class Rounds:
                 self._parts.journal.computed(part)
             self._gradients.earlier_parts.clear()
             self._bulk_pause.computed()
+            self._propose_order()
             self._step_s = time.monotonic() - work.began_s if work.began_s else 0.0
         self._tell_ready(work.round, buckets)
         share = self._parts.rank.member.shares.get(work.round)
@@ -96,12 +101,25 @@ class Rounds:
             summed = bisect_right(ring.geometry.finished_end, ring.finished_count)
             self._sums.measure_ahead(work.round, summed)
 
+    def _propose_order(self) -> None:
+        """Tell the leader in which order the buckets were finished, unless that varies from step to step.
+        A plug-in may keep a state for each bucket, and so always gets them by number."""
+        leader, config = self._parts.rank.leader, self._parts.settings.config
+        if leader is None or config.replicas == 1 or config.ftar.sums not in ("ring", "ftar", "nccl"):
+            return
+        finished = self._gradients.finished_order
+        order = () if list(finished) == sorted(finished) else finished
+        if order != leader.bucket_order and self._finished_order in (None, order):
+            self._parts.soon(e.BucketsOrdered(order))
+        self._finished_order = order
+
     def _tell_ready(self, round: Round, buckets: range) -> None:
         """Queue a ``BucketReady`` event for each of ``buckets``. Queueing keeps the buckets in order (!).
         When a retry reuses a failed round's gradients, events of earlier buckets may still be queued, and an
         event delivered at once would overtake them."""
-        for bucket in buckets:
-            self._parts.soon(e.BucketReady(round, bucket, self._gradients.is_finite(bucket)))
+        for place in buckets:
+            is_finite = self._gradients.is_finite(self._gradients.order[place])
+            self._parts.soon(e.BucketReady(round, place, is_finite))
 
     def _withdrawn(self, work: Work) -> None:
         self._parts.soon(e.Withdrawn(work.round))
@@ -119,7 +137,8 @@ class Rounds:
 
     def _open(self, plan: Plan, task: Task, zeros: bool) -> None:
         """Set up this rank's part in the round's all-reduce. With ``zeros``, it contributes only zeros."""
-        shape = self._chunks.shape(task)
+        shape = shape_of(self._parts.settings.config.ftar, plan, task.members)
+        self._sums.note_order(plan)
         if self._external is None:
             self._sums.open(plan.round, shape, task.index, zeros)
             self._chunks.open(plan.round, shape.slots)
@@ -137,7 +156,8 @@ class Rounds:
             self._open(plan, task, zeros=True)
         else:
             assert task.tap is not None
-            shape = self._chunks.shape(task)
+            shape = shape_of(self._parts.settings.config.ftar, plan, task.members)
+            self._sums.note_order(plan)
             self._sums.hold(plan.round, shape, plan.contributors.index(task.tap) % shape.members)
 
     def measure(self, effect: f.Measure) -> None:
@@ -147,6 +167,7 @@ class Rounds:
         waited_s = self._gradients.end_wait()
         if waited_s is not None and _has_all_reduce(self._parts.settings.config):
             self.on_all_reduce_wait(waited_s)
+            self._long_waits.add(waited_s)
         self._sums.measure(round, lambda *found: handle(e.Measured(round, *found)))
 
     def checksum(self, effect: f.Checksum) -> None:
@@ -184,7 +205,7 @@ class Rounds:
 
         base = (self._state.lineage, self._state.digest)
         # The journal reads the sums first, because the update may overwrite them.
-        entry = self._parts.journal.applied(plan, effect.scalars, base, self._sums.rounds[plan.round].sums)
+        entry = self._parts.journal.applied(plan, effect.scalars, base, self._sums.sums_of(plan.round))
         self._sums.apply(plan, effect.scalars, changed)
         if not effect.keep:
             self._chunks.close(plan.round)

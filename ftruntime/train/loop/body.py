@@ -158,6 +158,7 @@ class Body:
         if self._waits is not None:
             self._waits.end()
         work.note_wait()
+        work._why_late = self.gradients.why_late()
         self.gradients.complete(work)
         totals = range(self.gradients.buckets, len(work.grads))
         shared = self.shared.for_attempt(work, self._config)
