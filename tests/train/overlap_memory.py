@@ -28,6 +28,7 @@ def train(name):
         usable = torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved()
         room = (2.5 if "nearly" in name else 0.5) * BUCKET_BYTES
         torch.empty(int((1 - RESERVE) * usable - before - room) // 4, device="cuda")
+        torch.cuda.empty_cache()
     for step in job.steps(3):
         for _ in step:
             rows = 512 if name == "longer batch" and step.number and job.me.position == 1 else 8
