@@ -1,6 +1,7 @@
 """``.ci/tests`` on planted tests, in the environment that tox gives it."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -40,3 +41,17 @@ def test_only_a_test_of_real_timeouts_may_pass_at_its_second_run(tmp_path, mark,
     assert (done.returncode == 0) == passes, done.stdout + done.stderr
     assert ("\ntest_planted.py::test_planted\n" in done.stdout) == passes
     assert (tmp_path / "runs").read_text() == ("xx" if mark else "x")
+
+
+@pytest.mark.slow
+def test_bare_tox_is_short_and_the_full_run_has_every_environment(tmp_path):
+    root = Path(__file__).parents[1]
+    shutil.copytree(root / ".ci", tmp_path / ".ci")
+    shutil.copy(root / "tox.ini", tmp_path)
+    (tmp_path / ".ci/install").write_text("#!/bin/sh\n")
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    bare = subprocess.check_output([".venv/bin/tox", "list", "-d", "--no-desc"], cwd=tmp_path, text=True)
+    assert bare.split() == ["lint", "quick"]
+    offered = subprocess.run([".ci/full", "unknown"], cwd=tmp_path, capture_output=True, text=True).stderr
+    declared = re.findall(r"\[testenv:(\w+)\]", (root / "tox.ini").read_text())
+    assert {"slow", "cuda"} < set(declared) <= set(offered.split())
