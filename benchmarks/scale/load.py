@@ -34,7 +34,7 @@ def plot(loads: Loads, file: Path) -> None:
         for number, (when, words) in enumerate(WHEN.items()):
             if counts := series(loads, name, when):
                 (legend[words],) = axes.plot(list(counts), list(counts.values()), f"C{number}o-")
-        axes.set(xscale="log", yscale="log", title=MEASURES[name][0])
+        axes.set(xscale="log", yscale="log", title=MEASURES[name])
         axes.set_ylim(1, 3 * axes.get_ylim()[1])
         axes.set_xticks(list(loads), [f"{ranks:,}" for ranks in loads])
         axes.tick_params(axis="x", which="minor", bottom=False)
@@ -45,7 +45,7 @@ def plot(loads: Loads, file: Path) -> None:
 
 def table(loads: Loads) -> str:
     lines = [
-        [MEASURES[name][0], words, *(f"{counts[ranks]:,}" if ranks in counts else "" for ranks in loads)]
+        [MEASURES[name], words, *(f"{counts[ranks]:,}" if ranks in counts else "" for ranks in loads)]
         for name in (*SHOWN, "messages")
         for when, words in WHEN.items()
         if (counts := series(loads, name, when))

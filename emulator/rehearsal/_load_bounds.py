@@ -1,4 +1,4 @@
-"""Compares the load of a dry run with the bounds of the design, and with the limits of a real cluster.
+"""Compares the load of a dry run with the bounds of the design.
 
 The design says how each count grows. Only leaders use the store in a step. A rank talks to its parent, its
 children and its peers in the other replicas. A start publishes each endpoint once, and a save takes a few
@@ -8,7 +8,7 @@ files for each rank. The constants leave a sound job room, but none for a furthe
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple, get_args
+from typing import Final, get_args
 
 import msgspec
 
@@ -23,40 +23,24 @@ from .settings import Rehearsal
 ENDPOINT_BYTES: Final = 128
 MAX_DESCRIPTION_BYTES: Final = 32 << 10  # of the settings in a record; they grow with the script
 RETRIES: Final = 4  # outside a step, a round may also fetch, seal, prove and start over
-
-
-class Limit(NamedTuple):
-    """A resource of a real cluster, with the ``amount`` that is assumed to be there for one burst."""
-
-    name: str
-    amount: float
-
-
-STORE_FILES: Final = Limit("the store's open files", 65_536)
-STORE_RATE: Final = Limit("the store's request rate", 10_000 * 30)  # a second, for ``timeouts.start_grace``
-STORE_LINK: Final = Limit("the store's bandwidth", 1.25e9 * 2)  # 10 Gbit/s, for ``timeouts.store``
-RANK_FILES: Final = Limit("a rank's open files", 65_536)
-RANK_THREAD: Final = Limit("a rank's control thread", 30_000 * 10)  # messages a second, for ``timeouts.seal``
-NETWORK: Final = Limit("the network", float("inf"))  # it grows with the job
-FILE_RATE: Final = Limit("the file system's metadata rate", 3_500 * 25)  # a second, from SIGTERM to the kill
 MEASURES: Final = {
-    "store_connections": ("connections to the store", STORE_FILES),
-    "store_requests": ("requests to the store", STORE_RATE),
-    "follower_requests": ("requests to the store from ranks other than leaders", STORE_RATE),
-    "store_bytes": ("bytes to and from the store", STORE_LINK),
-    "rank_messages": ("messages at the busiest rank", RANK_THREAD),
-    "rank_descriptors": ("descriptors at the busiest rank", RANK_FILES),
-    "messages": ("messages at all ranks", NETWORK),
-    "message_bytes": ("bytes of messages at all light ranks", NETWORK),
-    "descriptors": ("descriptors at all ranks", RANK_FILES._replace(amount=float("inf"))),
-    "new_connections": ("new connections at all ranks", NETWORK),
-    "follower_files": ("files opened by ranks other than leaders", FILE_RATE),
-    "checkpoint_reads": ("reads in checkpoints by light ranks", FILE_RATE),
-    "leader_files": ("files written by leaders", FILE_RATE),
-    "polls": ("polls of the store a second", STORE_RATE),
-    "heartbeats": ("heartbeats a second at the busiest rank", RANK_THREAD),
-    "heartbeat_bytes": ("bytes in a heartbeat", NETWORK),
-    "files": ("files", FILE_RATE),
+    "store_connections": "connections to the store",
+    "store_requests": "requests to the store",
+    "follower_requests": "requests to the store from ranks other than leaders",
+    "store_bytes": "bytes to and from the store",
+    "rank_messages": "messages at the busiest rank",
+    "rank_descriptors": "descriptors at the busiest rank",
+    "messages": "messages at all ranks",
+    "message_bytes": "bytes of messages at all light ranks",
+    "descriptors": "descriptors at all ranks",
+    "new_connections": "new connections at all ranks",
+    "follower_files": "files opened by ranks other than leaders",
+    "checkpoint_reads": "reads in checkpoints by light ranks",
+    "leader_files": "files written by leaders",
+    "polls": "polls of the store a second",
+    "heartbeats": "heartbeats a second at the busiest rank",
+    "heartbeat_bytes": "bytes in a heartbeat",
+    "files": "files",
 }
 WHEN: Final = {"start": "the start", "step": "a step", "recovery": "a recovery", "save": "a save"}
 
@@ -74,7 +58,6 @@ class Load(msgspec.Struct, frozen=True):
     """The figures of a job, by the keys of ``WHEN`` and ``MEASURES``. What has not happened is missing."""
 
     figures: dict[str, dict[str, Figure]]
-    first_limit: str
 
     def headline(self) -> str:
         parts = []
@@ -86,7 +69,10 @@ class Load(msgspec.Struct, frozen=True):
         if missing := [when for when in WHEN if when not in self.figures]:
             parts.append(f"no {' or '.join(missing).replace('step', 'undisturbed step')} judged")
         verdict = "OVER its bounds" if any(self.problems()) else "within bounds"
-        return f"load: {verdict} ({', '.join(parts)}); first limit: {self.first_limit}"
+        return (
+            f"load: fthsdp's own code in the ranks is {verdict} ({', '.join(parts)}); "
+            "not counted: the script, the launcher, and most reads of files"
+        )
 
     def problems(self) -> Iterator[str]:
         """Yield a line on the figure that exceeds its bound most, if any does."""
@@ -95,13 +81,13 @@ class Load(msgspec.Struct, frozen=True):
             when, name, figure = max(over, key=lambda each: each[2].count / max(1, each[2].bound))
             more = f" ({len(over) - 1} more counts are over their bounds)" if len(over) > 1 else ""
             yield (
-                f"the job does not scale: {WHEN[when]} takes {figure.count:,} {MEASURES[name][0]}, where the "
+                f"the job does not scale: {WHEN[when]} takes {figure.count:,} {MEASURES[name]}, where the "
                 f"design allows {figure.bound:,}{more}"
             )
 
     def lines(self) -> Iterator[str]:
         """Yield the report's lines, one for each measure."""
-        for name, (words, _) in MEASURES.items():
+        for name, words in MEASURES.items():
             cells = [
                 f"{figure.count:,} in {WHEN[when]} "
                 f"({'OVER' if figure.is_excessive else 'bound'} {figure.bound:,})"
@@ -179,17 +165,7 @@ def load_of(periods: Sequence[Period], save: Figure, config: JobConfig) -> Load:
             figures.setdefault(phase, {})[name] = ranked[-2 if spares_worst else -1]
     if save.count:
         figures["save"] = {"files": save}
-    return Load(figures, _first_limit(figures))
-
-
-def _first_limit(figures: dict[str, dict[str, Figure]]) -> str:
-    """Name the limit of which the job takes the largest share. A count beyond its bound comes first."""
-    when, name, figure = max(
-        _flat(figures), key=lambda each: (each[2].is_excessive, each[2].count / MEASURES[each[1]][1].amount)
-    )
-    limit = MEASURES[name][1]
-    share = "" if figure.is_excessive else f", {figure.count:,} of an assumed {limit.amount:,.0f}"
-    return f"{limit.name} in {WHEN[when]}{share}"
+    return Load(figures)
 
 
 def measured_load(rehearsal: Rehearsal) -> Load | None:

@@ -82,21 +82,27 @@ def test_a_store_that_is_emptied_after_a_commit_may_be_refilled_in_the_next_roun
 
 
 @pytest.mark.parametrize(
-    ("name", "count", "limit"),
+    ("name", "count"),
     [
-        ("kept_connections", 1024, "the store's open files"),
-        ("follower_requests", 32, "the store's request rate"),
-        ("follower_files", 1024, "the file system"),
-        ("new_connections", 1024, "the network"),
-        ("messages", 1024 * 512, "the network"),
-        ("message_bytes", 1024 * 512 * 8, "the network"),
+        ("kept_connections", 1024),
+        ("follower_requests", 32),
+        ("follower_files", 1024),
+        ("new_connections", 1024),
+        ("messages", 1024 * 512),
+        ("message_bytes", 1024 * 512 * 8),
     ],
 )
-def test_a_count_beyond_its_bound_fails_if_it_recurs(name, count, limit):
+def test_a_count_beyond_its_bound_fails_if_it_recurs(name, count):
     sound, wrong = Period("step"), Period("step", totals=Counter({name: count}))
     assert any(load_of([sound, wrong, sound], Figure(0, 0), CONFIG).problems()) == name.startswith("follower")
     load = load_of([sound, wrong, sound, sound, wrong], Figure(0, 0), CONFIG)
-    assert f"{count:,}" in next(load.problems()) and load.first_limit.startswith(limit)
+    assert f"{count:,}" in next(load.problems()) and "OVER" in load.headline()
+
+
+def test_the_line_on_load_says_what_it_does_not_count():
+    claim, _, uncounted = load_of([Period("step")], Figure(0, 0), CONFIG).headline().partition("not counted")
+    assert "within bounds" in claim and "limit" not in claim + uncounted
+    assert all(part in uncounted for part in ("script", "launcher", "reads of files"))
 
 
 def test_light_ranks_never_have_more_handshakes_than_the_store_keeps():
