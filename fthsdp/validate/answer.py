@@ -30,7 +30,7 @@ from .plan import Plan, plan
 from .record import duration_text, reading
 from .seed import AWAY, SHRUNK, SeedResult
 from .sizes import with_best_storage
-from .spread import Spread, each_costs, mean_share, share_left
+from .spread import Spread, each_costs, mean_share, percent_format, share_left
 from .survey import Survey, survey
 
 SCHEMA = 1
@@ -315,24 +315,25 @@ def _effective_check(
 ) -> Check:
     """Check that the whole confidence interval of the training time lies above the threshold."""
     least = job.accept.effective_training_time
-    mend = ""
+    form = percent_format(effective, least)
+    remedies = []
+    if effective.low < least <= effective.high:
+        remedies.append(f"more seeds may settle it: set run.seeds to {4 * len(runs)}")
     if effective.mean < least:
         (lever, *_) = _levers(lost)
-        mend = f"what helps most: {lever.what} (+{lever.gain:.1%})"
-    elif effective.low < least:
-        mend = f"more seeds may settle it: set run.seeds to {4 * len(runs)}"
+        remedies.append(f"what helps most: {lever.what} (+{lever.gain:.1%})")
     return Check(
         name=TRAINING_TIME,
         ok=effective.low >= least,
         used=effective.low,
         limit=least,
         unit="share",
-        why=f"{_training_time_text(job, effective, runs)}; {least:.1%} are asked for",
-        mend=mend,
+        why=f"{_training_time_text(job, effective, runs, form)}; {least:{form}} are asked for",
+        mend="; ".join(remedies),
     )
 
 
-def _training_time_text(job: PlannedJob, effective: Spread, runs: Sequence[SeedResult]) -> str:
+def _training_time_text(job: PlannedJob, effective: Spread, runs: Sequence[SeedResult], form: str) -> str:
     """Return a sentence with the share of time spent training, and the number of failures behind it."""
     struck, hours = sum(len(run.history.strikes) for run in runs), sum(run.seconds for run in runs) / 3600
     if not struck:
@@ -341,8 +342,8 @@ def _training_time_text(job: PlannedJob, effective: Spread, runs: Sequence[SeedR
             f"{effective.mean:.2%} of the time trains by what a restart takes, {effective.low:.2%} at worst"
         )
         return f"no failure struck in {hours:,.0f} emulated hours, where {rare}: {found}"
-    spread = f"{effective.low:.1%} to {effective.high:.1%}"
-    return f"{effective.mean:.1%} of the time trains ({spread}, from {struck:,} failures)"
+    spread = f"{effective.low:{form}} to {effective.high:{form}}"
+    return f"{effective.mean:{form}} of the time trains ({spread}, from {struck:,} failures)"
 
 
 def _stall_check(job: PlannedJob, runs: Sequence[SeedResult]) -> Check:

@@ -33,6 +33,16 @@ class Spread(msgspec.Struct, frozen=True):
         return max(self.high - self.mean, self.mean - self.low)
 
 
+def percent_format(share: Spread, threshold: float) -> str:
+    """Return a format with enough digits to tell ``threshold`` from the ends of the interval."""
+    ends = {share.low, share.high} - {threshold}
+    for digits in range(1, 15):
+        form = f".{digits}%"
+        if all(format(end, form) != format(threshold, form) for end in ends):
+            break
+    return form
+
+
 def each_costs(lost: Sequence[float], struck: Sequence[float]) -> Spread:
     """Estimate the seconds that one failure costs. Run i lost ``lost[i]`` s to ``struck[i]`` failures."""
     failures, runs = sum(struck), len(lost)

@@ -16,6 +16,7 @@ from ftruntime.compiled import core_in_use
 from .answer import Answer, applies
 from .capacity import Check
 from .plan import Plan
+from .spread import percent_format
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -127,8 +128,12 @@ def headline(found: Answer) -> str:
         what = f"{job.cluster.gpus:,} GPUs, one replica of {job.ranks_per_replica:,}"
     if found.effective is None:
         return f"{what}: nothing was emulated, since the job does not fit its machines or their failures"
-    share = found.effective
-    return f"{what}: {share.mean:.1%} of the time trains (95 % sure: {share.low:.1%} to {share.high:.1%})"
+    share, least = found.effective, job.accept.effective_training_time
+    form = percent_format(share, least)
+    trains = f"{share.mean:{form}} of the time trains (95 % sure: {share.low:{form}} to {share.high:{form}})"
+    if not found.go and share.low < least <= share.high:
+        return f"{what}: the sample is too small to tell whether {least:{form}} is reached; {trains}"
+    return f"{what}: {trains}"
 
 
 def decision(found: Answer, today: date) -> list[tuple[str, str]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from random import Random
 
 import msgspec
@@ -16,6 +17,7 @@ from fthsdp.validate.history import History
 from fthsdp.validate.job import changed
 from fthsdp.validate.job_file import read_job
 from fthsdp.validate.spread import Spread, each_costs, share_left
+from fthsdp.validate.terminal import headline
 
 from .made_up import DAY, GOOD, PAPER, ROOT, run
 
@@ -53,6 +55,18 @@ def test_no_worse_assumption_is_accepted_for_a_job_that_is_not():
     found = _answer(*GOOD, run(3, rolled_back=2))
     assert _answer(*GOOD).plan.worse[0].go
     assert not any(each.go for each in found.plan.worse)
+
+
+@pytest.mark.parametrize(("end", "inwards"), [("low", 1e-6), ("high", -1e-6)])
+def test_the_first_line_shows_a_threshold_that_lies_within_the_interval(end, inwards):
+    def first_line(threshold):
+        return headline(_answer(*GOOD, job=changed(PAPER, "accept.effective_training_time", threshold)))
+
+    edge = getattr(_answer(*GOOD).effective, end)
+    line = first_line(edge + inwards)
+    threshold, _, low, high = map(float, re.findall(r"([\d.]+)%", line))
+    assert "sample is too small" in line and low < threshold < high
+    assert "sample" not in first_line(edge - inwards)
 
 
 def test_a_stall_that_would_pass_its_limit_at_twice_the_length_is_named():
