@@ -1,7 +1,7 @@
 """Hypothesis strategies for property tests: faults and short schedules that are valid for a job.
 
 Targets and lengths are drawn by the fuzzer's ``draw_fields``, from choices that Hypothesis makes and shrinks.
-Importing this file needs hypothesis; nothing else in the package does.
+Importing this file needs hypothesis; importing the package does not.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ def schedules(
 def run_schedules(
     shape: JobShape, *, max_faults: int = 3, kinds: Iterable[str] = DRAWN_KINDS, max_step: int = 5
 ) -> st.SearchStrategy[Schedule]:
-    """Return a strategy for the fixture ``dry_run``: 1 to ``max_faults`` faults that a real job on nodes can
-    meet and must survive. They hit ranks, GPUs, nodes, the network, the disk, the store, the launcher or the
+    """Return a strategy for the fixtures ``crashtest`` and ``dry_run``: 1 to ``max_faults`` faults that a
+    real job must survive. They hit ranks, GPUs, nodes, the network, the disk, the store, the launcher or the
     whole job, in starts, steps, saves and recoveries. The script must train more than ``max_step`` steps.
     Raises ScheduleError for other ``kinds``."""
     names = list(kinds)

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from .crashtest.fixture import CrashTester
 
 _LOADING: Final = threading.RLock()  # pytest-xdist reads each worker's reports on a thread of its own
+_SUMMARY: Final = pytest.StashKey[list[str]]()
 SUITES_PLUGIN: Final = "conformance.plugin"
 OPTIONS_WITH_VALUE: Final = ("--backend", "--conformance-xfails", "--conformance-report")
 OPTIONS: Final = ("--certified", *OPTIONS_WITH_VALUE)
@@ -75,12 +76,20 @@ def pytest_report_from_serializable(config: pytest.Config, data: dict[str, Any])
 
 
 @pytest.fixture(scope="session")
-def crashtest() -> Iterator[CrashTester]:
+def crashtest(pytestconfig: pytest.Config) -> Iterator[CrashTester]:
     """Break a training job and check that it trains the same: ``crashtest("train.py", cases=20)``."""
     from .crashtest.fixture import CrashTester
 
     with closing(CrashTester()) as tester:
+        pytestconfig.stash[_SUMMARY] = tester.summary
         yield tester
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Say on which devices drawn schedules ran, and what they have checked, which a passed test does not."""
+    if lines := config.stash.get(_SUMMARY, []):
+        terminalreporter.section("crashtest")
+        terminalreporter.write_line("\n".join(lines))
 
 
 @pytest.fixture(scope="session")

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from faultinject import Schedule, dump, dumps
+from faultinject._schedule_runs import ScheduleRuns, inputs_of
 from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.protocol.errors import ConfigError
 
@@ -29,9 +30,10 @@ class Outcome(NamedTuple):
     failure: str
 
 
-def _kind_of(failure: str) -> list[str]:
+def _symptom(outcome: Outcome) -> object:
     """Return the first words of a failure's report, without the numbers that vary between runs."""
-    return re.findall(r"[A-Za-z_]+", failure.partition("\n")[0])[:5]
+    words = re.findall(r"[A-Za-z_]+", outcome.failure.partition("\n")[0])[:5]
+    return words or bool(outcome.failure)
 
 
 def _flags(options: Mapping[str, Any]) -> Iterator[str]:
@@ -46,8 +48,7 @@ class DryRun:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        # Hypothesis repeats a failing example, and would call a race that shows only once flaky.
-        self._failed: dict[tuple[Schedule, tuple[str, ...]], Outcome] = {}
+        self._runs: ScheduleRuns[Outcome] | None = None
 
     def __call__(
         self,
@@ -62,9 +63,9 @@ class DryRun:
         """Run ``script`` in a job of the shape ``schedule.job`` under its faults, and return the summary.
 
         The other arguments are options of ``fthsdp run``, such as ``compute_mib=4``, ``fold=True`` or
-        ``unfold=[8, 16]``; by default a replica has two nodes. If the run fails, this leaves out each fault
-        of the schedule without which it fails alike, and raises AssertionError with the command that replays
-        it. Raises ConfigError for bad input.
+        ``unfold=[8, 16]``; by default a replica has two nodes. If the run fails, this finds the fewest and
+        earliest faults with which it fails alike, and raises AssertionError with the command that replays
+        them. Raises ConfigError for bad input.
         """
         __tracebackhide__ = True
         if "folder" in options or ("faults" in options and schedule):
@@ -81,21 +82,16 @@ class DryRun:
         options = {"mock_gpu": mock_gpu, **options, "nodes": nodes or None, "seed": seed}
         command = shlex.split(script) if isinstance(script, str) else map(str, script)
         words = (*_flags(options), "--", *command)
-        summary, failure = self._outcome(schedule, words)
-        if not failure:
-            return summary
-        for index in reversed(range(len(schedule.faults))):
-            fewer = replace(schedule, faults=schedule.faults[:index] + schedule.faults[index + 1 :])
-            found = self._outcome(fewer, words).failure
-            if found and _kind_of(found) == _kind_of(failure):
-                schedule, failure = fewer, found
-        raise AssertionError(failure)
-
-    def _outcome(self, schedule: Schedule, words: tuple[str, ...]) -> Outcome:
-        outcome = self._failed.get((schedule, words)) or self._run(schedule, words)
-        if outcome.failure:
-            self._failed[schedule, words] = outcome
-        return outcome
+        if self._runs is None or self._runs.is_over():
+            self._runs = ScheduleRuns(_symptom)
+        summary, failure = self._runs.result(
+            (shape, words, inputs_of(words, Path.cwd())),
+            tuple(schedule.faults),
+            lambda faults: self._run(replace(schedule, faults=faults), words),
+        )
+        if failure:
+            raise AssertionError(failure)
+        return summary
 
     def _run(self, schedule: Schedule, words: tuple[str, ...]) -> Outcome:
         folder = Path(tempfile.mkdtemp(prefix="run-", dir=self._folder))

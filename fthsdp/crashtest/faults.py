@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias, get_args, get_type_hints
 import msgspec
 from msgspec.structs import replace
 
-from faultinject import KINDS, JobShape, ScheduleError, kind_of, load
+from faultinject import KINDS, JobShape, Schedule, ScheduleError, kind_of, load
 from faultinject import vocabulary as v
 from faultinject.check import check_fault
 from faultinject.decode import decode_of_kinds, refuse_unknown
@@ -69,9 +69,9 @@ def kinds_with(trait: Trait) -> list[str]:
     return [kind for kind in dict.fromkeys([*ORDER, *SUPPORTED]) if has(kind, trait)]
 
 
-def read_case(source: str | Path | Sequence[Any]) -> Case:
-    """Read faults from a schedule's file, from JSON text, or from a list. Raises ScheduleError."""
-    raw: Any = source
+def read_case(source: str | Path | Schedule | Sequence[Any]) -> Case:
+    """Read faults from a schedule, its file, JSON text, or a list. Raises ScheduleError."""
+    raw: Any = source.faults if isinstance(source, Schedule) else source
     if isinstance(source, str | Path):
         try:
             inline = str(source).lstrip().startswith(("[", "{"))

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Hashable, Sequence
 from pathlib import Path
 from typing import Any
 
+import hypothesis
 import pytest
 
-from .faults import read_case
+from faultinject import Schedule
+from faultinject._schedule_runs import ScheduleRuns, inputs_of
+
+from ._schedules import ScheduledTest, command_for
+from .faults import Case, read_case
 from .job import PATIENCE_S, STEPS, CrashTestJob, words
 from .report import Report
 from .servers import Servers
@@ -21,6 +26,9 @@ class CrashTester:
 
     def __init__(self) -> None:
         self.servers = Servers()
+        self._runs: ScheduleRuns[Report] | None = None
+        self._tests: dict[Hashable, ScheduledTest] = {}  # of the present search
+        self.summary: list[str] = []  # of the searches that are over
 
     def __call__(
         self,
@@ -33,7 +41,7 @@ class CrashTester:
         reference: str | Sequence[str] = (),
         only: Collection[str] = (),
         without: Collection[str] = (),
-        faults: str | Path | Sequence[Any] | None = None,
+        faults: str | Path | Schedule | Sequence[Any] | None = None,
         tolerance: float | None = None,
         patience: float = PATIENCE_S,
         mock_gpu: str = "",
@@ -44,12 +52,13 @@ class CrashTester:
     ) -> Report:
         """Test ``command`` as ``fthsdp crashtest`` does with the options of the same names.
 
+        faults:  may be a drawn schedule. A script then runs as a job of its shape, and a failure is reduced
         folder:  the command runs in a scratch copy of it
         check:   fail the calling test unless the report is ``ok``
         Raises ConfigError if the job cannot be tested, and ScheduleError for bad faults.
         """
         job = CrashTestJob(
-            command=words(command),
+            command=command_for(faults.job if isinstance(faults, Schedule) else None, words(command)),
             resume=resume,
             reference=words(reference),
             steps=steps,
@@ -59,12 +68,47 @@ class CrashTester:
             allow=(allow,) if isinstance(allow, str) else tuple(allow),
             folder=Path(folder).resolve(),
         )
-        given = cases if faults is None else [read_case(faults)]
-        with contextlib.closing(CrashTest(job, self.servers, print)) as test:
-            report = test.run(given, seed, only, without, jobs)
+        if isinstance(faults, Schedule):
+            report = self._try_drawn(job, read_case(faults) if faults.faults else (), check)
+        elif faults is not None and hypothesis.currently_in_test_context():
+            report = self._try_drawn(job, read_case(faults), check)
+        else:
+            given = cases if faults is None else [read_case(faults)]
+            with contextlib.closing(CrashTest(job, self.servers, print)) as test:
+                report = test.run(given, seed, only, without, jobs)
         if check and not report.ok:
             pytest.fail(str(report), pytrace=False)
         return report
 
+    def _try_drawn(self, job: CrashTestJob, case: Case, check: bool) -> Report:
+        if self._runs is None or self._runs.is_over():
+            self._end_search()
+            self._runs = ScheduleRuns(_symptom, jobs_a_run=2)  # a stall counts only in two tries
+        key = job, inputs_of([*job.command, *job.reference], job.folder)
+
+        def run(faults: Case) -> Report:
+            if key not in self._tests:
+                self._tests[key] = ScheduledTest(job, self.servers)
+            return self._tests[key].run(faults)
+
+        report = self._runs.result(key, case, run, reduces=check)
+        if report.is_vacuous and not _symptom(report) and hypothesis.currently_in_test_context():
+            # A drawn fault may find nothing to act on, such as a disk that is full between two saves.
+            # Hypothesis then draws another example.
+            hypothesis.reject()
+        return report
+
+    def _end_search(self) -> None:
+        for test in self._tests.values():
+            self.summary += test.summary()
+            test.close()
+        self._tests.clear()
+
     def close(self) -> None:
-        self.servers.close()
+        with contextlib.closing(self.servers):
+            self._end_search()
+
+
+def _symptom(report: Report) -> object:
+    """Return the aspect of the finding that explains the others, or whether the test itself has failed."""
+    return report.failures[0].findings[0].aspect if report.failures else bool(report.own_errors)

@@ -113,6 +113,7 @@ class Configured(Record):
     stream_ends: tuple[int, ...]
     hooks: tuple[str, ...] = ()
     rounds_sums: bool = False
+    on_cpu: bool = True
 
 
 @dataclass(kw_only=True)

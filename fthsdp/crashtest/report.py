@@ -78,6 +78,7 @@ class Report:
     unjudged_exports: list[str] = field(default_factory=list)
     own_errors: list[str] = field(default_factory=list)
     harmless: set[str] = field(default_factory=set)
+    on_cpu: bool | None = None  # whether a Trainer's model was there
 
     @property
     def is_vacuous(self) -> bool:

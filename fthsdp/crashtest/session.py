@@ -132,6 +132,11 @@ class CrashTest:
             for index, fault in enumerate(itertools.chain(*cases)):
                 check_fault(fault, f"faults[{index}]", menu.shape)
             self.try_cases(cases, jobs)
+        self.add_advice()
+        return self.report
+
+    def add_advice(self) -> None:
+        """Add the notes on ``--allow`` to the report, after its last case."""
         if self.report.failed == {Aspect.OTHER}:
             self.report.notes.append(
                 "no update was seen to differ, but this state may act in a longer job: save it, or if it is "
@@ -143,7 +148,6 @@ class CrashTest:
             )
             if not any(matches(pattern, *each) for each in named):
                 self.report.notes.append(f"--allow {shlex.quote(pattern)} matches no difference")
-        return self.report
 
     def _choose(self, menu: Menu, count: int | None, seed: int) -> list[Case]:
         if count == 0:
@@ -197,6 +201,8 @@ class CrashTest:
         self.judge = Judge(first, self.job.tolerance, self.job.allow)
         steps = self.judge.expected.steps
         self.report.steps = len(steps)
+        if trainer := self.judge.expected.trainer:
+            self.report.on_cpu = trainer.on_cpu
         cut = f" (--steps {self.job.steps})" if first.submissions[-1].cut else ""
         self._say(f"it trains {len(steps)} steps{cut}{'; running it again' * (runs > 1)}")
         again = [self._execute_undisturbed(self.job, seed=n, **self._probes) for n in range(1, runs)]

@@ -110,6 +110,7 @@ class TrainerProbe:
             stream_ends=config.stream_ends,
             hooks=_hooks_of(job, given),
             rounds_sums=config.ftar.wire_dtype != "same",
+            on_cpu=job.trainee.place.on_cpu,
         )
         self.recorder.write(configured)
 

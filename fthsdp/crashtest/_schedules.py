@@ -1,0 +1,115 @@
+"""Tests one job under many schedules with the same baseline runs, and sums them up by guarantee."""
+
+from __future__ import annotations
+
+import copy
+import shlex
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from faultinject import JobShape
+from faultinject.check import check_fault
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.redaction import masked
+
+from .faults import Case
+from .findings import Aspect
+from .job import CrashTestJob, with_launch_options
+from .report import FailedCase, Report
+from .servers import Servers
+from .session import CrashTest
+from .submission import launch_arguments, python_program
+from .torchrun import torchrun_arguments
+
+MAX_RANKS: Final = 32  # Each is a process with the whole script, and a dry run's schedule may have thousands.
+MAX_VACUOUS: Final = 10  # If a search begins with so many cases that test nothing, the job is too short.
+# The lines of a report that show each guarantee.
+GUARANTEES: Final = {
+    "2PC consistency": (Aspect.REPLICAS, Aspect.SUMS, Aspect.LOSS),
+    "catch-up convergence": (
+        Aspect.WEIGHTS,
+        Aspect.OPTIMIZER,
+        Aspect.AVERAGES,
+        Aspect.OTHER,
+        Aspect.GENERATORS,
+        Aspect.RATES,
+        Aspect.GRADIENTS,
+    ),
+    "exactly-once data": (Aspect.SAMPLES,),
+}
+
+
+def command_for(shape: JobShape | None, command: Sequence[str]) -> tuple[str, ...]:
+    """Return ``command`` as a job of ``shape``, unless it names its own size. Raises ConfigError."""
+    if shape is None or not command:
+        return tuple(command)
+    if (ranks := shape.replicas * shape.ranks_per_replica) > MAX_RANKS:
+        raise ConfigError(
+            f"the schedule's job has {ranks:,} ranks, and a crash test runs each on this host: "
+            f"draw it for at most {MAX_RANKS}, or use the fixture dry_run"
+        )
+    size = ["--replicas", str(shape.replicas), "--ranks", str(shape.ranks_per_replica)]
+    if launch_arguments(command) is not None:
+        return tuple(with_launch_options(command, size, []))
+    program = python_program(command)
+    if program is None or torchrun_arguments(command, program) is not None:
+        return tuple(command)
+    return ("fthsdp", "launch", *size, "--", *program)
+
+
+class ScheduledTest:
+    """Runs ``job`` under one case at a time. ``total`` adds up their reports."""
+
+    def __init__(self, job: CrashTestJob, servers: Servers) -> None:
+        self._test = CrashTest(job, servers, print)
+        self._baseline = self._test.report
+        self._is_prepared = False
+        self._failures: list[FailedCase] = []
+        self.total = Report()
+
+    def run(self, case: Case) -> Report:
+        """Return the report of ``case`` alone. Raises ConfigError and ScheduleError."""
+        test = self._test
+        if not self._is_prepared:
+            test.prepare()
+            self._is_prepared = True
+            self.total.steps = self._baseline.steps
+        if self._baseline.failures or not case:
+            return self._baseline
+        shape = test.menu().shape
+        for index, fault in enumerate(case):
+            check_fault(fault, f"faults[{index}]", shape)
+        test.report = copy.deepcopy(self._baseline)
+        test.try_cases([case])
+        test.add_advice()
+        self._failures += test.report.failures
+        self.total.add(test.report)
+        self.total.allow(test.report.allowed)
+        if self.total.is_vacuous and self.total.cases >= MAX_VACUOUS and not self._failures:
+            raise ConfigError(self.total.summary())
+        return test.report
+
+    def summary(self) -> Iterator[str]:
+        """Yield lines that say where the job ran, and on what each guarantee was checked."""
+        total, job = self.total, self._test.job
+        if not total.cases or (on_cpu := self._baseline.on_cpu) is None:
+            return
+        gpus = f"mock GPUs ({job.mock_gpu})" if job.mock_gpu else "real GPUs"
+        yield f"{masked(shlex.join(job.command))} on {'CPUs' if on_cpu else gpus}"
+        for name, aspects in GUARANTEES.items():
+            yield f"  {name:<21} {_verdict(total, aspects)}"
+        yield f"  {total.summary()}"
+
+    def close(self) -> None:
+        """Delete the files of all runs except failed ones."""
+        self._test.report = Report(failures=self._baseline.failures + self._failures)
+        self._test.close()
+
+
+def _verdict(report: Report, aspects: Sequence[Aspect]) -> str:
+    if failed := [aspect for aspect in aspects if aspect in report.failed]:
+        return f"VIOLATED: {', '.join(failed)}"
+    held = [f"{each} {report.exercised[each]:,}" for each in aspects if report.status(each) == "held"]
+    allowed = [each for each in aspects if report.status(each) == "allowed to differ"]
+    verdict = f"held (checks: {', '.join(held)})" if held else "not exercised"
+    return f"{verdict}; allowed to differ: {', '.join(allowed)}" if allowed else verdict
