@@ -49,11 +49,17 @@ class Atomicity(Invariant):
         at = life.index[e[4]] - life.offset
         if life.strays or at < 0 or life.walk[at][1] != e[7]:
             self._holds(e, life, e[7])
-        if e[6] and life.at_top != life.width and life.leads(e[4]):
+        if e[6] and life.at_top != life.width and life.leads(e[4]) and not self._only_logs_lag(life, e[5]):
             behind = life.width - life.at_top
             message = f"{life} rank {e[4]} applies round {e[5]} while {behind} of its replica's ranks lag"
             self.fail(message, e, round=e[5], members=(life.key,))
         self._move(e, life, (e[13], e[14]))
+
+    def _only_logs_lag(self, life: Life, round: int) -> bool:
+        """Whether lost entries explain every rank of ``life`` that seems to be behind in ``round``."""
+        lost = self.world.lost
+        behind = (position for position in life.positions if not life.leads(position))
+        return lost.is_unstored(round) or all(lost.excuses(life.key, position, round) for position in behind)
 
     def on_installed(self, e: Entry, life: Life) -> None:
         self._move(e, life, (e[5], e[6]))
@@ -77,7 +83,9 @@ class Atomicity(Invariant):
                 f"went to step {expected[0]} {short(expected[1])}"
             )
             self.fail(message, e, members=(life.key,))
-        elif len(life.walk) == MAX_SPREAD:
+        elif len(life.walk) == MAX_SPREAD and not (
+            self.world.lacks_heads or life.key in self.world.lost.lives
+        ):
             self.fail(f"{life} has a rank that is {MAX_SPREAD} states behind", e, members=(life.key,))
 
     def on_refold(self, e: Entry) -> None:

@@ -42,9 +42,12 @@ class Chain:
 
     def extend(self, link: Link) -> None:
         self.links.append(link)
-        self.known[link.lineage] = link.step
         if len(self.links) > 2 * CHAIN_WINDOW:
             del self.links[:CHAIN_WINDOW]
+        self.remember(link.step, link.lineage)
+
+    def remember(self, step: int, lineage: str) -> None:
+        self.known[lineage] = step
         if len(self.known) > KNOWN_WINDOW:
             del self.known[next(iter(self.known))]
 
@@ -71,6 +74,15 @@ class Chain:
         if not self.links or self.links[-1].lineage != target.lineage:
             self.links.append(target)
         self.pinned = {name: link for name, link in self.pinned.items() if link.step <= target.step}
+
+    def rebuild(self, states: dict[int, str], t: float) -> None:
+        """Replace the chain by that of a rebuilt head, which names the lineages of some steps."""
+        end = max(states)
+        steps = sorted({*states, *range(max(self.root.step, end - CHAIN_WINDOW), end)})
+        seen = {step: lineage for lineage, step in self.known.items()} | states
+        self.links = [Link(step, seen.get(step, ""), 0, t) for step in steps]
+        self.known |= {lineage: step for step, lineage in states.items()}
+        self.pinned = {}
 
     def was_committed(self, lineage: str) -> bool:
         """Whether ``lineage`` is, or once was, a state of this job."""

@@ -98,7 +98,7 @@ class Convergence(Invariant):
             del self._reached[next(iter(self._reached))]
         world = self.world
         current = (v for v in world.lives.values() if v.key[1] >= world.registered[v.key[0]])
-        well = {v.key for v in current if v.crashed is None}
+        well = {v.key for v in current if v.crashed is None} - world.lost.lives
         if here >= well and len(self._met) < GROUPS:
             self._met.setdefault(frozenset(here), t)
 
@@ -112,7 +112,8 @@ class Convergence(Invariant):
     def on_end(self, e: Entry) -> None:
         world = self.world
         healthy = {(r, k) for r, k, _, _, well in e[2] if well or (r, k) in self._finished}
-        if not world.faults.seen or not healthy:
+        healthy -= world.lost.lives
+        if not world.faults.seen or not healthy or world.lacks_heads:
             return
         fault = max(world.faults.last, world.last_fault or 0.0)
         bound = world.config.convergence_bound_s

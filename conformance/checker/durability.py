@@ -125,7 +125,8 @@ class Durability(Invariant):
             self.checked += 1
             # A rank that has not said yet where it begins has begun where every process does.
             is_stateless = lineage == NO_STATE and not any(life.states())
-            if not is_stateless and {s or self._beginning for s in life.states()} != {(step, lineage)}:
+            others = (p for p in life.positions if (life.state_of(p) or self._beginning) != (step, lineage))
+            if not (is_stateless or all(self.world.lost.excuses(life.key, p, head.round) for p in others)):
                 said = f"step {step} {short(lineage)}"
                 self._bad(f"the record of {life} says {said}, which its ranks do not hold", e, head, life)
             link = self.world.chain.find(lineage)

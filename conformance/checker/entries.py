@@ -34,6 +34,8 @@ class Config(msgspec.Struct, frozen=True):
     on_unreadable: "wait" if the job promises to wait for a checkpoint that nobody can read
     rollback_grace_s: how long a rollback waits for a silent replica, if the log may lack faults
     timed: whether differences between times are real durations; if not, times only order the entries
+    journal_ends: (replica, incarnation, position, last round) of each journal that may have lost its end
+    unstored_rounds: the first and the last round of each span that the store's log has lost
     """
 
     replicas: int
@@ -67,6 +69,8 @@ class Config(msgspec.Struct, frozen=True):
     on_unreadable: str = "skip"
     rollback_grace_s: float | None = None
     loaders: list[int] | None = None
+    journal_ends: list[tuple[int, int, int, int]] = []
+    unstored_rounds: list[tuple[int, int]] = []
 
 
 class Closed(msgspec.Struct, frozen=True):
@@ -345,6 +349,15 @@ class Overwritten(_Entry, frozen=True, array_like=True, tag="overwritten", forbi
     step: int
 
 
+class Rebuilt(_Entry, frozen=True, array_like=True, tag="rebuilt", forbid_unknown_fields=True):
+    """Stands for the rounds that a store has lost, before the head that the replicas have put back.
+    ``states`` has the step and lineage of the commits and checkpoints in that head, in their order."""
+
+    first_round: int
+    last_round: int
+    states: list[tuple[int, str]]
+
+
 class Shard(_Entry, frozen=True, array_like=True, tag="shard", forbid_unknown_fields=True):
     """A rank writes its shard of checkpoint ``name``."""
 
@@ -440,7 +453,7 @@ AnyEntry = (
     | Fault | Heal | Head | Register | Fenced | Computed | Reused
     | Applied | Dropped | Installed | Initial | Shard | Checkpoint | Resources | Refold | Final | GoesOn
     | Over | End | LastFault | Shrunk | Grows | Listed | Audited | Parts | Samples | Fed | Overwritten
-    | Sealed
+    | Rebuilt | Sealed
 )  # fmt: skip
 
 TYPES: dict[str, type[_Entry]] = {str(t.__struct_config__.tag): t for t in AnyEntry.__args__}

@@ -82,13 +82,19 @@ class ExactlyOnce(Invariant):
         life.fed[e[4]] = RankSamples(*e[5:])
 
     def on_computed(self, e: Entry, life: Life, book: Book | None) -> None:
-        if book is None:
-            return
         ranges = e[8]
         fed, kept = life.fed.pop(e[4], None), life.retained_fed.pop(e[4], None)
+        unstored_base = life.retained_base.pop(e[4], None)
+        if book is None:
+            if self.world.lost.is_unstored(e[5]):
+                life.retained_base[e[4]], life.retained_grads[e[4]] = e[6], e[10]
+            return
         if self.world.config.batch == "constant" and book.adds_to_kept(life.key, ranges):
             old = life.retained_book[e[4]]
-            if old is not None and old.base_lineage == book.base_lineage:
+            if unstored_base == book.base_lineage:
+                planned = book.ranges[book.index[life.key]]
+                ranges, fed = planned[: len(planned) - len(ranges)] + ranges, None
+            elif old is not None and old.base_lineage == book.base_lineage:
                 ranges = old.ranges[old.index[life.key]] + ranges
                 fed = fed and kept and fed._replace(runs=kept.runs + fed.runs)
         if fed is not None:
@@ -107,6 +113,8 @@ class ExactlyOnce(Invariant):
     def on_reused(self, e: Entry, life: Life, book: Book | None) -> None:
         if book is None or (i := self._take(e, life, book, e[6])) is None:
             return
+        if life.retained_base.pop(e[4], None) == book.base_lineage:
+            life.retained_book[e[4]] = book
         old = life.retained_book[e[4]]
         if old is None or old.base_lineage != book.base_lineage or old.ranges[old.index[life.key]] != e[6]:
             self._bad(f"{life} rank {e[4]} reuses gradients that it has not computed on this base", e, life)
@@ -197,10 +205,14 @@ class ExactlyOnce(Invariant):
                 self.fail(message, e, round=book.round, members=(member,))
 
     def _commit(self, e: Entry, head: HeadView, book: Book) -> None:
-        self.samples += book.samples()
         self._check_fed(e, book)
+        shares = book.shares()
         for i, missing in enumerate(book.missing):
             self.checked += 1
+            if missing and (lost := self._lost_ranks(book, i)):
+                missing -= lost
+            else:
+                self.samples += shares.get(book.contributors[i], 0)
             if missing:
                 r, k = book.contributors[i]
                 message = (
@@ -221,6 +233,10 @@ class ExactlyOnce(Invariant):
             else:
                 cursors[stream] = start + count
         self._remember(head.end[1], cursors)
+
+    def _lost_ranks(self, book: Book, i: int) -> int:
+        excuses = self.world.lost.excuses
+        return sum(excuses(book.contributors[i], position, book.round) for position in self.world.positions)
 
     def _off(self, e: Entry, book: Book, stream: int, start: int, count: int, cursors: list[int]) -> None:
         at = cursors[stream] if 0 <= stream < len(cursors) else "no such stream"

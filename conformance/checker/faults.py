@@ -114,6 +114,12 @@ class Faults:
         if kind in CONTENT_LOST:  # lives that the store forgot have to begin anew
             self._mark(t, (EVERYONE,))
 
+    def lose_store(self, t: float) -> None:
+        """Record that any fault may have hit any replica unseen, from ``t`` until the next epoch."""
+        self.active.append(Active({"kind": "store_empty"}, frozenset((EVERYONE,)), False))
+        self.last = t
+        self.seen += 1
+
     def heal(self, t: float, fault: dict[str, Any]) -> None:
         self._end(t, [a for a in self.active if _same(a.fault, fault)][:1])
         self.last = t

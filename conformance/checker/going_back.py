@@ -30,6 +30,9 @@ class GoingBack(Invariant):
             self.fail(message, e, members=((by[0], by[1]),))
         self._newest = newest
 
+    def on_rebuilt(self, e: Entry) -> None:
+        self._newest = 0
+
     def on_head(self, e: Entry, head: HeadView) -> None:
         rollback = head.rollback
         if rollback is None:

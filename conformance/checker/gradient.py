@@ -181,8 +181,10 @@ class Gradient(Invariant):
         position = e[4]
         missing = len(book.contributors) - book.counts[position]
         if missing:
-            message = f"round {e[5]} at position {position}: {missing} of {len(book.contributors)} "
-            self._bad(f"{message}contributors are not in the sum", e, life)
+            missing -= sum(self.world.lost.excuses(each, position, e[5]) for each in book.contributors)
+            if missing:
+                message = f"round {e[5]} at position {position}: {missing} of {len(book.contributors)} "
+                self._bad(f"{message}contributors are not in the sum", e, life)
         elif not (self._exact_sum(e, book) if self._exact else self._close_sum(e, book)):
             where = "" if self._exact else self._difference(e, self._summands(e, book), _close)
             self._bad(f"round {e[5]} at position {position}: not the sum of its contributors{where}", e, life)
@@ -228,7 +230,8 @@ class Gradient(Invariant):
         The sums are masked to 64 bits here, since a position's sums are not wrapped until its first update.
         """
         assert book.sums is not None
-        if not self._exact or not e[10] or any(row is None for row in book.sums):
+        lacks_sums = any(life in book.index for life in self.world.lost.lives)
+        if not self._exact or not e[10] or lacks_sums or any(row is None for row in book.sums):
             return list(e[10])
         return [fingerprint.scalar(row[-1] & fingerprint.MASK for row in book.sums)]
 

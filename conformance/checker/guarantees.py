@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypedDict
 
+from ._lost import Span, rounds_text
+
 HELD: Final = "held"
 VIOLATED: Final = "VIOLATED"
 NOT_EXERCISED: Final = "not exercised"
@@ -31,6 +33,7 @@ class Evidence:
     fed_samples:      committed samples for which all ranks of the replica logged what they were fed
     is_stream:        whether the data is iterable, so that the log has positions in place of rows
     lacks_loaders:    whether only some ranks had a loader; ``fed_samples`` then counts theirs
+    unjudged_rounds:  those for which a failed host or an emptied store has lost entries
     """
 
     ranks: int = 0
@@ -45,6 +48,7 @@ class Evidence:
     fed_samples: int = 0
     is_stream: bool = False
     lacks_loaders: bool = False
+    unjudged_rounds: list[Span] = field(default_factory=list)
 
 
 def guarantees(counts: Counts, seen: Evidence, is_whole: bool = True) -> dict[str, Guarantee]:
@@ -56,6 +60,8 @@ def guarantees(counts: Counts, seen: Evidence, is_whole: bool = True) -> dict[st
             verdict = VIOLATED
         elif not exercised:
             verdict = NOT_EXERCISED
+        if seen.unjudged_rounds:
+            checked_on += f"; {rounds_text(seen.unjudged_rounds)} not judged"
         return Guarantee(verdict=verdict, checked_on=checked_on)
 
     rounds = f"{seen.commits:,} committed and {seen.aborts:,} aborted rounds, at {seen.ranks_run:,} ranks"

@@ -28,12 +28,13 @@ class Life:
     decided:   for each recent round, whether this life has "applied" or "dropped" it
     fed:       for each rank the samples of the gradients that it is about to log
     retained_*: for each rank the round's data (``Book``) and the gradients of the last round that it computed
+               (only its base, if the store has lost that round)
     """
 
     __slots__ = (
         "at_top", "base", "base_round", "crashed", "decided", "exited", "fenced", "index", "key",
         "offset", "positions", "retained_book", "retained_grads", "since", "strays", "walk", "width",
-        "fed", "retained_fed",
+        "fed", "retained_fed", "retained_base",
     )  # fmt: skip
 
     def __init__(self, key: Member, ranks: int, positions: Sequence[int], since: float) -> None:
@@ -52,6 +53,7 @@ class Life:
         self.retained_grads: list[Any] = [None] * ranks
         self.fed: dict[int, RankSamples] = {}
         self.retained_fed: dict[int, RankSamples] = {}
+        self.retained_base: dict[int, str] = {}
         self.crashed: float | None = None
         self.exited: float | None = None
         self.fenced: float | None = None

@@ -43,6 +43,9 @@ class Progress(Invariant):
 
     on_heal = on_goes_on = on_fault
 
+    def on_rebuilt(self, e: Entry) -> None:
+        self._running = False
+
     def on_start(self, e: Entry) -> None:
         self._tick(e, again=False)
 
@@ -58,7 +61,7 @@ class Progress(Invariant):
         t, bound = e[1], self.world.config.progress_bound_s
         self._ran += (t - self._last) * self._running
         self._last = t
-        if self._running and t - self._since > bound:
+        if self._running and t - self._since > bound and not self.world.lacks_heads:
             waited = t - self._since
             message = f"no commit for {waited:.3f} s with enough replicas well; the bound is {bound:g} s"
             members = tuple(sorted(life.key for life in self.world.well()))

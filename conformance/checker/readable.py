@@ -116,6 +116,7 @@ _TEXTS: dict[str, Callable[[Entry], str]] = {
     "parts": lambda e: f"{_rank(e)} lists the {len(e[6])} parts of its state {short(e[5])}",
     "fed": lambda e: f"{_rank(e)} is fed {span(e[6])}",
     "overwritten": lambda e: f"the store accepts head v{e[2]} of epoch {e[3]} again",
+    "rebuilt": lambda e: f"the store is rebuilt, and has lost rounds {e[2]} to {e[3]}",
     "dropped": lambda e: f"{_rank(e)} drops round {e[5]}",
     "installed": lambda e: f"{_rank(e)} installs step {e[5]} {short(e[6])} from {e[8]}, state {e[7]}",
     "initial": lambda e: f"{_rank(e)} starts with step {e[5]} {short(e[6])}, state {e[7]}",

@@ -6,6 +6,7 @@ zlib-compressed msgpack array of up to 65,536 entries. At any time one block is 
 
 from __future__ import annotations
 
+import contextlib
 import heapq
 import zlib
 from collections.abc import Iterable, Iterator
@@ -69,10 +70,11 @@ class LogReader:
                     f"{path}: format {newer} is newer than {FORMAT}, the newest that this fthsdp reads; "
                     "install a newer fthsdp"
                 )
-            if len(header) == 4 and not 0 < length <= MAX_COMPRESSED:
+            is_blank = not length and _only_zeros_follow(file)
+            if len(header) == 4 and not is_blank and not 0 < length <= MAX_COMPRESSED:
                 raise CorruptLog(f"{path}: block {number} at byte {offset} claims {length} bytes")
             payload = file.read(length) if len(header) == 4 else b""
-            if len(header) < 4 or len(payload) < length:
+            if len(header) < 4 or len(payload) < length or is_blank or _is_torn(payload, file):
                 self.truncated = (
                     f"{path}: block {number} at byte {offset} is cut off; entries before it were read"
                 )
@@ -99,6 +101,24 @@ class LogReader:
             raise CorruptLog(f"{where} does not inflate: {error}") from None
         except msgspec.MsgspecError as error:
             raise CorruptLog(f"{where} is not an array of entries: {error}") from None
+
+
+def _only_zeros_follow(file: BinaryIO) -> bool:
+    """After a power loss, a file may have its last size, but zeros in place of its last pages."""
+    start = file.tell()
+    is_blank = not any(chunk.strip(b"\0") for chunk in iter(lambda: file.read(4096), b""))
+    file.seek(start)
+    return is_blank
+
+
+def _is_torn(payload: bytes, file: BinaryIO) -> bool:
+    """Whether the zeros of a power loss begin within ``payload``, which was just read from ``file``."""
+    if not (payload.endswith(b"\0") and _only_zeros_follow(file)):
+        return False
+    inflater = zlib.decompressobj()
+    with contextlib.suppress(zlib.error):
+        inflater.decompress(payload, MAX_BLOCK)
+    return not inflater.eof
 
 
 def write(path: str | Path, entries: Iterable[Entry], block: int = 65_536) -> None:

@@ -158,7 +158,7 @@ class Checker:
         """Return the life that ``entry`` names. If that has exited, report a violation and return None."""
         self.world.now = entry[1]
         life = self.world.life(entry[2], entry[3])
-        if life is None:
+        if life is None and not self.world.lacks_heads:  # only heads order the entries of several hosts
             self._fencing.ghost(entry)
         return life
 
@@ -232,6 +232,7 @@ class Checker:
         result.corruptions_seen = gradient.corruptions_seen + self.world.corrupt.seen
         result.truncated = truncated
         result.caveats = next(v for v in self.invariants if isinstance(v, ExactlyOnce)).overlap.caveats()
+        result.caveats += self.world.lost.caveats()
         result.failures = self._failures(result)
         result.evidence = self._evidence()
         return result
@@ -253,6 +254,7 @@ class Checker:
             fed_samples=exactly_once.fed_samples,
             is_stream=exactly_once.is_stream,
             lacks_loaders=config.loaders is not None,
+            unjudged_rounds=world.lost.unjudged_rounds(),
         )
 
     def expected(self) -> frozenset[str]:
@@ -276,6 +278,8 @@ class Checker:
         for invariant in self.invariants:
             if isinstance(invariant, (Convergence, Progress, Resources)) and invariant.due:
                 names.add(invariant.name)
+        if world.lost.lives:  # their journals may have been the only ones
+            names -= {"agreement", "atomicity", "equality"}
         return frozenset(names)
 
     def _failures(self, result: Result) -> list[str]:
@@ -289,7 +293,7 @@ class Checker:
             lines.append(f"the log is cut off: {result.truncated}")
         elif not world.ended:
             lines.append("the log has no 'end': the run was killed or is still going")
-        elif not (world.commits or world.final or world.interrupted):
+        elif not (world.commits or world.final or world.interrupted or world.lost.store_spans):
             lines.append("no step was committed: the job has not trained at all")
         return lines
 

@@ -88,6 +88,10 @@ class SingleLineage(Invariant):
         if self._final != (end.step, end.lineage):
             self.fail(f"the job ends with step {e[2]} {short(e[3])}, which is not the end of the chain", e)
 
+    def on_rebuilt(self, e: Entry) -> None:
+        self._final = None
+        self._final_until[e[4][-1][0], e[4][-1][1]] = e[1]  # the job may have ended there unseen
+
     def on_goes_on(self, e: Entry) -> None:
         self._final_until[self._final] = e[1]
         self._final = None
@@ -96,7 +100,7 @@ class SingleLineage(Invariant):
         self.checked += 1
         state = (e[5], e[6])
         was_final = life.since <= self._final_until.get(state, -math.inf) and life.state_of(e[4]) == state
-        if state != self._final and not was_final:
+        if state != self._final and not (was_final or self.world.lacks_heads):
             message = f"{life} rank {e[4]} ends well with step {e[5]} {short(e[6])}, not with the last state"
             self.fail(message, e, members=(life.key,))
 
@@ -119,6 +123,8 @@ class SingleLineage(Invariant):
         self.checked += 1
         if book is None:
             self._unknown(e, life)
+            if self.world.lost.is_unstored(e[5]):
+                self.world.chain.remember(e[13], e[14])
         elif e[14] != book.lineage_after or e[13] != book.step_after or e[7] != book.base_lineage:
             self._misapplied(e, life, book)
 
@@ -135,7 +141,7 @@ class SingleLineage(Invariant):
         self.fail(message, e, round=book.round, members=(life.key,))
 
     def _unknown(self, e: Entry, life: Life) -> None:
-        if not self.world.books.forgotten(e[5]):
+        if not (self.world.books.forgotten(e[5]) or self.world.lost.is_unstored(e[5])):
             message = f"{life} rank {e[4]} takes part in round {e[5]}, which no head has opened"
             self.fail(message, e, round=e[5], members=(life.key,))
 
@@ -164,8 +170,11 @@ class SingleLineage(Invariant):
                 self._state(e, (replica, incarnation), step, lineage)
 
     def _state(self, e: Entry, member: tuple[int, int], step: int, lineage: str) -> None:
-        self.checked += 1
         chain = self.world.chain
+        if self.world.lacks_heads:
+            chain.remember(step, lineage)
+            return
+        self.checked += 1
         if not chain.was_committed(lineage) or chain.known.get(lineage, step) != step:
             message = f"{member[0]}.{member[1]} holds step {step} {short(lineage)}, which was never committed"
             self.fail(message, e, members=(member,))

@@ -24,6 +24,8 @@ class WholeCheckpoints(Invariant):
         self._unlisted: list[Sealed] = []
 
     def on_sealed(self, e: Entry) -> None:
+        if self.world.lacks_heads:
+            return
         sealed, chain = typed(e), self.world.chain
         self.checked += 1
         if chain.find(sealed.lineage) is not None:
@@ -31,6 +33,9 @@ class WholeCheckpoints(Invariant):
             self._unlisted += [sealed] if sealed.step > self._listed else []
         elif sealed.step >= chain.links[0].step and not chain.was_committed(sealed.lineage):
             self.fail(f"checkpoint {sealed.name} holds a state that was never committed", e)
+
+    def on_rebuilt(self, e: Entry) -> None:
+        self._unlisted = []
 
     def on_listed(self, e: Entry) -> None:
         self._lists(max(typed(e).steps, default=0))

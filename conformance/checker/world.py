@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from typing import Any
 
+from ._lost import LostEvidence
 from .audit import Audit
 from .chain import Chain, Link
 from .corrupt import Corrupt
@@ -88,6 +89,9 @@ class World:
         self.interrupted = False  # by who ran it, before its end
         self.final = False  # the job is over
         self.last_fault: float | None = None
+        self.lost = LostEvidence(config)
+        self.lacks_heads = False  # the store has lost those of the present time
+        self._enter_round(1)
 
     # -- lives -------------------------------------------------------------------------------
 
@@ -142,6 +146,7 @@ class World:
         """Return whether ``life`` had a reason to exit: it crashed, was hit by a fault, or was replaced."""
         replica, incarnation = life.key
         own = life.crashed is not None or self.faults.touched_since(replica, life.since - UNNAMED_S)
+        own |= life.key in self.lost.lives
         return own or life.fenced is not None or self.registered[replica] > incarnation
 
     def on_shrunk(self, entry: Entry) -> None:
@@ -203,8 +208,21 @@ class World:
             self.recovering_since = head.t
         self.recovering = head.recovering
         self.open = head.opens
-        if head.opens is not None:
+        if head.opens is not None and not self.lost.is_unstored(head.round):
             self.books.add(head.opens)
+        self._enter_round(head.round)
+
+    def _enter_round(self, round: int) -> None:
+        if self.lost.is_unstored(round):
+            self.lacks_heads = True
+            self.faults.lose_store(self.now)
+
+    def on_rebuilt(self, entry: Entry) -> None:
+        self.lacks_heads = self.final = False
+        self.open = None
+        self.chain.rebuild(dict(entry[4]), entry[1])
+        self.faults.new_epoch(entry[1])
+        self.faults.last = entry[1]
 
     def _decide(self, book: Book, head: HeadView) -> None:
         book.outcome = "committed" if head.committed else "closed"

@@ -44,8 +44,7 @@ class Causes:
     def __init__(self, scratch: Scratch, heads: Iterable[Entry], launcher: Sequence[Entry] = ()) -> None:
         self.registered: dict[Life, float] = {}
         self.succeeded: dict[Life, float] = {}
-        self.last_trained: dict[Life, int] = {}  # the last committed round with this contributor
-        self._opened = scratch.facts()  # by round: the time, and the contributors
+        self._opened = scratch.facts()  # times by round
         self._committed = scratch.facts()  # times by round
         self._created = scratch.facts()  # times by lineage
         self._final: dict[str, tuple[float, float]] = {}
@@ -54,14 +53,19 @@ class Causes:
         self._exited = {(e[2], e[3]): e[1] for e in launcher if e[0] == "exit" and not is_presumed(e)}
         newest: dict[int, Life] = {}
         final = ""
+        head_s = -inf
+        is_rebuilding = False  # the lives of a rebuilt head have registered at any time since the last head
         for e in heads:
             if e[0] == "head":
                 self._add_head(e)
+                head_s, is_rebuilding = e[1], False
+            elif e[0] == "rebuilt":
+                is_rebuilding = True
             elif e[0] == "register" and (e[2], e[3]) not in self.registered:
                 if e[2] in newest:
                     self.succeeded[newest[e[2]]] = e[1]
                 newest[e[2]] = (e[2], e[3])
-                self.registered[e[2], e[3]] = e[1]
+                self.registered[e[2], e[3]] = head_s if is_rebuilding else e[1]
             elif e[0] == "final":
                 final = e[3]
                 self._final[final] = self._final.get(final, (e[1], inf))[0], inf
@@ -72,13 +76,10 @@ class Causes:
         time = head[1]
         closed = head[7]
         rollback = head[9]
-        self._opened.add(head[4], (time, head[8]["contributors"] if head[8] else ()))
+        self._opened.add(head[4], time)
         if closed and closed["outcome"] == "committed":
             self._committed.add(closed["round"], time)
             self._created.add(closed["lineage_after"], time)
-            _, contributors = self._opened.get(closed["round"], (time, ()))
-            for replica, incarnation in contributors:
-                self.last_trained[replica, incarnation] = closed["round"]
         for replica, incarnation, _, lineage in rollback["live"] if rollback else ():
             life = (replica, incarnation)
             if life not in self.succeeded and self._failed.get(life, inf) > time:  # else it may be stale
@@ -101,8 +102,8 @@ class Causes:
         kind = entry[0]
         if kind in LINEAGE_FIELD:
             return self._created.get(entry[LINEAGE_FIELD[kind]], -inf), inf
-        if (kind in TRAINED or kind == "dropped") and (opened := self._opened.get(entry[5])):
-            return opened[0], self._committed.get(entry[5], inf) if kind in TRAINED else inf
+        if (kind in TRAINED or kind == "dropped") and (opened := self._opened.get(entry[5])) is not None:
+            return opened, self._committed.get(entry[5], inf) if kind in TRAINED else inf
         if kind == "over" and entry[6] in self._final:
             return self._final[entry[6]]
         return -inf, inf

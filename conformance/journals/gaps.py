@@ -54,6 +54,8 @@ def find_gaps(logs: Logs, positions: Sequence[int]) -> Gaps:
         *_line(skipped, "ended with a state that its journal never reaches"),
         *_line((rank for rank in unsaved if rank[:2] in ended_well), NO_SHARD),
     ]
+    if held and not logs.heads:
+        missing.append("the store's log is empty, so no round can be judged")
     holes = {hole for journal in logs.ranks for hole in _holes(journal)}
     for kind in ("start", "parts", "resources"):
         lacking = (rank for each, rank in holes if each == kind)

@@ -32,6 +32,7 @@ class _Runs:
     def __init__(self) -> None:
         self._log = HeadLog(lists_checkpoints=True)
         self._number = 0
+        self._registered: dict[int, int] = {}  # the newest incarnation of each replica
 
     def entries(self, before: Head | None, after: Head, live: list[Record], now: float) -> Numbered:
         entries: list[Entry]
@@ -42,9 +43,23 @@ class _Runs:
             self._number += 1
             first = self._log.entries(None, after, live, now)
             entries = [entry for entry in first if entry[0] != "register"]  # those lives are over
+        elif after.epoch > (before.epoch if before else 1) and after.status is Status.RECOVERING:
+            entries = self._rebuilt(before, after, live, now)
         else:
             entries = self._log.entries(before, after, live, now)
+        self._registered |= {entry[2]: entry[3] for entry in entries if entry[0] == "register"}
         return ((self._number, entry) for entry in entries)
+
+    def _rebuilt(self, before: Head | None, after: Head, live: list[Record], now: float) -> list[Entry]:
+        """Return the entries of a head that replicas have put into an empty or older store."""
+        self._log = HeadLog(lists_checkpoints=True)
+        entries: list[Entry] = self._log.entries(None, after, live, now)
+        states = {each.step: each.lineage for each in after.checkpoints if each.step <= after.end.step}
+        states |= {commit.step: commit.lineage for commit in after.chain}
+        return [
+            ["rebuilt", now, before.round if before else 1, after.round - 1, sorted(states.items())],
+            *(e for e in entries if e[0] != "register" or e[3] > self._registered.get(e[2], 0)),
+        ]
 
 
 def heads_of(folder: Path, scratch: Scratch) -> Log:

@@ -59,6 +59,7 @@ class Logs:
     rank_clocks: frozenset[str]
     launcher_clocks: frozenset[str]
     scratch: Scratch = field(default_factory=Scratch)
+    caveats: list[str] = field(default_factory=list)  # on what was left out
 
     @property
     def launched(self) -> bool:
@@ -101,7 +102,7 @@ def merge(logs: Logs) -> Merged:
     placed: list[Log] = [*(journal for _, journal in processes), logs.launcher, logs.heads]
     began_s = min(first_time(log) for log in placed if log)
     _refuse_foreign(logs.noted, began_s, max(last_time(log) for log in placed if log))
-    caveats = [SEVERAL, *([_explain(conflict)] if conflict else []), *_cut_short(processes, causes)]
+    caveats = [SEVERAL, *([_explain(conflict)] if conflict else [])]
     if any(entry[0] == "fault" and entry[2].get("kind") in corrupt.KINDS for entry in logs.noted):
         caveats.append("a noted corruption has no exact place among its rank's entries: equality may fail")
     return Merged(scratch.spool(chain(logs.noted, *placed), by_time=True), True, caveats)
@@ -154,7 +155,7 @@ def _by_causes(logs: Logs, processes: Processes, reason: str) -> Merged:
     _place_exits(logs, processes, causes)
     _place_noted(logs.noted, sorted(references, key=itemgetter(0)), causes)
     entries = chain(*(journal for _, journal in processes), logs.noted, logs.launcher, logs.heads)
-    caveats = [f"{reason}: {UNTIMED}", *_cut_short(processes, causes)]
+    caveats = [f"{reason}: {UNTIMED}"]
     if logs.noted:
         caveats.append("the times of noted faults are estimates: a violation near one may be its effect")
     return Merged(logs.scratch.spool(entries, by_time=True), False, caveats)
@@ -180,7 +181,7 @@ def _place_exits(logs: Logs, processes: Processes, causes: Causes) -> None:
     at the end of the log. Such a replica first waits for a plan that leaves it out, and the wait is not
     logged.
     """
-    last = dict(causes.registered)
+    last = {life: max(time, first_time(logs.heads)) for life, time in causes.registered.items()}
     end_s = last_time(logs.heads)
     crashed = {(entry[2], entry[3]) for entry in logs.launcher if entry[0] == "crash"}
     for life, journal in processes:
@@ -240,20 +241,3 @@ def _explain(conflict: Conflict) -> str:
         f"no clock offset explains {entry[2]}.{entry[3]} rank {position}: its {early} came too early or its "
         f"{late} too late, by {conflict.seconds:.3f} s, unless a machine's clock jumped"
     )
-
-
-def _cut_short(processes: Processes, causes: Causes) -> Iterator[str]:
-    """Yield a caveat if a journal ends before the last round that its life trained. Journals are not synced,
-    so a machine that fails may lose their ends."""
-    short = causes.last_trained.keys() - {life for life, _ in processes}
-    for life, journal in processes:
-        last = next((e[5] for e in reversed(journal) if e[0] in (*TRAINED, "applied")), -1)
-        if last < causes.last_trained.get(life, -1):
-            short.add(life)
-    if short:
-        life = min(short)
-        more = f" (and of {len(short) - 1} more lives)" if len(short) > 1 else ""
-        yield (
-            f"a journal of {life[0]}.{life[1]}{more} ends before its round {causes.last_trained[life]}: if "
-            "its machine failed or did not share the folder, exactly_once and gradient cannot be judged there"
-        )

@@ -27,6 +27,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import beginning
 
+from ._losses import drop_earlier_stores, losses
 from .gaps import find_gaps
 from .heads import heads_of
 from .kills import WithKills, with_causes
@@ -112,7 +113,7 @@ def streamed_log(folder: Path) -> Iterator[Entry]:
     )
     meta = meta_of(config, hangs) | {"missing": missing, "has_exits": has_exits}
     merged = merge(logs)
-    return _framed(merged._replace(caveats=merged.caveats + caveats), meta, folding)
+    return _framed(merged._replace(caveats=merged.caveats + logs.caveats + caveats), meta, folding)
 
 
 def framed(merged: Merged, meta: dict[str, Any], folding: Folding | None = None) -> list[Entry]:
@@ -136,6 +137,7 @@ def _framed(merged: Merged, meta: dict[str, Any], folding: Folding | None) -> It
     if folding:
         meta |= {"positions": list(folding.positions), "counts": list(folding.counts)}
         meta["loaders"] = list(folding.launched)
+    meta |= losses(merged.entries, meta.get("positions") or range(meta["ranks_per_replica"]))
     yield ["meta", 0.0, meta]
     began_s = first_time(merged.entries) if merged.entries else 0.0
     end_s = last_fault_s = 0.0
@@ -190,6 +192,7 @@ def read_logs(folder: Path) -> Logs:
         recorded_clocks(journals, "launcher"),
         scratch,
     )
+    starts = []
     for path in rank_files(journals, "*.log"):
         entries = _validated(path, LogReader(path, alone=True))
         if path.name == LAUNCHER:
@@ -198,6 +201,9 @@ def read_logs(folder: Path) -> Logs:
             logs.noted += entries
         else:
             logs.ranks.append(scratch.spool(entries))
+            start = path.stem.rpartition("-")[2]
+            starts.append(int(start) if start.isdecimal() else None)
+    drop_earlier_stores(logs, starts)
     _drop_earlier_runs(logs)
     return logs
 
@@ -207,8 +213,10 @@ def _first_epoch(entries: Iterable[Entry]) -> int:
 
 
 def _drop_earlier_runs(logs: Logs) -> None:
-    """Remove the entries of earlier runs of the job from ``logs``, as ``heads_of`` does for the store."""
-    if _first_epoch(logs.heads) == 1:
+    """Remove the entries of earlier runs of the job from ``logs``, as ``heads_of`` does for the store. So
+    go the lives of which a store has lost all trace."""
+    has_lost = bool(logs.caveats) or any(entry[0] == "rebuilt" for entry in logs.heads)
+    if _first_epoch(logs.heads) == 1 and not has_lost:
         return
     lives = [entry[2:4] for entry in logs.heads if entry[0] == "register"]
     logs.ranks = [entries for entries in logs.ranks if any(entry[2:4] in lives for entry in entries)]
@@ -250,7 +258,8 @@ class _Lives:
     def final_states(self) -> list[Entry]:
         """Return for each replica its last life, the state of that life, and whether it is still running."""
         lives = sorted(self._newest.items())
-        return [[*life, *self.held.get(life, (0, "")), life not in self._left] for life in lives]
+        running = self.held.keys() - self._left  # a journal may be lost together with the launcher's
+        return [[*life, *self.held.get(life, (0, "")), life in running] for life in lives]
 
 
 def state_of(entries: list[Entry], replica: int, life: int) -> tuple[int, str]:

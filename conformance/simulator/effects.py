@@ -165,7 +165,7 @@ class Effects:
         self._faults.charge(costs.LOST_HOST, {rank.replica for rank in ranks}, REBOOT_S)
         self._account.unsaveable_s += REBOOT_S
         self._account.may_fail_job |= self._cluster.head in hosts
-        self._judge.unexamined = "a power loss has shortened the journals"
+        self._judge.may_lack_logs = True
         for host in hosts:
             host.has_power = False
             kernel.after(REBOOT_S, partial(setattr, host, "has_power", True))
@@ -370,7 +370,7 @@ class Effects:
         if self._judge.witness.newest.step and self._cluster.living("store"):
             self.store_restart(fault)
             disk.put(log_of(self._cluster.folder), None)
-            self._judge.unexamined = "the store has lost its log"
+            self._judge.may_lack_logs = True
             # The rebuilt head lacks a replica that had not joined, which therefore starts again.
             late = {rank.replica for rank in self._cluster.living_ranks() if not rank.has_trained}
             self._faults.charge(costs.ERROR, late)

@@ -46,6 +46,7 @@ class Judge:
     ends_twice:     it was sent back while it ended, so a replica may have exported the earlier model
     is_preempted:   it may fail only because it has got SIGTERM
     is_broken:      a finding has made it useless to go on. Lost time does that only if it ``is_hasty``
+    may_lack_logs:  a host has lost its power, or the store its log, so some rounds may not be judged
     unexamined:     why its journals cannot be checked, or ""
     """
 
@@ -58,7 +59,7 @@ class Judge:
         self.history = history
         self.cluster = cluster
         self.is_broken = self.may_end_early = self.ends_twice = self.is_preempted = False
-        self.is_hasty = False
+        self.is_hasty = self.may_lack_logs = False
         self.unexamined = "the journals are on the nodes' own disks" if history.has_bucket else ""
         self.steps = 0
         self.calm_steps = 0  # since the last fault
@@ -447,8 +448,12 @@ class Judge:
         if not output_of(check, 1).lines:
             self.report("check", f"fthsdp check gives no verdict: {output_of(check).lines[-1:]}")
             return
-        for failure in json.loads(output_of(check, 1).lines[0])["failures"]:
-            if not failure.startswith(TIMED_INVARIANTS):
+        verdict = json.loads(output_of(check, 1).lines[0])
+        if verdict["unjudged_rounds"] and not self.may_lack_logs:
+            self.report("check", f"no log was lost, but rounds {verdict['unjudged_rounds']} lack entries")
+        for failure in verdict["failures"]:
+            is_true_gap = self.may_lack_logs and failure.startswith("incomplete:")
+            if not (is_true_gap or failure.startswith(TIMED_INVARIANTS)):
                 self.report("check", failure)
 
     def check_listing(self, save: Save, word: str) -> None:

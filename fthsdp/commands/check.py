@@ -46,7 +46,8 @@ def check_run(folder: Path, as_json: bool) -> int:
     audit=True; otherwise they are "not exercised". Processes that hung or were killed, alone or with the
     whole job, count as faults. Note other things that you do to processes in FOLDER/faults.jsonl, with
     time.monotonic() of the launcher's machine. The clocks of the job's machines need not agree.
-    A job of more than some thousand steps must have run with --history.
+    A job of more than some thousand steps must have run with --history. Rounds whose entries were lost
+    with a host or with the store's data are named as not judged.
 
     Exit status: 0 all invariants held; 1 one did not, a journal or an entry is missing, or no step was
     committed; 2 bad input.
@@ -195,6 +196,7 @@ class Verdict(NamedTuple):
             "guarantees": result.guarantees(self.is_whole),
             "steps_committed": result.steps_committed,
             "failures": result.failures,
+            "unjudged_rounds": result.evidence.unjudged_rounds,
             "caveats": self.caveats,
             "not_exercised": [
                 name

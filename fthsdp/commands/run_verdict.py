@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import click
 
+from conformance.checker._lost import rounds_text
 from conformance.checker.guarantees import HELD, NOT_EXERCISED
 from emulator.rehearsal import step_time, summary
 from emulator.rehearsal._attempts import Attempts
@@ -136,6 +137,9 @@ def check_job(rehearsal: Rehearsal, status: int) -> Checked:
     with (folder / REPORT).open("w") as file, contextlib.redirect_stdout(file):
         verdict.show(result["guarantees"])
     problems = [f"the check has failed: {line}" for line in verdict.result.failures]
+    if rehearsal.command and (rounds := verdict.result.evidence.unjudged_rounds):
+        # All ranks ran on this host, which has not failed, so what their journals lack has not happened.
+        problems.append(f"the check has failed: a rank has not logged its part in {rounds_text(rounds)}")
     for replica in sorted(_must_return(rehearsal).intersection(verdict.result.evidence.unreturned)):
         problems.append(
             f"replica {replica} never trained again; if the job ended first, move the fault earlier"

@@ -11,7 +11,7 @@ from conformance.checker import BadEntry, CorruptLog, LogReader, check, check_fi
 from conformance.checker.entries import ARITY, TYPES
 from conformance.checker.fingerprint import after, all_gradients, gradients, initial, mix
 from conformance.checker.fingerprint import pack as pack_numbers
-from conformance.checker.reader import write
+from conformance.checker.reader import pack, write
 
 from .log_builder import G, M, good_log
 from .log_builder import mix as other_mix
@@ -56,7 +56,7 @@ def test_a_log_without_its_end_is_not_a_pass():
         (b"\xff\xff\xff\xff" + b"x" * 50, "claims"),
         (b"\4\0\0\0abcd", "does not inflate"),
         ((10).to_bytes(4, "little") + zlib.compress(b"\x01\x02", 1), "not an array"),
-        (b"\0\0\0\0", "claims 0"),
+        (b"\0\0\0\0x", "claims 0"),
     ],
 )
 def test_a_damaged_log_gives_a_one_line_error(tmp_path, content, message):
@@ -65,6 +65,15 @@ def test_a_damaged_log_gives_a_one_line_error(tmp_path, content, message):
     with pytest.raises(CorruptLog, match=message) as raised:
         check_file(file)
     assert "block 1 at byte 0" in str(raised.value) and "\n" not in str(raised.value)
+
+
+def test_the_zeros_of_a_power_loss_cut_a_log_off_wherever_they_begin(tmp_path):
+    file, entries = tmp_path / "events.log", [["dropped", 1.0, 0, 1, 0, round] for round in range(3)]
+    blocks = [pack([entry]) for entry in entries]
+    content = b"".join(blocks)
+    for kept in range(len(blocks[0]), len(blocks[0]) + len(blocks[1])):
+        file.write_bytes(content[:kept].ljust(len(content), b"\0"))
+        assert list(reader := LogReader(file)) == entries[:1] and reader.truncated
 
 
 def test_a_flipped_bit_in_a_log_is_detected(path):

@@ -147,12 +147,36 @@ def test_the_store_may_move_to_another_machine_while_ranks_run(log, jump_s):
     assert result.ok and "the store's clock changed" in caveats[0], result.failures
 
 
-def test_a_truncated_journal_fails_the_check_with_the_likely_reason(log):
-    logs = skewed(split(log), "cluster", 0)
-    journal, i = find(logs, "applied", -3)
-    del journal[i:]
-    result, caveats = judged(logs, log[0][2])
-    assert not result.ok and "a journal of 0.1 ends before" in caveats[1]
+@pytest.mark.parametrize("site", SITES)
+def test_journals_that_are_cut_anywhere_accuse_nobody(log, site):
+    unjudged = 0
+    for seed in range(4):
+        logs, draw = skewed(split(log), site, seed), random.Random(seed)
+        for journal in draw.sample(logs.ranks, 3):
+            del journal[draw.randrange(len(journal)) :]
+        result, _ = judged(logs, log[0][2])
+        assert result.ok, (seed, [each.first for each in result.invariants.values()])
+        unjudged += len(result.evidence.unjudged_rounds)
+    assert unjudged
+
+
+@pytest.mark.parametrize("kind", ["computed", "applied"])
+def test_a_cut_journal_excuses_only_its_own_rank_in_the_rounds_that_it_lacks(log, kind):
+    def cut():
+        logs = split(log)
+        journal, i = find(logs, "applied", -3)
+        lost = [entry[5] for entry in journal[i + 1 :] if entry[0] == "applied"]
+        del journal[i + 1 :]
+        return logs, lost
+
+    logs, lost = cut()
+    result, _ = judged(logs, log[0][2])
+    assert result.ok and result.evidence.unjudged_rounds == [tuple(lost)]
+    for rank, round in ([0, 1, 1], lost[0] - 2), ([0, 1, 0], lost[0]), ([2, 1, 1], lost[0]):
+        logs, _ = cut()
+        for journal in logs.ranks:
+            journal[:] = [entry for entry in journal if (entry[0], entry[2:6]) != (kind, [*rank, round])]
+        assert violated(judged(logs, log[0][2])[0]), rank
 
 
 def test_a_fault_noted_on_another_clock_is_refused(log):
