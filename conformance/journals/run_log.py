@@ -27,7 +27,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import beginning
 
-from ._losses import drop_earlier_stores, losses
+from ._losses import earlier_store, losses
 from .gaps import find_gaps
 from .heads import heads_of
 from .kills import WithKills, with_causes
@@ -192,7 +192,6 @@ def read_logs(folder: Path) -> Logs:
         recorded_clocks(journals, "launcher"),
         scratch,
     )
-    starts = []
     for path in rank_files(journals, "*.log"):
         entries = _validated(path, LogReader(path, alone=True))
         if path.name == LAUNCHER:
@@ -201,9 +200,6 @@ def read_logs(folder: Path) -> Logs:
             logs.noted += entries
         else:
             logs.ranks.append(scratch.spool(entries))
-            start = path.stem.rpartition("-")[2]
-            starts.append(int(start) if start.isdecimal() else None)
-    drop_earlier_stores(logs, starts)
     _drop_earlier_runs(logs)
     return logs
 
@@ -215,9 +211,10 @@ def _first_epoch(entries: Iterable[Entry]) -> int:
 def _drop_earlier_runs(logs: Logs) -> None:
     """Remove the entries of earlier runs of the job from ``logs``, as ``heads_of`` does for the store. So
     go the lives of which a store has lost all trace."""
-    has_lost = bool(logs.caveats) or any(entry[0] == "rebuilt" for entry in logs.heads)
-    if _first_epoch(logs.heads) == 1 and not has_lost:
-        return
+    if _first_epoch(logs.heads) == 1 and not any(entry[0] == "rebuilt" for entry in logs.heads):
+        if not (caveat := earlier_store(logs)):
+            return
+        logs.caveats.append(caveat)
     lives = [entry[2:4] for entry in logs.heads if entry[0] == "register"]
     logs.ranks = [entries for entries in logs.ranks if any(entry[2:4] in lives for entry in entries)]
     logs.launcher = [entry for entry in logs.launcher if entry[2:4] in lives]

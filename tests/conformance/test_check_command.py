@@ -128,6 +128,14 @@ def test_the_summary_of_a_dry_run_is_read_only_in_a_known_format(stored, tmp_pat
     assert result.exit_code == status and text in result.output
 
 
+def test_a_store_whose_log_is_empty_accuses_nobody(stored, tmp_path):
+    shutil.copytree(stored, tmp_path / "run")
+    (tmp_path / "run/store/store.wal").write_bytes(b"")
+    found = verdict(tmp_path / "run")
+    assert not any(each["violated"] for each in found["invariants"].values())
+    assert found["unjudged_rounds"] and "no round can be judged" in found["failures"][0]
+
+
 def test_journal_that_is_cut_anywhere_or_shared_has_no_hole(stored):
     logs = read_logs(stored)
     entries = sorted((entry for journal in logs.ranks for entry in journal), key=lambda entry: entry[1])
