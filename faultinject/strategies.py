@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from .budget import fits_budget
 from .decode import refuse_unknown
+from .errors import ScheduleError
 from .fuzz.draw import draw_fields
 from .points import POINTS
 from .run_faults import DRAWN_KINDS, draw_faults, families_for
@@ -52,11 +53,17 @@ def run_schedules(
     Raises ScheduleError for other ``kinds``."""
     names = list(kinds)
     refuse_unknown(names, DRAWN_KINDS, "kinds: ", "a kind of fault that is drawn for a real job")
-    kind = st.one_of([st.sampled_from(family) for family in families_for(shape, names)])
-    planned = st.lists(st.tuples(kind, st.integers(0, max_step)), min_size=1, max_size=max_faults)
-    # Hypothesis's own numbers favour the first choice, and would seldom leave the healthy step.
-    drawn = st.builds(draw_faults, st.randoms(use_true_random=True), planned, st.just(shape))
-    return drawn.map(lambda faults: Schedule(job=shape, faults=faults))
+    if not (families := families_for(shape, names)):
+        raise ScheduleError(f"kinds: none of {names} can hit this job; name others, or give it more replicas")
+
+    # Hypothesis's own numbers favour the first choice, so a test of twenty jobs would spend half of them on a
+    # crash in step 0. It chooses a seed instead, and can reduce a schedule only by leaving faults out.
+    def draw(r: Random, places: list[int]) -> Schedule:
+        planned = [(r.choice(r.choice(families)), r.randint(0, max_step)) for _ in range(max_faults)]
+        return Schedule(job=shape, faults=draw_faults(r, [planned[place] for place in places], shape))
+
+    places = st.lists(st.integers(0, max_faults - 1), min_size=1, unique=True)
+    return st.builds(draw, st.randoms(use_true_random=True), places)
 
 
 def faults(

@@ -16,7 +16,7 @@ from faultinject import vocabulary as v
 
 from .checkpoints import kind_of_file, saves
 from .history import History, Step
-from .records import Read, Saved
+from .records import SAVING, Read, Saved
 from .run import Run
 
 DISK_FAULTS: Final = v.DiskFull | v.CheckpointDamaged | v.CheckpointUnreadable
@@ -102,7 +102,9 @@ def output_and_orders(run: Run, history: History) -> Iterator[str]:
             later = (step for _, step in restarts(history) if step.submission >= number)
             obeyed = any(step.number == each.sent_back for step in later)
             yield "" if obeyed else f"the job does not go back to step {each.sent_back}, as it was told to"
-        if each.has(v.DiskFull) and each.status == 0 and run.has_acted(v.DiskFull):
+        # A disk that fills up outside a save may refuse only a file that the job can do without.
+        hits_a_save = any(isinstance(fault, v.DiskFull) and fault.point == SAVING for fault in each.struck)
+        if hits_a_save and each.status == 0 and run.has_acted(v.DiskFull):
             yield "" if os.strerror(errno.ENOSPC) in output else "no line says that the disk is full"
     for before, step in restarts(history):
         between = run.submissions[before.submission + 1 : step.submission + 1]

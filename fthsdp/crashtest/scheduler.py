@@ -27,7 +27,7 @@ from faultinject import vocabulary as v
 from faultinject.live.injector import acted_file, struck_file
 from ftruntime.launch.hook import hook_variables
 from ftruntime.launch.ranks.fork_server import Fork
-from ftruntime.limits import notice_seconds
+from ftruntime.limits import HANG_S, notice_seconds
 from ftruntime.protocol.redaction import masked
 
 from . import services, submission
@@ -167,7 +167,9 @@ class Scheduler:
         with contextlib.ExitStack() as stack:
             started = self._start_job(stack)
             began_s = time.monotonic()
-            deadline = _Deadline(self._run.folder / LOG, self._job.patience_s)
+            # A job waits out its full limit before it ends a hang that would cost it the only state.
+            hang_s = HANG_S if any(isinstance(fault, v.Hang) for fault in self._run.faults) else 0.0
+            deadline = _Deadline(self._run.folder / LOG, self._job.patience_s + hang_s)
             kill_at = float("inf")
             while True:
                 ended = started.wait(POLL_S)
