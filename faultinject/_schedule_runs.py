@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from ftruntime.protocol.errors import ConfigError
 
 from .errors import ScheduleError
+from .vocabulary import JobKilled
 
 MAX_FURTHER_JOBS: Final = 20  # after the first failure
 SCRIPT_BYTES: Final = 1 << 20  # that are read of a file, to notice that a test has rewritten it
@@ -126,6 +127,10 @@ def _smallest(faults: Faults, fails: Callable[[Faults], bool]) -> Faults:
     for index in reversed(range(len(faults))):
         if fails(fewer := faults[:index] + faults[index + 1 :]):
             faults = fewer
+    if len(faults) > 1:  # Together they may only have lost all replicas, which one fault does too.
+        kill = JobKilled(step=max(fault.step or 0 for fault in faults), point="compute.launch")
+        if fails((kill,)):
+            faults = (kill,)
     for index in range(len(faults)):
         lowest = 0
         while lowest < (faults[index].step or 0):
