@@ -11,6 +11,7 @@ A page holds a *block* between two comments; the first says what belongs there:
     <!-- scopes -->                                    what a change of each setting does
     <!-- kinds -->                                     every kind of fault, its targets and fields
     <!-- costs -->                                     what each kind of fault may cost
+    <!-- tolerances -->                                what the simulator's judge allows beyond that
     <!-- order -->                                     which time-out must be shorter than which
     <!-- api -->, <!-- commands -->, <!-- variables -->  the reference (reference.py, variables.py)
     <!-- jobfile -->                                   every key of a job file (job_file_keys.py)
@@ -281,6 +282,7 @@ MAKERS: dict[str, Callable[..., str]] = {
     "order": order_table,
     "kinds": kinds_table,
     "costs": costs.as_markdown,
+    "tolerances": lambda: costs.TOLERANCES,
     "jobfile": job_file_keys.page,
     "api": reference.python_interface,
     "commands": reference.commands,

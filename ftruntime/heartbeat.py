@@ -16,15 +16,18 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 VARIABLE: Final = "FTHSDP_HEARTBEAT"
-_BEAT: Final = struct.Struct("qqqdq")  # its number, then the fields of ``Vitals`` except the position
-_SLOT_BYTES: Final = _BEAT.size + 8  # the byte after a beat tells the rank to stop
+ON_HOST: Final = 1 << 31  # is set in a site, unless its line waits for a device or for other ranks
+_BEAT: Final = struct.Struct("qqqdq")  # its number, then the fields of ``Vitals`` except position and site
+_SITE: Final = struct.Struct("I")
+_SITE_OFFSET: Final = _BEAT.size + 4  # the byte after a beat holds the launcher's order
+_SLOT_BYTES: Final = _SITE_OFFSET + _SITE.size
 
 
 class Condition(enum.IntEnum):
     """What a rank is doing. A replica has the highest condition of its ranks."""
 
     IDLE = 1  # its threads take their tasks in time
-    BUSY = 2  # one does not, which is usual in a long step
+    BUSY = 2  # one does not, which is usual in a long step, or another rank of its replica is silent
     BLOCKED = 3  # that is its control thread, so it cannot save
     SAVING = 4  # it trains no more, and waits until its state is safe
     SILENT = 5  # it has no heartbeat, as when a call holds the interpreter's lock
@@ -41,6 +44,7 @@ class Vitals(NamedTuple):
     round_s:   the ranks' ``timeouts.round``; 0 outside their training loop
     position:  of the first rank that is in ``condition``
     is_cut_off:  some rank keeps failing the trials of the all-reduce
+    site:      a checksum of the stack at which a busy rank stands, preferably one with ``ON_HOST``
     """
 
     condition: Condition = Condition.UNWATCHED
@@ -48,12 +52,15 @@ class Vitals(NamedTuple):
     round_s: float = 0.0
     position: int = 0
     is_cut_off: bool = False
+    site: int = 0
 
 
 def combined(parts: Sequence[Vitals]) -> Vitals:
     highest = max(parts, key=lambda part: part.condition, default=Vitals())
     return highest._replace(
-        advances=sum(part.advances for part in parts), is_cut_off=any(part.is_cut_off for part in parts)
+        advances=sum(part.advances for part in parts),
+        is_cut_off=any(part.is_cut_off for part in parts),
+        site=max((part.site for part in parts), default=0),
     )
 
 
@@ -99,16 +106,17 @@ class Slot(NamedTuple):
     def write(self, beat: int, vitals: Vitals) -> None:
         content = _BEAT.pack(beat, vitals.condition, vitals.advances, vitals.round_s, vitals.is_cut_off)
         os.pwrite(self.file, content, self.offset)
+        os.pwrite(self.file, _SITE.pack(vitals.site), self.offset + _SITE_OFFSET)
 
     def read(self) -> tuple[int, Vitals]:
         """Return the number of the last heartbeat, and its content."""
-        beat, condition, advances, round_s, is_cut_off = _BEAT.unpack(
-            os.pread(self.file, _BEAT.size, self.offset)
-        )
-        return beat, Vitals(Condition(condition), advances, round_s, is_cut_off=bool(is_cut_off))
+        content = os.pread(self.file, _SLOT_BYTES, self.offset)
+        beat, condition, advances, round_s, is_cut_off = _BEAT.unpack_from(content)
+        (site,) = _SITE.unpack_from(content, _SITE_OFFSET)
+        return beat, Vitals(Condition(condition), advances, round_s, is_cut_off=bool(is_cut_off), site=site)
 
     def order_stop(self) -> None:
-        """Tell the rank that its replica hangs, so that it saves and exits."""
+        """Tell the rank that its replica seems to hang, so that it saves before it is killed."""
         os.pwrite(self.file, b"\1", self.offset + _BEAT.size)
 
     def take_stop(self) -> bool:

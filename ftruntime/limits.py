@@ -30,8 +30,13 @@ def hang_seconds(variables: Mapping[str, str] = os.environ) -> float:
 
 
 def full_limit_s(hang_s: float, step_s: float) -> float:
-    """Return the limit ``hang_s`` for a job with steps of ``step_s``. Only the default grows with them."""
-    return max(hang_s, 2 * step_s) if hang_s == HANG_S else hang_s
+    """Return the limit ``hang_s`` for a job with steps of ``step_s``. A lowered one does not grow."""
+    return max(hang_s, 2 * step_s) if hang_s >= HANG_S else hang_s
+
+
+def last_save_seconds() -> float:
+    """Return for how long a last save is tried if no SIGTERM has come. That is never for ever."""
+    return hang_seconds() if hang_seconds() < math.inf else HANG_S
 
 
 def log_bytes(variables: Mapping[str, str] = os.environ) -> float:

@@ -115,12 +115,16 @@ class Account:
     def may_fail(self, replica: int, started_s: float) -> bool:
         return any(one.replica == replica and started_s <= one.until_s for one in self._restarts)
 
-    def may_lose_steps(self, has_saved: bool) -> bool:
-        """Return whether the job may roll back. Once it ``has_saved``, it knows how long that takes."""
-        history, needed_s = self._history, self.unsaveable_s
-        if costs.PREEMPTION in self._last_saves or not has_saved:
-            needed_s += history.step_s + 2 * history.save_s  # a step and a save may have just begun
-        return self.is_state_lost or (bool(self._last_saves) and needed_s > costs.LAST_SAVE_S)
+    def last_save_s(self) -> float:
+        """Return for how long faults may delay a last save before it may fail."""
+        is_hurried = costs.PREEMPTION in self._last_saves or costs.TAKEOVER in self._last_saves
+        return costs.LAST_SAVE_S if is_hurried else costs.PATIENT_SAVE_S
+
+    def may_lose_steps(self) -> bool:
+        """Return whether the job may roll back."""
+        # A step and a save may have just begun.
+        needed_s = self.unsaveable_s + self._history.step_s + 2 * self._history.save_s
+        return self.is_state_lost or (bool(self._last_saves) and needed_s > self.last_save_s())
 
     def stall_s(self) -> float:
         """Return for how long the survivors may stall, in all."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from .history import History, Launch
 from .system import processes, signals
@@ -30,6 +30,14 @@ ENVIRONMENT: Final = {
     "FTHSDP_FTAR_READS": "0",
     "COLUMNS": "200",
 }
+
+
+class Wait(NamedTuple):
+    """A silent wait that a script meets before ``until_s``. That is infinite for a hang."""
+
+    until_s: float
+    has_gil: bool = False
+    is_in_hook: bool = False
 
 
 @dataclass(eq=False)
@@ -56,8 +64,7 @@ class Rank:
     is_replaced: bool = False
     error: str = ""
     fails_perturbed: bool = False
-    hangs: bool = False
-    waits_until_s: float = 0.0
+    waits: list[Wait] = field(default_factory=list)
     evaluation_s: float = 0.0
     evaluation_step: int = 0
     is_paused: bool = False

@@ -1,7 +1,8 @@
 """The table of what each kind of fault may cost with the default settings.
 
-docs/guarantees.md is generated from this file, and the judge takes its bounds from it. So whoever relaxes the
-judge changes the promise. Nothing here is imported from the runtime, whose timeouts must follow the table.
+docs/guarantees.md and the README's tolerances are generated from this file, and the judge takes its bounds
+from it. So whoever relaxes the judge changes the promise. Nothing here is imported from the runtime, whose
+timeouts must follow the table.
 """
 
 from __future__ import annotations
@@ -16,6 +17,10 @@ BRIEF_S: Final = 8.0  # a shorter silence restarts nothing
 GRACE_S: Final = 100.0  # a shorter network outage loses no step
 HOST_GRACE_S: Final = 50.0  # the same if it hits one of a replica's hosts, and there is a spare
 LAST_SAVE_S: Final = 22.0  # what a last save may need after SIGTERM
+PATIENT_SAVE_S: Final = 580.0  # the same without SIGTERM
+SPARED_WAIT_S: Final = 50.0  # a shorter wait of the script restarts nothing
+WAIT_RESTARTS: Final = 2  # after so many at one line, a stall there may get the full limit
+TIMEOUTS_S: Final = {"chunk": 10.0, "round": 60.0, "close": 120.0}  # the defaults that a history may raise
 WITHOUT_STORE_S: Final = 10.0  # of that, until a replica saves although its store does not answer
 GIVE_UP_S: Final = 600.0  # after so long without hosts or a store, a start may fail
 RETRIES: Final = 5
@@ -69,12 +74,20 @@ class Cost(NamedTuple):
 # Retransmissions and retries back off, so they can notice the end of an outage twice as late.
 LAUNCH: Final = Cost("a launch", 0, 5, 5, waits=1)
 RELAUNCH: Final = Cost("a later launch on nodes", 5, 15, 15, waits=1)
-TAKEOVER: Final = Cost("a launch with an empty disk, beside a bucket", 5, 50, 50, Loss.NONE_IF_SAVED, waits=1)
+TAKEOVER: Final = Cost(
+    "a new launcher has only the checkpoints in the object store", 5, 50, 50, Loss.NONE_IF_SAVED, waits=1
+)
 KILL: Final = Cost("a rank is killed", 1, 2, 2, Loss.UNSAVED, restarts=True)
 ERROR: Final = Cost("an exception", 1, 3, 3, Loss.NONE_IF_SAVED, restarts=True)
 PREEMPTION: Final = Cost("preemption or drain", 1, 5, 5, Loss.NONE_IF_SAVED, restarts=True, waits=1)
 HANG: Final = Cost("a rank hangs", SILENT_STALL_S, 90, 90, Loss.NONE_IF_SAVED, restarts=True, is_silent=True)
-FREEZE: Final = Cost("a rank freezes", SILENT_STALL_S, 90, 90, Loss.UNSAVED, restarts=True, is_silent=True)
+FREEZE: Final = HANG._replace(fault="a signal stops a rank", loss=Loss.UNSAVED)
+BLOCKING_HANG: Final = FREEZE._replace(
+    fault="a rank hangs with the GIL, or in an update or its hook", alone_s=630
+)
+WAIT: Final = HANG._replace(
+    fault="the script waits in silence, as for its data", wait_s=30, alone_s=30, waits=1
+)
 UNTIMED_HANG: Final = Cost(
     "a hang or freeze outside the measured steps",
     SILENT_STALL_S,
@@ -101,16 +114,15 @@ ROLLBACK: Final = Cost("`tell go-back`, or a damaged checkpoint", 0, 15, 15, Los
 UNHEARD_EXIT: Final = Cost("a replica exits without the store's knowledge", 0, 120, 120)
 
 TABLE: Final = (
-    LAUNCH,
-    RELAUNCH,
-    TAKEOVER,
     KILL,
     ERROR,
     PREEMPTION,
     HANG,
-    FREEZE,
-    UNTIMED_HANG,
     LOST_HOST,
+    WAIT,
+    FREEZE,
+    BLOCKING_HANG,
+    UNTIMED_HANG,
     CUT_OFF,
     NETWORK_OUTAGE,
     DELAY,
@@ -121,27 +133,35 @@ TABLE: Final = (
     PAUSE,
     ROLLBACK,
     UNHEARD_EXIT,
+    LAUNCH,
+    RELAUNCH,
+    TAKEOVER,
 )
 
 NOTES: Final = f"""\
+- *Alone* means that fewer than `min_replicas` survive, as in any job of one replica.
+- A last save, or a wait with the GIL or in an update, may lose the unsaved steps after {PATIENT_SAVE_S:g} s.
+  After SIGTERM it has {LAST_SAVE_S:g} s. A step and two saves count towards that time, as do
+  {WITHOUT_STORE_S:g} s if the store is lost. A paused replica may leave at SIGTERM without a save.
+- If other hosts can take over, an outage of over {GRACE_S:g} s may lose the unsaved steps, and so may one of
+  {HOST_GRACE_S:g} s at one of the replica's hosts. A shorter freeze of the only replica restarts nothing.
+- The measured steps leave out a start, its first step, a pause, the code after the loop, the second try
+  after a hang, and a [line at which stalls recur](operate.md#waits-and-hangs)."""
+
+TOLERANCES: Final = f"""\
 - Once its recovery begins, a replica trains again within its script's start, {WARM_UP_STEPS} warm-up steps,
   three saves, four transfers of the state, and {CATCH_UP_STEPS} steps with their replays.
 - Survivors also wait for slow replays, for a fetch that outlasts `catch_up.window`, and for one step if they
   take over the missing samples.
 - A second fault that ends the round during a silent one adds {SECOND_FAULT_S:g} s to the stall.
-- The column for one replica applies whenever fewer than `min_replicas` survive.
 - Costs add up until all replicas have trained a step together. A replica that fails again by then, or within
   {STABLE_S:g} s, gets a backoff of up to {LONGEST_BACKOFF_S:g} s. It may be given up after {RETRIES} failures
   that the job has not got past, and a start after {GIVE_UP_S:g} s without hosts or a store.
-- The measured steps leave out a start, its first step, a pause, the code after the loop, and the second try
-  after a hang. Each further hang there doubles the bound. Without `fthsdp launch`, nothing ends a freeze,
-  and only torchrun ends a start that has lost a rank.
-  Within `job.pause()` only a freeze is ended, and the script's own work has no limit.
-- A last save may fail if faults delay it for {LAST_SAVE_S:g} s. After SIGTERM, and before the job's first
-  save, a step and two saves count towards that time, as do {WITHOUT_STORE_S:g} s if the store is lost.
-  A paused replica may leave at SIGTERM without a save.
-- If other hosts can take over, an outage of over {GRACE_S:g} s may lose the unsaved steps, and so may one of
-  {HOST_GRACE_S:g} s at one of the replica's hosts. A shorter freeze of the only replica restarts nothing.
+- Each further hang outside the measured steps doubles the bound. A job's stalls after its first
+  {WAIT_RESTARTS} count as such. Within `job.pause()` only a freeze is ended.
+- Without `fthsdp launch`, nothing ends a freeze, only torchrun ends a start that has lost a rank, and a wait
+  with the GIL at one of several ranks may lose the unsaved steps.
+- Seconds with a star also grow in proportion to a raised `timeouts.chunk` or `timeouts.round`.
 - A store that has died stays down while the launcher is. Without a shared folder, the store also counts as
   down while the launcher has lost both the bucket and a node.
 - A step's all-reduce and commit may take {STEP_SLACK_S:g} s, and {FTAR_POLLS_S:g} s more with simulated FTAR.
@@ -151,8 +171,10 @@ NOTES: Final = f"""\
 
 
 def scale(cost: Cost, history: History) -> float:
-    """Return the factor by which long steps stretch the seconds of ``cost``."""
-    return max(1.0, history.step_s / PLAIN_STEP_S) if cost.is_silent else 1.0
+    """Return the factor by which long steps or raised timeouts stretch the seconds of ``cost``."""
+    timeouts: dict[str, float] = TIMEOUTS_S | history.settings.get("timeouts", {})
+    raised = (timeouts[name] / TIMEOUTS_S[name] for name in ("chunk", "round"))
+    return max(history.step_s / PLAIN_STEP_S, *raised) if cost.is_silent else 1.0
 
 
 def step_s(history: History) -> float:
@@ -201,12 +223,11 @@ def as_markdown() -> str:
         fixed = f"{seconds:g} s" + ("\\*" if cost.is_silent else "")
         return ("", "D + ", "2 D + ")[durations] + fixed
 
-    lines = [
-        "| fault | survivors stall | recovery begins | with one replica | lost steps with one replica |",
-        "|---|--:|--:|--:|---|",
-    ]
+    lines = ["| fault | survivors stall | recovery begins | lost steps when alone |", "|---|--:|--:|---|"]
     for cost in TABLE:
-        waits = (cell(seconds, cost.waits, cost) for seconds in (cost.wait_s, cost.alone_s))
-        cells = cost.fault, cell(cost.stall_s, cost.stalls, cost), *waits, cost.loss.value
+        wait = cell(cost.wait_s, cost.waits, cost)
+        if cost.alone_s != cost.wait_s:
+            wait += f"; alone {cell(cost.alone_s, cost.waits, cost)}"
+        cells = cost.fault, cell(cost.stall_s, cost.stalls, cost), wait, cost.loss.value
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join([*lines, "", NOTES])

@@ -9,13 +9,15 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from faultinject import kind_of
 from faultinject.onsets import LONGEST_OUTAGE_S, PHASES, draw_duration, spread
 from faultinject.points import POINTS
 from faultinject.vocabulary import JOB_KINDS, KINDS
 from faultinject.vocabulary.store import StoreEmpty
+from faultinject.vocabulary.transfer import LoaderStuck
 
 from .costs import catch_up_s, restart_s
-from .history import Change, Habit, History, Injection, Launch, Script, Way
+from .history import Change, Habit, History, Injection, Launch, Script, WaitTrait, Way
 
 TRAINER_EVERY: Final = 4  # of a campaign's histories; they cost about as much as the others together
 LONGEST_SAVE_S: Final = 200.0
@@ -62,6 +64,11 @@ LAUNCHED: Final = {
 }
 ON_NODES: Final = {"node_lost": 5, "partition": 5, "link_flap": 9}
 WITH_TRAINER: Final = {"evaluation": 2, "corrupt_parameter": 2}
+WAIT_TRAITS: Final[dict[str, tuple[WaitTrait, ...]]] = {
+    "hang": ("gil", "hook"),
+    "loader_stuck": ("gil", "hook", "server", "storage"),
+}
+TRAINER_DEFAULTS: Final = {"stragglers": "ease", "served_rounds": 4}  # where the protocol's own differ
 
 
 def numbered(seed: int, number: int, script: Script | None = None) -> History:
@@ -117,7 +124,36 @@ def draw_history(r: Random, script: Script) -> History:
     samples = _samples(r, history)
     if "frozen" in history.habits and r.random() < 0.4:
         history = replace(history, habits=(*history.habits, "teacher"))
-    return replace(history, samples=samples, has_bucket=fits_bucket(history) and r.random() < 0.4)
+    history = replace(history, samples=samples, has_bucket=fits_bucket(history) and r.random() < 0.4)
+    if script == "driver" and r.random() < 0.7:
+        history = replace(history, settings=TRAINER_DEFAULTS | history.settings)
+    if r.random() < (0.5 if step_s > 12 else 0.1):
+        history = replace(history, settings=history.settings | {"timeouts": _raised_timeouts(r)})
+    return _with_waits(r, history)
+
+
+def _raised_timeouts(r: Random) -> dict[str, float]:
+    raised = {"chunk": r.randint(11, 15), "round": r.randint(61, 89), "close": r.randint(121, 600)}
+    return dict(r.sample(list(raised.items()), r.randint(1, 3)))
+
+
+def _with_waits(r: Random, history: History) -> History:
+    """Vary how the history's scripts wait, and give some jobs a healthy wait that looks like a hang."""
+    *earlier, last = history.launches
+    if r.random() < 0.15:
+        step = min((earlier[-1].until if earlier else 0) + r.randint(2, 5), last.until - 1)
+        rank = r.randrange(last.replicas), r.randrange(last.ranks)
+        wait = LoaderStuck(point="compute.launch", step=step, rank=rank, duration=spread(r, 65, 250))
+        followers = [one for one in last.faults if one.follows and r.random() < 0.3]
+        last = replace(last, faults=(Injection(wait), *followers[:1]))
+
+    def varied(injection: Injection) -> Injection:
+        traits = WAIT_TRAITS.get(kind_of(injection.fault), ())
+        share = 0.15 if kind_of(injection.fault) == "hang" else 0.35  # such a hang takes ten virtual minutes
+        return replace(injection, wait=tuple(trait for trait in traits if r.random() < share))
+
+    launches = (replace(one, faults=tuple(map(varied, one.faults))) for one in (*earlier, last))
+    return replace(history, launches=tuple(launches))
 
 
 def _with_replaced_launcher(r: Random, history: History) -> History:

@@ -16,8 +16,9 @@ from faultinject.vocabulary import devices, job, network, operation, processes, 
 from faultinject.vocabulary.base import Fault
 
 from . import costs
-from .cluster import CHECKPOINTS, NODE_RESTART_S, RUN, Rank
+from .cluster import CHECKPOINTS, NODE_RESTART_S, RUN, Rank, Wait
 from .costs import Cost
+from .history import WaitTrait
 from .judge import Judge
 from .operator import Operator
 from .store_log import log_of
@@ -44,6 +45,7 @@ class Effects:
     """Has a method for each kind of fault that is simulated, with the kind's name.
 
     failing_step:  from this step on, every script raises an error
+    server_waits:  those that every script meets, also after a restart
     """
 
     def __init__(self, judge: Judge) -> None:
@@ -56,6 +58,7 @@ class Effects:
         self._spares = self._launch.spares
         self._hangs = Counter[int]()  # those outside the measured steps, by replica
         self.failing_step = math.inf
+        self.server_waits: list[Wait] = []
         self.on_next_start: dict[tuple[int, int], Callable[[Rank], object]] = {}
 
     def submitted(self) -> None:
@@ -69,9 +72,9 @@ class Effects:
         runs = any(process.status is None for process in self._cluster.main)
         return bool(self._ranks(fault)) if fault.target().replica is not None else runs
 
-    def inject(self, fault: Fault) -> None:
+    def inject(self, fault: Fault, wait: Sequence[WaitTrait] = ()) -> None:
         self._judge.disturbed()
-        getattr(self, kind_of(fault))(fault)
+        getattr(self, kind_of(fault))(fault, *wait)
         if self._judge.history.has_bucket:
             self._charge_isolation()
 
@@ -112,7 +115,10 @@ class Effects:
         if seconds < costs.BRIEF_S:
             return
         replica = ranks[0].replica
-        is_repeated = self._account.has(costs.HANG, costs.UNTIMED_HANG)
+        is_repeated = self._account.has(costs.HANG, costs.BLOCKING_HANG, costs.WAIT, costs.UNTIMED_HANG)
+        if cost is not costs.FREEZE and seconds > costs.SPARED_WAIT_S:
+            self._judge.long_stalls += 1
+            is_repeated |= self._judge.long_stalls > costs.WAIT_RESTARTS
         is_timed = all(rank.steps_begun > 1 and not (rank.has_left_loop or rank.is_paused) for rank in ranks)
         self._faults.charge(cost, [replica], victims=ranks, over_after_s=seconds)
         if (is_repeated or not is_timed) and seconds > cost.wait_s:
@@ -177,13 +183,13 @@ class Effects:
             for save in present:
                 save.counts &= save.exists and not save.awaits_seal
 
-    def hang(self, fault: processes.Hang) -> None:
+    def hang(self, fault: processes.Hang, *traits: WaitTrait) -> None:
         for rank in self._ranks(fault):
-            self._hang(rank)
+            self._hang(rank, *traits)
 
-    def _hang(self, rank: Rank) -> None:
-        self._is_stuck(costs.HANG, [rank])
-        rank.hangs = True
+    def _hang(self, rank: Rank, *traits: WaitTrait) -> None:
+        self._is_stuck(costs.BLOCKING_HANG if traits else costs.HANG, [rank])
+        rank.waits.append(Wait(math.inf, "gil" in traits, "hook" in traits))
 
     def hang_at_start(self, fault: processes.HangAtStart) -> None:
         """Kill a rank, and let its successor hang before it joins the job."""
@@ -238,11 +244,36 @@ class Effects:
         self.failing_step = min(self.failing_step, self._judge.witness.newest.step + 1)
         self._always_fails()
 
-    def loader_stuck(self, fault: transfer.LoaderStuck) -> None:
-        ranks = self._ranks(fault)
-        self._is_stuck(costs.HANG, ranks, fault.duration)
+    def loader_stuck(self, fault: transfer.LoaderStuck, *traits: WaitTrait) -> None:
+        """Let scripts wait in silence. No step may be lost for that before the full limit."""
+        ranks, seconds = self._ranks(fault), fault.duration
+        wait = Wait(kernel.now + seconds, "gil" in traits, "hook" in traits)
+        if "server" in traits or "storage" in traits:
+            self.server_waits.append(wait)
+            self._charge_wait(wait, self._all)
+        elif traits:
+            self._charge_wait(wait, [ranks[0].replica])
+        else:
+            self._is_stuck(costs.HANG, ranks, seconds)
         for rank in ranks:
-            rank.waits_until_s = kernel.now + fault.duration
+            rank.waits.append(wait)
+        if "storage" in traits and kernel.random.randrange(2):
+            self._disturb_storage(lambda operation, path: self._refuse(errno.EIO, path), seconds)
+        elif "storage" in traits:  # as a hard mount does
+            self._disturb_storage(lambda operation, path: kernel.sleep(wait.until_s - kernel.now), seconds)
+
+    def _charge_wait(self, wait: Wait, replicas: Collection[int]) -> None:
+        seconds, account = wait.until_s - kernel.now, self._account
+        if seconds < costs.BRIEF_S:
+            self._delay(seconds)
+            return
+        may_restart = seconds > costs.SPARED_WAIT_S
+        self._judge.long_stalls += may_restart
+        self._faults.charge(costs.WAIT._replace(restarts=may_restart), replicas, seconds)
+        if wait.has_gil or wait.is_in_hook:
+            account.unsaveable_s += seconds
+        if wait.has_gil and may_restart and self._launch.way == "alone":  # a leader ends a silent rank
+            account.is_state_lost |= self._launch.ranks > 1
 
     def evaluation(self, fault: job.Evaluation) -> None:
         ranks = self._ranks(fault)

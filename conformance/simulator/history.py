@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 
 from faultinject.vocabulary.kinds import AnyFault, JobFault
 
-FORMAT: Final = 2
+FORMAT: Final = 3
 
 Script = Literal["driver", "trainer"]
 Way = Literal["launcher", "nodes", "alone"]
@@ -27,6 +27,7 @@ Habit = Literal[
     "shards",
     "evaluation",
 ]
+WaitTrait = Literal["gil", "hook", "server", "storage"]
 Seconds = Annotated[float, Meta(ge=0, le=3600)]
 Size = Annotated[int, Meta(ge=1, le=4)]
 Count = Annotated[int, Meta(ge=0, le=10_000)]
@@ -37,11 +38,15 @@ class Injection(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=T
 
     follows:  its onset counts only from the injection of the previous fault
     calls:    it comes so many system calls after its onset, which reaches moments that have no point
+    wait:     how a ``hang`` or ``loader_stuck`` waits: with the ``gil``, or in the ``hook`` of an update. The
+              latter kind may wait for a ``server``, as all ranks and their restarts then do, which may
+              also be the ``storage`` of the checkpoints
     """
 
     fault: AnyFault | JobFault
     follows: bool = False
     calls: Count = 0
+    wait: tuple[WaitTrait, ...] = ()
 
 
 class Launch(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):

@@ -75,10 +75,10 @@ class Injector:
     def _inject(self, index: int) -> None:
         if self._is_closed:
             return
-        fault = self._faults[index].fault
+        fault, wait = self._faults[index].fault, self._faults[index].wait
         if self.effects.has_target(fault):
-            console.add("fault", msgspec.json.encode(fault).decode())
+            console.add("fault", " ".join([msgspec.json.encode(fault).decode(), *wait]))
             self._injected.append(kind_of(fault))
-            self.effects.inject(fault)
+            self.effects.inject(fault, wait)
         if index + 1 < len(self._faults) and self._faults[index + 1].follows:
             self._arm(index + 1)

@@ -14,7 +14,6 @@ from ftruntime.protocol.head import Commit, Head
 from . import costs
 from .account import Account
 from .cluster import CHECKPOINTS, LATE_NODES_S, Cluster, Rank
-from .costs import LAST_SAVE_S
 from .faults import Faults
 from .history import Finding, History, Launch
 from .store_log import heads_in, log_of
@@ -67,6 +66,7 @@ class Judge:
         self.damaged: list[Save] = []
         self.foreign_files: list[str] = []
         self.stops = 0
+        self.long_stalls = 0  # hangs and waits for which a replica may have been restarted
         self.must_stop_at = math.inf
         self._unexcused: list[Rank] = []
         self._disturbed_s = 0.0
@@ -234,7 +234,7 @@ class Judge:
         account.may_fail_job |= has_lost_quorum and rank in self._exports
         if rank.is_replaced:
             return
-        is_unsaved = rank in self._exports and account.unsaveable_s > LAST_SAVE_S
+        is_unsaved = rank in self._exports and account.unsaveable_s > account.last_save_s()
         if not rank.process.status:  # a bare driver exits with 0 also if its last save has failed
             if is_unsaved and self.history.script == "driver":
                 account.is_state_lost |= self.witness.saved_step < self._exports[rank].step

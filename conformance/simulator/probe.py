@@ -13,10 +13,12 @@ from ftruntime.driver import Settings
 from ftruntime.protocol import effects as f
 
 from . import costs
+from .cluster import Wait
 from .injector import Injector
 from .judge import Judge
 from .plain_loops import Weights
 from .system.kernel import kernel
+from .system.signals import sleep_with_gil
 
 BATCH: Final = 2
 SLICE_S: Final = 2.0  # so that long work shows its progress in /proc
@@ -44,7 +46,7 @@ class Probe:
         self.reached("launcher.start")
         if self.history.start_s:
             self._work(self.history.start_s * kernel.random.uniform(0.8, 1.0))
-        self._hang_if_told()
+        self._wait([wait for wait in self.rank.waits if wait.until_s == math.inf])
 
     def reached(self, point: str) -> None:
         self._injector.reached(self.rank, point)
@@ -65,9 +67,7 @@ class Probe:
         """Take the time of a forward and backward pass, and then hang or fail if a fault says so."""
         self.compile()
         self._work(self.history.step_s)
-        if kernel.now < self.rank.waits_until_s:
-            kernel.sleep(self.rank.waits_until_s - kernel.now)
-        self._hang_if_told()
+        self._wait(self.rank.waits + self._injector.effects.server_waits)
         if self.rank.error:
             self.rank.has_raised = True
             raise InjectedError(f"{self.rank.error} (injected)")
@@ -91,6 +91,7 @@ class Probe:
         if step in self.replayed and self.history.replay_s:
             self._work(self.history.replay_s)
         self.replayed.discard(step)
+        self._wait(self.rank.waits + self._injector.effects.server_waits, is_in_hook=True)
 
     def drew(self, step: int, samples: Sequence[int], numbers: bytes) -> None:
         self._judge.witness.drew(self.rank, (self.until, step, *samples), numbers)
@@ -109,9 +110,16 @@ class Probe:
             kernel.process.cpu_s += seconds / slices
             kernel.sleep(seconds / slices)
 
-    def _hang_if_told(self) -> None:
-        if self.rank.hangs:
-            kernel.sleep(math.inf)
+    def _wait(self, waits: Sequence[Wait], is_in_hook: bool = False) -> None:
+        for wait in waits:
+            if wait.is_in_hook != is_in_hook or wait.until_s <= kernel.now:
+                continue
+            if wait.has_gil:
+                sleep_with_gil(wait.until_s - kernel.now)
+            elif wait.until_s == math.inf:  # on a line of its own, by which the launcher tells stalls apart
+                kernel.sleep(math.inf)
+            else:
+                kernel.sleep(wait.until_s - kernel.now)
 
 
 class ProbedDriver(PointedDriver):

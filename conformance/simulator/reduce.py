@@ -87,5 +87,9 @@ def _simpler(launch: Launch) -> Iterator[Launch]:
         yield replace(launch, faults=faults)
     for changes in _without_each(launch.changes):
         yield replace(launch, changes=changes)
+    for index, injection in enumerate(launch.faults):
+        for wait in _without_each(injection.wait):
+            simpler = replace(injection, wait=wait)
+            yield replace(launch, faults=(*launch.faults[:index], simpler, *launch.faults[index + 1 :]))
     yield replace(launch, spares=0, elastic=False)
     yield replace(launch, faults=tuple(replace(injection, calls=0) for injection in launch.faults))

@@ -12,7 +12,8 @@ from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.config import load
 from ftruntime.protocol.errors import ConfigError
 
-from .draw import LONGEST_REQUEST_S, ample_samples, fits_bucket, kinds_for
+from .costs import TIMEOUTS_S
+from .draw import LONGEST_REQUEST_S, WAIT_TRAITS, ample_samples, fits_bucket, kinds_for
 from .history import FORMAT, History, Launch
 
 
@@ -27,10 +28,13 @@ def loads(content: bytes) -> History:
             _check_launch(history, launch, f"launches[{number}]")
     except (msgspec.DecodeError, UnicodeDecodeError, ScheduleError) as error:
         raise ConfigError(str(error)) from None
-    if "timeouts" in history.settings:
-        raise ConfigError(
-            "settings has timeouts, but a history is judged by the default ones: leave them out"
-        )
+    for name, seconds in history.settings.get("timeouts", {}).items():
+        if name not in TIMEOUTS_S:
+            raise ConfigError(f"timeouts.{name} is not judged: raise only {', '.join(TIMEOUTS_S)}")
+        if seconds < TIMEOUTS_S[name]:
+            raise ConfigError(
+                f"timeouts.{name} is {seconds}: write at least its default, {TIMEOUTS_S[name]:g}"
+            )
     if (sums := history.settings.get("ftar", {}).get("sums", "ring")) not in ("ring", "ftar"):
         raise ConfigError(f"ftar.sums is {sums!r}, which is not simulated: write ring or ftar")
     if history.has_bucket and not fits_bucket(history):
@@ -69,5 +73,10 @@ def _check_launch(history: History, launch: Launch, name: str) -> None:
             raise ConfigError(
                 f"{where}: {kind_of(fault)} is not simulated here; write one of {', '.join(kinds)}"
             )
+        for trait in injection.wait:
+            if trait not in WAIT_TRAITS.get(kind_of(fault), ()):
+                raise ConfigError(
+                    f"{where} has the wait {trait!r}, which {kind_of(fault)} cannot: leave it out"
+                )
         if fault.phase:
             raise ConfigError(f"{where} begins in a phase: give it a point or a time instead")

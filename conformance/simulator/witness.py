@@ -263,7 +263,7 @@ class Witness:
         self.rollbacks.append((kernel.now, state.step))
 
     def may_lose_steps(self) -> bool:
-        return self.account.may_lose_steps(has_saved=bool(self.saves))
+        return self.account.may_lose_steps()
 
     def _is_given_up(self, save: Save) -> bool:
         """Return whether ``save`` was made after an error, and a later one has replaced it, or the script has

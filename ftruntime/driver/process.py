@@ -24,12 +24,13 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Final
 
+from ftruntime._failure_causes import Limit
 from ftruntime.checkpoints import PlainShelf, Shelf, folder_of
 from ftruntime.exit_status import FOR_GOOD as FOR_GOOD
 from ftruntime.failure_record import COMPUTES_DIFFERENTLY, FailureRecord, write_failure
 from ftruntime.gpu_health import gpu_fault
 from ftruntime.heartbeat import Condition
-from ftruntime.limits import NOTICE_S, hang_seconds, notice_seconds
+from ftruntime.limits import NOTICE_S, hang_seconds, last_save_seconds, notice_seconds
 from ftruntime.observe import Observer, Sinks, echo, inform, reworded, say, say_error
 from ftruntime.observe.observer import NOTICES
 from ftruntime.observe.start_phases import failed_at
@@ -84,11 +85,15 @@ OWN_FAULT: Final = 70  # exit status: the runtime itself failed
 
 def exit_at_once(status: int) -> None:
     """Exit the process at once, so that no other thread can act after the failure."""
+    _flush_output()
+    os._exit(status)
+
+
+def _flush_output() -> None:
     drain()
     for said in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError):  # a full disk, or a closed pipe (!)
             said.flush()
-    os._exit(status)
 
 
 def _rank_of(settings: Settings, limits: SaveLimits) -> Rank:
@@ -157,7 +162,13 @@ class Driver:
         if writer.keeps or self.config.replicas > 1:
             self.device.state.sample_commits()
         transfer_s = self.device.state.size_bytes / USUAL_BPS
-        limits = SaveLimits(notice_seconds() or NOTICE_S, transfer_s, writer.keeps, writer.folder is not None)
+        limits = SaveLimits(
+            notice_seconds() or NOTICE_S,
+            transfer_s,
+            writer.keeps,
+            writer.folder is not None,
+            last_save_seconds(),
+        )
         self.rank = _rank_of(settings, limits)
         self.device.state.lineage = self.rank.member.lineage
         self.journal = EventJournal(settings, self.device, self.rank)
@@ -183,6 +194,7 @@ class Driver:
             self._hung,
             self.config.timeouts.round,
             self._condition,
+            lambda is_first: self.loop.call(lambda: self._stalled(is_first)),
         )
         if self.sums is not None:
             self.watchdog.is_cut_off = self.sums.is_cut_off
@@ -301,7 +313,7 @@ class Driver:
         start_watch.has_joined = self._has_joined.is_set
         self.watchdog.start()
         if self.watchdog.is_watched and self.rank.leader is not None:
-            self.rank.leader.rely_on_launcher()
+            self.rank.leader.rely_on_launcher(self.watchdog.limit_s)
         self._thread.start()
 
     def stop(self, seconds: float = 5.0) -> None:
@@ -486,8 +498,16 @@ class Driver:
     def _condition(self) -> Condition:
         """Return the lowest condition of the heartbeat: a rank that trains no more may be busy for long."""
         if not self.rank.member.over:
-            return Condition.IDLE
+            return Condition.BUSY if self._waits.holdups.has_silent_rank else Condition.IDLE
         return Condition.UNWATCHED if self._hand_over.over.done() else Condition.SAVING
+
+    def _stalled(self, is_first: bool) -> None:
+        """Prepare for the launcher's kill, which comes once the state is safe, unless the wait ends first."""
+        if is_first:
+            self._waits.report_stall()
+            RankThread(target=_flush_output, name="ft-flush", daemon=True).start()
+        if self.rank.leader is not None and not self._waits.holdups.has_silent_rank:  # a save needs all
+            self.handle(e.Stalled())
 
     def _hung(self, reason: str, stack: str) -> None:
         """End the rank because one of its threads hangs. This runs on a thread of its own and cannot rely
@@ -503,24 +523,17 @@ class Driver:
         threading.Thread(target=exit_anyway).start()
         step = self.device.state.step
         found = self._waits.holdups.found
-        if self.watchdog.is_early:
-            limit = "no rank has advanced within timeouts.round"
-            reason += f", and {limit}"
-        else:
-            limit = "FTHSDP_HANG_SECONDS have passed"
-            reason += " (FTHSDP_HANG_SECONDS)"
-        verdict = self._waits.record_hang(reason if found is None else limit)
-        # Thousands of ranks may only wait. The stack to see is the culprit's, or else the leader's.
-        if found is None or self.address[1] == next(iter(found.culprits), 0):
+        reason += " (FTHSDP_HANG_SECONDS)"
+        limit = Limit("FTHSDP_HANG_SECONDS", self.watchdog.limit_s)
+        verdict = self._waits.record_hang(reason if found is None else f"{limit.setting} have passed", limit)
+        if self._waits.shows_stack():
             echo(stack.rstrip())
         else:
             reason = verdict
             time.sleep(REPORT_S / 2)
         if can_save:
             self.hand_over()
-        effect = f.Exit(
-            f"at step {step}: {reason}" if step else reason, restart=True, overdue=self.watchdog.is_early
-        )
+        effect = f.Exit(f"at step {step}: {reason}" if step else reason, restart=True)
         self.loop.call(lambda: self._carry_out([effect]))
         time.sleep(REPORT_S)
         self._say_exit(effect)

@@ -4,7 +4,8 @@ Each watched thread takes tasks from a queue. The watchdog puts an empty task th
 waits, so the threads need no instrumentation. Time is counted in ticks of the watchdog's own thread: a
 process that was suspended has not hung.
 
-Each tick is also the rank's heartbeat, from which a launcher can tell a hang long before the limit here.
+Each tick is also the rank's heartbeat, from which a launcher can tell a hang long before the limit here. That
+limit is the last resort, and also ends a thread that only seems to advance.
 """
 
 from __future__ import annotations
@@ -18,13 +19,23 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Final, NamedTuple
 
-from ftruntime.heartbeat import Condition, Slot, Vitals
+from ftruntime.heartbeat import ON_HOST, Condition, Slot, Vitals
 from ftruntime.limits import full_limit_s
-from ftruntime.observe.activity import communicates, frame_of, lines_of, place_of
+from ftruntime.observe.activity import (
+    communicates,
+    device_allocations,
+    frame_of,
+    lines_of,
+    place_of,
+    stack_checksum,
+    waits_for_device,
+)
+from ftruntime.protocol.leader import STALLED_S
 from ftruntime.threads import RankThread
 
 TICK_S: Final = 1.0
 SPIN_PLACES: Final = 4  # a loop that polls is seen at no more lines than these
+EXAMINE_S: Final = 3.0  # a thread that is busy for less is only in an ordinary step
 Submit = Callable[[Callable[[], None]], object]  # queues a task for one thread
 
 
@@ -53,16 +64,30 @@ class _Probe:
     pending: bool = False
     waited_s: float = 0.0
     thread: int = 0
+    site: int = 0
+    allocations: int = 0
     places: deque[object] = field(default_factory=lambda: deque(maxlen=SPIN_PLACES))
 
     def has_moved(self) -> bool:
-        """Whether the busy thread is at a place where it has not been seen lately."""
+        """Whether the busy thread is at a place where it has not been seen lately, or its GPU works."""
         frame = frame_of(self.thread)
         place = None if frame is None else lines_of(frame)
-        if place in self.places:
+        if place not in self.places:
+            self.places.append(place)
+            return True
+        if frame is None or self.waited_s < EXAMINE_S:
             return False
-        self.places.append(place)
-        return True
+        self.site = stack_checksum(frame) % ON_HOST
+        if not (communicates(frame) or waits_for_device(frame)):
+            self.site |= ON_HOST
+        # While a GPU works through batches, the thread is always seen at the line that waits for it.
+        before, self.allocations = self.allocations, device_allocations(frame) or self.allocations
+        return 0 < before < self.allocations
+
+    def reset(self) -> None:
+        self.waited_s = 0.0
+        self.site = self.allocations = 0
+        self.places.clear()
 
     def answer(self) -> None:
         self.thread = threading.get_ident()
@@ -77,11 +102,12 @@ class _Probe:
 
 class Watchdog:
     """Calls ``hung(reason, stack)`` once, on a thread of its own, when one of ``threads`` is busy for
-    ``limit_s``, or is busy when the launcher finds that the replica hangs.
+    ``limit_s``.
 
     least:     returns the lowest condition that the heartbeat reports
     step_s:    the usual duration of a step, with which the default limit grows
-    is_early:  the launcher has called it a hang before the limit
+    stalled:   is called whenever the launcher finds that the replica seems to hang. It gets whether that is
+               the first time in this stall, and must not block
     """
 
     def __init__(
@@ -91,13 +117,16 @@ class Watchdog:
         hung: Callable[[str, str], object],
         round_s: float = 0.0,
         least: Callable[[], Condition] = lambda: Condition.IDLE,
+        stalled: Callable[[bool], object] = bool,
     ) -> None:
         self._probes = [_Probe(name, submit) for name, submit in threads.items()]
         self._limit_s = limit_s
         self._hung = hung
         self._closed = threading.Event()
         self._lock = threading.Lock()
-        self._paused = self.is_early = False
+        self._paused = False
+        self._stalled = stalled
+        self._told_beat = -math.inf
         self._round_s = round_s
         self._least = least
         self.step_s = 0.0
@@ -156,6 +185,15 @@ class Watchdog:
         probe = self._slowest()
         return probe.describe() if probe.waited_s else None
 
+    @property
+    def limit_s(self) -> float:
+        return full_limit_s(self._limit_s, self.step_s)
+
+    def stack(self) -> str:
+        """Return the stack of the thread that has been busy longest, or "" if none is busy."""
+        frame = frame_of(self._slowest().thread) if self.busy_s else None
+        return "".join(traceback.format_stack(frame)) if frame else ""
+
     def frame(self, name: str) -> FrameType | None:
         """Return the innermost frame of the thread ``name``; None until it has run a task of the watchdog."""
         return frame_of(next(probe.thread for probe in self._probes if probe.name == name))
@@ -167,33 +205,34 @@ class Watchdog:
         has_hung = False
         while not self._closed.wait(TICK_S):
             try:
-                is_told = self._tick()
-                probe = self._slowest()
-                is_overdue = probe.waited_s >= full_limit_s(self._limit_s, self.step_s)
-                if not has_hung and (is_overdue or (is_told and probe.waited_s)):
+                if self._tick():
+                    is_first, self._told_beat = not self._is_told, self._beats
+                    self._stalled(is_first)
+                if not has_hung and self.busy_s >= self.limit_s:
                     has_hung = True
-                    self._report(probe)
+                    found = str(self.busy()), self.stack()
+                    # The heartbeat goes on while the rank saves.
+                    RankThread(target=self._hung, args=found, name="ft-hung", daemon=True).start()
             except RuntimeError:  # no task or thread starts while the interpreter exits
                 self.close()
 
-    def _report(self, probe: _Probe) -> None:
-        self.is_early = probe.waited_s < self._limit_s
-        frame = frame_of(probe.thread)
-        found = str(probe.describe()), "".join(traceback.format_stack(frame)) if frame else ""
-        # The heartbeat goes on while the rank saves.
-        RankThread(target=self._hung, args=found, name="ft-hung", daemon=True).start()
+    @property
+    def _is_told(self) -> bool:
+        return (self._beats - self._told_beat) * TICK_S < STALLED_S
 
     def _tick(self) -> bool:
-        """Time the threads, and send a heartbeat. Return whether the launcher has told the rank to stop."""
+        """Time the threads, and send a heartbeat. Return whether the launcher has told the rank to save."""
         with self._lock:
+            longest_s = self.busy_s
             for probe in [] if self._closed.is_set() else self._probes:
+                # What other threads do beside one that hangs is no advance, least of all the save for it.
+                counts = probe.name == "training" or (probe.waited_s >= longest_s and not self._is_told)
                 if probe.pending and not (self.paused and probe.name == "training"):
                     probe.waited_s += TICK_S
-                    self._advances += self.is_watched and probe.has_moved()
+                    self._advances += self.is_watched and probe.has_moved() and counts
                 elif probe.waited_s:
-                    probe.waited_s = 0.0
-                    probe.places.clear()
-                    self._advances += 1
+                    probe.reset()
+                    self._advances += counts
                 if not probe.pending:
                     probe.pending = True
                     probe.submit(probe.answer)
@@ -211,5 +250,7 @@ class Watchdog:
             condition = Condition.BLOCKED if self.busy_s_of("control") else Condition.BUSY
         self._beats += 1
         condition = max(condition, self._least())
-        vitals = Vitals(condition, self._advances, self._round_s, is_cut_off=self.is_cut_off())
+        vitals = Vitals(
+            condition, self._advances, self._round_s, is_cut_off=self.is_cut_off(), site=self._slowest().site
+        )
         self._slot.write(self._beats, vitals)

@@ -1,8 +1,9 @@
-"""Keeps the job's longest sound stalls in the run folder, so that no later launch takes one for a hang."""
+"""Keeps the job's healthy stalls in the run folder, so that no later launch takes one for a hang."""
 
 from __future__ import annotations
 
 import contextlib
+from copy import deepcopy
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -15,6 +16,7 @@ from ftruntime.stalled_disk import RUN_FOLDER
 from .rules.stalls import SoundStalls, Stalls
 
 FILE: Final = "sound-stalls.json"
+FORMAT: Final = 3  # 2 has one limit for all lines of the script, which is ignored
 
 
 class StallNote:
@@ -24,13 +26,13 @@ class StallNote:
         self._file = folder / FILE
         self._stalls = stalls
         try:
-            stalls.sound = read_note(self._file, SoundStalls) or stalls.sound
+            stalls.sound = read_note(self._file, SoundStalls, FORMAT) or stalls.sound
         except (OSError, ConfigError) as error:
             say(f"the job's long waits are measured anew: {error}")
-        self._stored = stalls.sound
+        self._stored = deepcopy(stalls.sound)
 
     def update(self) -> None:
         if self._stalls.sound != self._stored:
-            self._stored = self._stalls.sound
+            self._stored = deepcopy(self._stalls.sound)
             with contextlib.suppress(OSError):  # without the note, a later launch restarts once more
-                RUN_FOLDER.sooner_or_later(partial(write_note, self._file, self._stored))
+                RUN_FOLDER.sooner_or_later(partial(write_note, self._file, self._stored, FORMAT))

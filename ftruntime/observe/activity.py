@@ -12,6 +12,7 @@ import sys
 import sysconfig
 import threading
 import traceback
+import zlib
 from collections.abc import Iterable, Iterator
 from types import FrameType
 from typing import Final
@@ -30,6 +31,7 @@ COMMUNICATION: Final = (
     "torch.distributed.rendezvous",
 )
 SYNCHRONIZES: Final = re.compile(r"synchronize\w*\(|\.(item|tolist)\(")
+COPIES: Final = re.compile(r"\.(cpu|cuda|to|numpy)\(|\b(float|int|bool)\(")  # these wait for the device too
 # The functions that dump each recorder, with their arguments. A build without NCCL lacks the second. From
 # torch 2.16 on, NCCL's new groups have recorders of their own, which earlier versions cannot be asked for.
 DUMPS: Final[tuple[tuple[str, dict[str, str]], ...]] = (
@@ -83,6 +85,30 @@ def place_of(frame: FrameType) -> str:
 def lines_of(frame: FrameType) -> tuple[tuple[str, int], ...]:
     """Return the file and line of ``frame`` and of each of its callers."""
     return tuple((caller.f_code.co_filename, line) for caller, line in traceback.walk_stack(frame))
+
+
+@_without_collection()
+def stack_checksum(frame: FrameType) -> int:
+    """Return a number for the stack of ``frame`` that is the same after a restart, and on other hosts."""
+    checksum = 0
+    for caller, line in traceback.walk_stack(frame):
+        checksum = zlib.crc32(f"{caller.f_code.co_name}:{line}".encode(), checksum)
+        if caller.f_code.co_name == "<module>":  # its callers differ between a fork and a new process
+            break
+    return checksum
+
+
+def device_allocations(frame: FrameType) -> int:
+    """Return the number of allocations on this thread's GPU so far if ``frame`` may wait for it, or else 0.
+
+    At other lines, such as ``empty_cache()``, a thread may hang with the allocator's lock. This call would
+    then wait for it with the interpreter's lock.
+    """
+    cuda = sys.modules.get("torch.cuda")
+    if cuda is not None and (waits_for_device(frame) or COPIES.search(_source_line(frame))):
+        with contextlib.suppress(RuntimeError):  # a broken GPU, or an allocator without statistics
+            return int(cuda.memory_stats().get("allocation.all.allocated", 0))
+    return 0
 
 
 @_without_collection()

@@ -254,6 +254,11 @@ class TrainingStopped(Event, frozen=True, array_like=True, tag=True, gc=False):
     is_break: bool = False  # otherwise an error may be the cause
 
 
+class Stalled(Event, frozen=True, array_like=True, tag=True, gc=False):
+    """The launcher finds that this replica seems to hang, and will end it once its state is safe. The event
+    is repeated while that lasts."""
+
+
 class CheckpointsFound(Event, frozen=True, array_like=True, tag=True):
     checkpoints: tuple[Written, ...]
 

@@ -34,7 +34,7 @@ from .ending import Ending
 from .ending import EndingState as End
 from .going_back import Announcer
 from .head import Fate, Head, Status, Written
-from .ids import Replica, Round, Step
+from .ids import Lineage, Replica, Round, Step
 from .intent import Intent, Want
 from .leaving import STOPPED, TAKEN_OUT, Departure, Leaving, Then
 from .orders import Orders, without_fault
@@ -50,6 +50,8 @@ from .session import Phase
 from .shrink import ShrunkLayout
 from .store import View
 
+STALLED_S = 12.0  # for which the event ``Stalled`` holds
+
 
 class Leader(Orders):
     """Directs the ranks of a replica according to the head, and talks to the store. It runs at position 0."""
@@ -63,6 +65,8 @@ class Leader(Orders):
         "_prepared",
         "_readers",
         "_rested",
+        "_stall_reports",
+        "_stalled_on",
         "_timed",
         "announcer",
         "bucket_order",
@@ -94,6 +98,8 @@ class Leader(Orders):
         self._prepared = False
         self._readers: tuple[int, ...] | None = None
         self._awaited = False
+        self._stall_reports = 0
+        self._stalled_on: Lineage | None = None  # the state in which the launcher has found it stalled
         self.leaving = Leaving()
         self.saving = Saving(config, limits or SaveLimits())
         self.announcer = Announcer()
@@ -165,6 +171,7 @@ class Leader(Orders):
         """Begin to leave the job, because this replica's processes will soon be terminated."""
         if self.leaving.departure is not Departure.STOPPED:
             self.leaving.departure = Departure.NOTICE
+        self.saving.turns.hurry(out)
         self.leave(out)
 
     def stopped(self, out: list[Effect], is_break: bool = False) -> None:
@@ -176,6 +183,19 @@ class Leader(Orders):
             out.append(Note(STOPPED, self._begun))
             out.append(SetTimer("alone", 0, 2 * self._config.timeouts.store))
             self.pause(True, out)
+
+    def stalled(self, out: list[Effect]) -> None:
+        """Have the newest state saved, if this replica holds it. Its round goes on, as the wait may end."""
+        self._stalled_on = self.held.lineage
+        self._stall_reports += 1
+        out.append(SetTimer("stalled", self._stall_reports, STALLED_S))
+        self._reconcile(out)
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the replica seems to hang with the job's newest state."""
+        head = self.session.client.head
+        return head is not None and self._stalled_on == head.end.lineage
 
     def checkpoints_found(self, checkpoints: tuple[Written, ...], out: list[Effect]) -> None:
         self.saving.found(checkpoints)
@@ -234,6 +254,8 @@ class Leader(Orders):
             self._repeat_settings(out)
         elif name == "save":
             self.saving.turns.timer(tag)
+        elif name == "stalled":
+            self._stalled_on = None
         elif name == "close":
             self._due = max(self._due, tag)
         elif name == "grace":
@@ -285,6 +307,8 @@ class Leader(Orders):
             return self._order is not None and self._order.number == tag
         if name == "save":
             return self.saving.turns.awaits(tag)
+        if name == "stalled":
+            return tag == self._stall_reports
         if name == "alone":
             return self.leaving.departure is Departure.STOPPED
         if name == "tap":
@@ -328,7 +352,7 @@ class Leader(Orders):
 
     def done(self, number: int, failure: str, out: list[Effect], stalled: bool = False) -> None:
         """Handle the ranks' reply to command ``number``: all completed it, or a checkpoint write failed."""
-        self._overdue_s = 0.0
+        self._deferred = ()
         is_save = self.saving.done(number, failure, self._standing(), out) or bool(failure)
         if not is_save and number == self._roll:
             self._roll_answered(stalled, out)
@@ -480,7 +504,7 @@ class Leader(Orders):
 
     def _review_saves(self, head: Head, out: list[Effect]) -> None:
         is_last = self.leaving.nobody_stays(head, self.session) or self.leaving.saves_alone(self.session)
-        self.saving.see(head, self.session, self._standing(), is_last, out)
+        self.saving.see(head, self.session, self._standing(), is_last or self.is_stalled, out)
 
     def _save_if_due(self, head: Head, out: list[Effect], between_steps: bool = False) -> None:
         """Begin a save if it is this replica's turn. Only the last save cannot wait for the end of a step."""
@@ -492,6 +516,7 @@ class Leader(Orders):
     def _save(self) -> None:
         self._next_order += 1
         after_error = self.leaving.departure is Departure.STOPPED and not self.leaving.is_break
+        after_error |= self.is_stalled
         self.down.append(self.saving.begin(self._next_order, self._head(), self.held, after_error))
 
     def _awaits_save(self, head: Head) -> bool:

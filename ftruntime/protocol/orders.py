@@ -29,7 +29,7 @@ from .record import Held, held_at
 from .replay_lag import ReplayLag
 from .run import WHOLE, Run, RunState
 from .session import Session
-from .step_time import StepTimes, lateness_s, longest_step_s, round_growth
+from .step_time import StepTimes, close_limit_s, lateness_s, longest_step_s, round_limit_s
 from .stragglers import Stragglers
 from .tap_lag import Lag, TapLag
 from .task import task_of
@@ -68,7 +68,8 @@ class Orders:
         "_fetch_number",
         "_is_watched",
         "_lagging",
-        "_overdue_s",
+        "_last_resort_s",
+        "_deferred",
         "_replay_lag",
         "_next_order",
         "_order",
@@ -106,7 +107,8 @@ class Orders:
         self.step_times = StepTimes()
         self._is_watched = False
         self._carried: tuple[Round, ErrorReport] | None = None  # an accusation for the next round
-        self._overdue_s = 0.0  # for how long the ranks have been awaited beyond their deadline
+        self._last_resort_s = 0.0
+        self._deferred: tuple[str, ...] = ()  # a timer's name for each extension since the ranks' last reply
         self.down: list[m.Message] = []
         self._begun: Round = 0  # the newest plan that was passed on to the ranks
         self._refused: Round = 0  # the newest plan refused because this replica lacks its base
@@ -136,36 +138,38 @@ class Orders:
         other.updates = self.updates.clone()
         other.down = list(self.down)
 
-    def rely_on_launcher(self) -> None:
-        """Note that a launcher ends this replica if it is stuck. So the first steps may take long, and a rank
-        that stays silent is only cut off."""
+    def rely_on_launcher(self, hang_s: float) -> None:
+        """Note that a launcher ends this replica if it is stuck, at the latest after ``hang_s``. It can see
+        whether ranks advance, so the timers here become one last resort, which comes later."""
         self._is_watched = True
+        self._last_resort_s = max(OUTAGE_S, hang_s)
         self.step_times = StepTimes(published_s=None)
 
     @property
     def _round_s(self) -> float:
-        timeouts = self._config.timeouts
-        return timeouts.round * round_growth(timeouts, self.session.client.members.step_s)
+        return round_limit_s(self._config.timeouts.round, self.session.client.members.step_s)
 
     def _overdue(self, timer: str, tag: int, exit: Exit, out: list[Effect]) -> None:
-        """End the replica because a rank has missed the deadline ``timer``, unless that may lose steps."""
-        if self._overdue_s < self._outage_s():
-            self._overdue_s += self._config.timeouts.seal
-            out.append(SetTimer(timer, tag, self._config.timeouts.seal))
+        """End the replica because a rank has missed the deadline ``timer``, unless a launcher decides."""
+        seal_s = self._config.timeouts.seal
+        if self._is_watched and self._deferred.count(timer) * seal_s < self._extension_s():
+            self._deferred += (timer,)
+            out.append(SetTimer(timer, tag, seal_s))
         else:
             out.append(exit)
 
-    def _outage_s(self) -> float:
-        """Return how long an overdue rank is awaited because this replica may hold the only copy."""
+    def _extension_s(self) -> float:
+        """Return how much longer an overdue rank is awaited under a launcher. If other replicas cannot get
+        this one's state and wait to roll back, it holds them up no longer than an absent replica would."""
         head, me = self.session.client.head, self.session.me
-        if not self._is_watched or head is None or head.stored(head.end.lineage):
-            return 0.0
-        if me not in head.end.contributors and self.held.lineage != head.end.lineage:
-            return 0.0
         grace_s = self._config.timeouts.rollback_grace
-        others = (record for record in self.session.client.members.live_records(head) if record.member != me)
-        is_replaceable = any(record.accuses and head.plan.catcher(record.member) for record in others)
-        return grace_s if is_replaceable or head.status is Status.RECOVERING else max(grace_s, OUTAGE_S)
+        if head is not None and head.plan.contributors in ((), (me,)):
+            others = (one for one in self.session.client.members.live_records(head) if one.member != me)
+            if any(record.accuses and head.plan.catcher(record.member) for record in others):
+                return grace_s
+        if head is not None and head.status is Status.RECOVERING:
+            return grace_s
+        return max(grace_s, self._last_resort_s, self._round_s)
 
     @property
     def heeds_a_yes(self) -> bool:
@@ -479,7 +483,8 @@ class Orders:
         head = self.session.client.head
         timeouts = self._config.timeouts
         behind = head is not None and self.held.step < head.end.step
-        if self._config.catch_up.mode != "zeros" or self._paused or not (self._stalled and behind):
+        applies = self._config.catch_up.mode == "zeros" and not (self._paused or self._is_watched)
+        if not (applies and self._stalled and behind):
             self._stalled_rolls = 0
             return
         if self._stalled_rolls * timeouts.lease / 3 >= self._round_s:  # a roll is called at each renewal
@@ -533,6 +538,8 @@ class Orders:
         plan = head.plan
         if head.status is not Status.RUNNING or plan.round <= self._begun or self.run is not None:
             return
+        if "order" in self._deferred and len(self.way.rounds) > self._window:
+            return  # its script may work for minutes, and the buffers would fill the host's memory
         catcher = plan.catcher(self.session.me)
         if catcher is not None and catcher.holds and not self.way.gap(head, self.held.lineage):
             self._pass_on(head, plan, out)
@@ -547,7 +554,8 @@ class Orders:
         if self.session.me in plan.contributors:
             self.run, self._outrun = Run(plan), 0
             self.tap_lag, self._replay_lag = TapLag(), ReplayLag()
-            share = self._config.timeouts.round / self._config.timeouts.close
+            step_s = self.session.client.members.step_s
+            share = self._round_s / close_limit_s(self._config.timeouts.close, step_s)
             out.append(SetTimer("round", plan.round, plan.durations.close_after * share))
         catcher = plan.catcher(self.session.me)
         if catcher is not None:
@@ -565,6 +573,8 @@ class Orders:
         if config.stragglers == "ignore":
             return seconds
         found = Stragglers(config, plan.base.step, self.session.client.members.live_records(head))
+        if self._is_watched:
+            return max(seconds, found.measured_lateness_s(plan.ranges_by_replica()))
         return max(seconds, found.lateness_s(plan.ranges_by_replica()))
 
     def _strict(self, head: Head, plan: Plan) -> bool:

@@ -23,7 +23,7 @@ from .record import Record, Stance
 from .restoring import is_spreading, taking_turns
 from .shrink import ShrunkLayout
 from .skips import Gaps
-from .step_time import round_growth, usual_step_s
+from .step_time import close_limit_s, round_limit_s, usual_step_s
 from .stragglers import Stragglers
 from .vetting import Founding
 
@@ -193,8 +193,8 @@ def make_plan(
     samples = sum(map(sample_count, ranges))
     divisor, lr_factor = _divisor(config, samples), _lr_factor(config, samples)
     longer = stretch(config, owned, layouts) * passes(config, base.step)
-    longer *= round_growth(config.timeouts, members.step_s)
-    longer += stragglers.lateness_s(owned) / config.timeouts.round
+    longer += stragglers.lateness_s(owned) / round_limit_s(config.timeouts.round, members.step_s)
+    longer *= close_limit_s(config.timeouts.close, members.step_s) / config.timeouts.close
     zeros = tuple(c.member for c in catchers if c.zeros)
     after = lineage_after(base.lineage, head.round, contributors, ranges, divisor, lr_factor, zeros)
     return Plan(

@@ -38,6 +38,7 @@ LEADER_TIMERS = frozenset(
         "order",
         "roll",
         "recheck",
+        "stalled",
         "linger",
         "save",
         "alone",
@@ -254,6 +255,10 @@ class Rank:
     def _stopped(self, event: e.TrainingStopped, now: float, out: list[Effect]) -> None:
         self.member.stopped(out, event.is_break)
 
+    def _stalled(self, event: e.Stalled, now: float, out: list[Effect]) -> None:
+        assert self.leader is not None, "only leaders decide on saves"
+        self.leader.stalled(out)
+
     def _checkpoints_found(self, event: e.CheckpointsFound, now: float, out: list[Effect]) -> None:
         assert self.leader is not None, "only leaders look for checkpoints"
         self.leader.checkpoints_found(event.checkpoints, out)
@@ -296,6 +301,7 @@ _EVENTS: Final[dict[type[e.Event], Callable[..., None]]] = {
     e.Reading: Rank._reading,
     e.Notice: Rank._noticed,
     e.TrainingStopped: Rank._stopped,
+    e.Stalled: Rank._stalled,
     e.CheckpointsFound: Rank._checkpoints_found,
     e.Confirmed: Rank._confirmed,
 }

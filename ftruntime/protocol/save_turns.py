@@ -25,7 +25,7 @@ from .planner import Members
 from .record import Need, Reason, SaveStatus
 
 RETRY_S: Final = 2.0
-DEADLINE_S: Final = 45.0  # from a replica's first failure, unless its processes must end sooner
+DEADLINE_S: Final = 45.0  # from a replica's first failure; a last save has other deadlines
 ANSWER_S: Final = 2.0  # for all holders to show that they are ready for the last save
 # Of the notice. A save that fits into it is seldom doubled, and a quick second writer can still finish.
 PATIENCE_SHARE: Final = 0.7
@@ -40,12 +40,14 @@ class SaveLimits(NamedTuple):
     transfer_s:   how long ordinary storage takes for the bytes of a rank's state
     has_storage:  if not, a failed save is not repeated
     can_search:   whether it carries out ``FindCheckpoints``
+    retry_s:      how long a last save is tried without SIGTERM, if that is longer than with it
     """
 
     notice_s: float = 25.0
     transfer_s: float = 0.0
     has_storage: bool = True
     can_search: bool = False
+    retry_s: float = 0.0
 
 
 class Wait(enum.IntEnum):
@@ -102,12 +104,28 @@ class SaveTurns:
     def failed(self, out: list[Effect]) -> None:
         """Count a failed save of this replica, and pause or give up."""
         if not self.failures and self.limits.has_storage:
-            must_end = self.need is not None and self.need.reason is Reason.EXIT
-            seconds = max(0.0, self.limits.notice_s - 2 * RETRY_S) if must_end else DEADLINE_S
-            self._wait(Wait.DEADLINE, seconds, out)
+            self._wait(Wait.DEADLINE, self.long_retry_s or self._short_retry_s, out)
         self.failures += 1
         self.has_given_up = Wait.DEADLINE not in self._waits
         self._wait(Wait.RETRY, RETRY_S, out)
+
+    @property
+    def _short_retry_s(self) -> float:
+        must_end = self.need is not None and self.need.reason is Reason.EXIT
+        return max(0.0, self.limits.notice_s - 2 * RETRY_S) if must_end else DEADLINE_S
+
+    @property
+    def long_retry_s(self) -> float:
+        """``limits.retry_s`` if it applies to the present need, or else 0."""
+        is_last = self.need is not None and self.need.reason is not Reason.ROUTINE
+        applies = is_last and self.limits.has_storage and self.limits.retry_s > self._short_retry_s
+        return self.limits.retry_s if applies else 0.0
+
+    def hurry(self, out: list[Effect]) -> None:
+        """Take in SIGTERM, which shortens the deadline of a last save."""
+        if self.long_retry_s and Wait.DEADLINE in self._waits:
+            self._wait(Wait.DEADLINE, self._short_retry_s, out)
+        self.limits = self.limits._replace(retry_s=0.0)
 
     @property
     def may_try(self) -> bool:

@@ -4,6 +4,7 @@
     -------  -------------------------------------------------------  -------------------------------
     END      the last step is committed                               that step
     EXIT     all holders of the state leave, on SIGTERM or an error   the newest step
+             a holder seems to hang, and nobody has trained on        the newest step
     ROUTINE  a multiple of ``checkpoint_every`` is committed          been listed since
              an operator or the clock has asked (``steering.save``)   that step or a later one
 
@@ -174,6 +175,8 @@ class Saving:
         written, self.writing = self.writing[1], None
         if failure:
             if not self.turns.failures:  # retries would only repeat it
+                if seconds := self.turns.long_retry_s:
+                    failure += f"; it is tried again for {seconds:g} s (FTHSDP_HANG_SECONDS)"
                 out.append(Note("unsaved", ranks.round, f"checkpoint {written.checkpoint.name}: {failure}"))
             self.turns.failed(out)
             return True

@@ -1,7 +1,9 @@
-"""Lengthens the default timeouts of a job whose steps are long (docs/timeouts.md).
+"""Lengthens the timeouts of a job whose steps are long (docs/timeouts.md).
 
 A leader publishes the duration of its steps in its record, but only if they are long, so most jobs write
 nothing. A restarted replica goes by the records of the others.
+
+No limit here ever falls when a setting is raised.
 """
 
 from __future__ import annotations
@@ -47,24 +49,34 @@ def usual_step_s(records: Iterable[Record]) -> float | None:
     return None if published else 0.0
 
 
-def round_growth(timeouts: Timeouts, step_s: float | None) -> float:
-    """Return the factor on ``timeouts.round`` and ``timeouts.close``; 1 if the user has changed either."""
-    if (timeouts.round, timeouts.close) != (DEFAULT.round, DEFAULT.close):
-        return 1.0
-    return max(1.0, ROUND_STEPS * (UNTIMED_S if step_s is None else step_s) / timeouts.round)
+def round_limit_s(round_s: float, step_s: float | None) -> float:
+    """Return how long a round may take if ``timeouts.round`` is ``round_s``."""
+    return _grown_s(round_s, DEFAULT.round, step_s)
+
+
+def close_limit_s(close_s: float, step_s: float | None) -> float:
+    """Return how long a round may stay open if ``timeouts.close`` is ``close_s``. It exceeds the round's."""
+    return _grown_s(close_s, DEFAULT.close, step_s)
+
+
+def _grown_s(given_s: float, default_s: float, step_s: float | None) -> float:
+    """A raised setting gives at least what the default would, and a lowered one its share of that."""
+    if step_s is None:
+        step_s = UNTIMED_S if given_s >= DEFAULT.round else 0.0
+    return max(given_s, min(given_s, default_s) * ROUND_STEPS * step_s / DEFAULT.round)
 
 
 def longest_step_s(timeouts: Timeouts, times: StepTimes) -> float:
     """Return the seconds that a peer gets for each further step's worth of work. A ``timeouts.chunk`` that
-    the user has changed is not shortened by the measured ``times``."""
-    if timeouts.chunk != DEFAULT.chunk:
+    the user has raised is not shortened by the measured ``times``."""
+    if timeouts.chunk > DEFAULT.chunk:
         return 2 * timeouts.chunk
     return min(2 * timeouts.chunk, max(times.last, default=math.inf))
 
 
 def lateness_s(timeouts: Timeouts, step_s: float | None, is_ahead: bool) -> float:
-    """Return the seconds by which a peer may be late, on top of twice the default ``timeouts.chunk``. A
+    """Return the seconds by which a peer may be late, on top of twice ``timeouts.chunk``. A
     replica that reuses gradients or sends zeros ``is_ahead`` by up to a whole step."""
-    if timeouts.chunk != DEFAULT.chunk or step_s is None:
+    if timeouts.chunk < DEFAULT.chunk or step_s is None:
         return 0.0
     return (1 + CHANGE) * step_s if is_ahead else max(0.0, step_s / 2 - 2 * timeouts.chunk)

@@ -19,6 +19,7 @@ from .batch import Ranges, microbatch_counts, sample_costs, sample_count
 from .config import JobConfig
 from .ids import Replica, Step
 from .record import Record
+from .step_time import DEFAULT
 
 GAIN: Final = 1.05  # how much faster the job must be without a replica
 TRIAL_STEPS: Final = 20  # between two trials, for each step's time that a trial costs
@@ -71,14 +72,23 @@ class Stragglers:
     def lateness_s(self, dealt: Mapping[Replica, Ranges]) -> float:
         """Return the seconds that the fastest contributor should expect to wait for the slowest, with a
         margin, or 0 if the chunk timeout covers that."""
+        spread = self._spread_s(dealt)
+        return MARGIN * spread if spread > self._config.timeouts.chunk else 0.0
+
+    def measured_lateness_s(self, dealt: Mapping[Replica, Ranges]) -> float:
+        """Return ``lateness_s`` among the replicas whose pace is known. One that has just recovered would
+        seem to need no time, and make all others look a whole step late."""
+        spread = self._spread_s({r: ranges for r, ranges in dealt.items() if r in self._paces})
+        return MARGIN * spread if spread > min(self._config.timeouts.chunk, DEFAULT.chunk) else 0.0
+
+    def _spread_s(self, dealt: Mapping[Replica, Ranges]) -> float:
         expected = []
         for replica, ranges in dealt.items():
             pace = self._paces.get(replica)
             # Fewer samples may take no less time: the delay may be one for each step.
             samples = max(sample_count(ranges), pace.median.samples) if pace else 0
             expected.append(samples * pace.median.sample_s if pace else 0.0)
-        spread = max(expected, default=0.0) - min(expected, default=0.0)
-        return MARGIN * spread if spread > self._config.timeouts.chunk else 0.0
+        return max(expected, default=0.0) - min(expected, default=0.0)
 
     def slow_position(self, replica: Replica) -> int | None:
         """Return the rank that slows ``replica``, or None if its ranks are no more uneven than those of other

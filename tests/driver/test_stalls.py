@@ -3,10 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from ftruntime.heartbeat import Condition, Vitals
+from ftruntime.checkpoints.notes import write_note
+from ftruntime.heartbeat import ON_HOST, Condition, Vitals
 from ftruntime.launch._stall_note import FILE, StallNote
 from ftruntime.launch.rules.supervisor import Backoff, Ended, LifeEnd, Limits, ProcessState, Supervisor
-from ftruntime.protocol.head import Commit
+from ftruntime.protocol.head import Checkpoint, Commit
 from ftruntime.step_count import StepCount
 from tests.protocol.builders import head_of, job, lives, train_plan
 
@@ -14,6 +15,7 @@ CONFIG = job()
 FIRST = head_of(CONFIG, train_plan(CONFIG, 1, lives(0)))
 BACKOFF = Backoff(1.0, 1.0, 300.0)
 HUNG = LifeEnd("it hangs", Ended.HUNG)
+LOADER, OTHER_LINE, COLLECTIVE = ON_HOST | 1, ON_HOST | 2, 3
 
 
 class OnlyReplica:
@@ -29,20 +31,33 @@ class OnlyReplica:
         self.supervisor.registered(0, 1)
         self.show(step)
 
-    def show(self, step):
+    def show(self, step, is_saved=False):
         self.step = step
         chain = FIRST.chain[0], Commit(step, str(step), step, lives(0))
-        self.supervisor.see_head(replace(FIRST, chain=chain), 0.0)
+        saves = (Checkpoint(step=step, lineage=str(step), name="saved", ledger=()),) * is_saved
+        self.supervisor.see_head(replace(FIRST, chain=chain, checkpoints=saves), 0.0)
 
-    def ended_after_s(self, condition=Condition.BUSY, seconds=2000, has_store=True):
-        polls = (
-            self.supervisor.poll(0, Vitals(condition, 0, self.round_s), has_store) for _ in range(seconds)
-        )
-        return next((second for second, stuck in enumerate(polls, 1) if stuck), None)
+    def ended_after_s(self, condition=Condition.BUSY, seconds=2000, has_store=True, site=LOADER, outage_s=0):
+        """Stall until the kill. Saves fail during the first ``outage_s``."""
+        for second in range(1, seconds + 1):
+            self.stuck = self.supervisor.poll(0, Vitals(condition, 0, self.round_s, site=site), has_store)
+            if self.stuck and not self.stuck.can_save:
+                return second
+            if self.stuck and second > outage_s:
+                self.show(self.step, is_saved=True)
+        return None
 
-    def train(self, seconds):
-        assert self.ended_after_s(seconds=seconds) is None
+    def train(self, seconds, site=LOADER):
+        assert self.ended_after_s(seconds=seconds, site=site) is None
         self.show(self.step + 1)
+
+    def hang(self, site, retry_s=1):
+        """Return how long a hang lasts, and train on after its restart."""
+        seconds = self.ended_after_s(site=site)
+        assert self.restarts()
+        for step_s in (retry_s, 1, 1):
+            self.train(step_s, site)
+        return seconds
 
     def restarts(self, end=HUNG, lost_steps=0):
         self.supervisor.failed(0, end, 100.0)
@@ -86,25 +101,75 @@ def test_an_early_restart_is_free_and_the_next_attempt_gets_the_full_limit_and_c
     assert replica.ended_after_s() == 600 and not replica.restarts()
 
 
-def test_a_long_wait_that_recurs_costs_one_restart():
+@pytest.mark.parametrize("step_s", [1, 20, 90, 500])
+def test_raising_a_setting_never_shortens_the_limit(step_s):
+    def limit_s(round_s, hang_s):
+        replica = OnlyReplica(steps=1, step_s=step_s, round_s=round_s, hang_s=hang_s)
+        replica.train(step_s)
+        return replica.ended_after_s()
+
+    table = [[limit_s(round_s, hang_s) for round_s in (19, 21, 60, 61)] for hang_s in (599, 600, 601)]
+    assert all(list(line) == sorted(line) for line in (*table, *zip(*table, strict=True)))
+
+
+def test_a_busy_replica_is_ended_only_once_its_save_has_completed():
+    assert 200 < OnlyReplica().ended_after_s(outage_s=200) < 210
+
+
+@pytest.mark.parametrize(
+    ("is_saved", "setting", "limit_s"), [(False, "FTHSDP_HANG_SECONDS", 600), (True, "timeouts.round", 60)]
+)
+@pytest.mark.parametrize(("name", "code", "culprit"), [("SILENT", "frozen", None), ("BLOCKED", "hang", 0)])
+def test_a_replica_that_cannot_save_gets_the_full_limit_unless_it_is_saved(
+    name, code, culprit, is_saved, setting, limit_s
+):
+    replica = OnlyReplica(max_restarts=0)
+    replica.show(replica.step, is_saved)
+    assert replica.ended_after_s(Condition[name]) in (limit_s, limit_s + 1)
+    stuck = replica.stuck
+    assert (stuck.code, stuck.culprit, stuck.limit.setting, stuck.limit.seconds) == (
+        code,
+        culprit,
+        setting,
+        limit_s,
+    )
+    assert replica.restarts() == is_saved
+
+
+@pytest.mark.parametrize(("site", "retry_s"), [(LOADER, 1), (LOADER, 100), (COLLECTIVE, 100)])
+def test_a_long_wait_that_recurs_costs_two_restarts_and_slows_no_hang_elsewhere(site, retry_s):
     replica = OnlyReplica()
-    assert replica.ended_after_s() and replica.restarts(lost_steps=2)
-    for seconds in [1, 1, 100] + [1] * 9 + [150]:
-        replica.train(seconds)
+    assert [replica.hang(site, retry_s) for _ in range(2)] == [60, 60]
+    for seconds in [100, 1, 1, 400, 1, 1]:
+        replica.train(seconds, site)
+    assert replica.hang(OTHER_LINE) == 60
+
+
+@pytest.mark.parametrize(("site", "third_s"), [(LOADER, 600), (COLLECTIVE, 60)])
+def test_of_many_hangs_at_one_line_at_most_the_third_is_slow(site, third_s):
+    replica = OnlyReplica()
+    assert [replica.hang(site) for _ in range(7)] == [60, 60, third_s, 60, 60, 60, 60]
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_a_later_launch_remembers_a_long_wait(tmp_path, is_damaged):
     first = OnlyReplica()
     note = StallNote(tmp_path, first.supervisor.stalls)
-    assert first.ended_after_s() and first.restarts()
-    first.train(100)
-    note.update()
+    for _ in range(2):
+        first.hang(LOADER)
+        note.update()
     if is_damaged:
-        (tmp_path / FILE).write_text((tmp_path / FILE).read_text().replace("100", "900"))
+        (tmp_path / FILE).write_text((tmp_path / FILE).read_text().replace("twice", "healthy"))
     later = OnlyReplica()
     StallNote(tmp_path, later.supervisor.stalls)
-    assert later.ended_after_s() == (60 if is_damaged else 200)
+    assert later.ended_after_s() == (60 if is_damaged else 600)
+
+
+def test_a_note_of_format_2_keeps_its_start_and_slows_no_hang(tmp_path):
+    write_note(tmp_path / FILE, {"start_s": 45.0, "retried_s": 280.0}, 2)
+    replica = OnlyReplica()
+    StallNote(tmp_path, replica.supervisor.stalls)
+    assert (replica.supervisor.stalls.sound.start_s, replica.ended_after_s()) == (45, 60)
 
 
 def test_a_wait_that_moves_to_another_step_cannot_restart_a_job_for_ever():

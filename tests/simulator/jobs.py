@@ -8,9 +8,9 @@ from conformance.simulator.reduce import story
 from conformance.simulator.validation import loads
 
 
-def fault(kind, follows=False, calls=0, **fields):
+def fault(kind, follows=False, calls=0, wait=(), **fields):
     onset = {} if fields.keys() & {"at", "point"} else {"point": "compute.launch", "step": 2}
-    return {"fault": {"kind": kind, **onset, **fields}, "follows": follows, "calls": calls}
+    return {"fault": {"kind": kind, **onset, **fields}, "follows": follows, "calls": calls, "wait": wait}
 
 
 def job(*faults, script="driver", settings=(), step_s=1.0, save_s=0.0, seed=0, until=8, **launch):

@@ -56,6 +56,7 @@ class Process:
         self.cpu_s = 0.0
         self.tasks: list[Task] = []
         self.stops = 0  # SIGSTOPs without their SIGCONT
+        self.holds_gil = False  # one of these stops stands for a call that waits with the interpreter's lock
         self.suspended: list[Task] = []  # threads that were due while it was stopped
         self.descriptors: dict[int, Descriptor] = {}
         self.limits: dict[int, tuple[int, int]] = dict(parent.limits) if parent else {}

@@ -56,6 +56,15 @@ def suspend(process: Process, seconds: float) -> None:
     kernel.after(seconds, resume)
 
 
+def sleep_with_gil(seconds: float) -> None:
+    """Block all threads of the running process, which /proc shows as sleeping."""
+    process = kernel.process
+    process.holds_gil = True
+    suspend(process, seconds)
+    halt_if_ended()
+    process.holds_gil = False
+
+
 def send(process: Process, number: int) -> None:
     kernel.after(kernel.about(DELIVERY_S), partial(_deliver, process, number))
 

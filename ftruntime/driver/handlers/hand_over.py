@@ -3,20 +3,19 @@
 The leader decides when that is, and has the state saved if no other replica holds it. Afterwards the rank
 ends as it would have without the wait, so the launcher sees the same exit of the same rank.
 
-No scheduler is waiting, since SIGTERM has a limit of its own. So the wait goes on while the storage works on
-a save or the network is out, and it ends as soon as the save needs what cannot come.
+No scheduler is waiting, since SIGTERM has a limit of its own. So the wait outlasts an outage of the storage
+or the network up to the full limit, and it ends as soon as the save needs what cannot come.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from functools import partial
 from typing import Final
 
 from ftruntime.driver.watchdog import Watchdog
-from ftruntime.limits import HANG_S, hang_seconds, notice_seconds
+from ftruntime.limits import last_save_seconds, notice_seconds
 from ftruntime.observe import say
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
@@ -47,18 +46,19 @@ class HandOver:
         self._writer = writer
         self._watchdog = watchdog
         self._has_silent_rank = has_silent_rank
-        self._has_stopped = self._is_overdue = self._has_written = self._was_cut_off = False
+        self._has_stopped = self._is_overdue = self._has_failed = False
         state_bytes = parts.device.snapshots.state_bytes
         self._usual_s = notice_seconds() + 2 * state_bytes / USUAL_BPS  # leaves time for a second writer
         self._copy_s = notice_seconds() + state_bytes / SLOWEST_COPY_BPS
-        self._extra_s = hang_seconds() if hang_seconds() < math.inf else HANG_S
+        self._extra_s = last_save_seconds()
         self.over: Future[None] = Future()
         if not (writer.keeps and notice_seconds()):
             self.end()
 
     @property
     def limit_s(self) -> float:
-        is_under_way = self._writer.is_writing or self._has_written or self._was_cut_off
+        # A rank that has not asked for a save waits long only if another rank's request has led to one.
+        is_under_way = self._has_stopped or self._writer.is_writing or self._has_failed
         return self._usual_s + (self._extra_s if is_under_way else 0.0)
 
     def begin(self, damage: str = "", is_overdue: bool = False, is_break: bool = False) -> None:
@@ -79,7 +79,7 @@ class HandOver:
     def saved(self, seconds: float = 0.0, is_written: bool = False) -> None:
         """Take in that a save has ended after ``seconds``, whether or not it has succeeded."""
         self._usual_s = max(self._usual_s, notice_seconds() + 2 * seconds)
-        self._has_written = is_written and self._has_stopped  # other ranks may take longer
+        self._has_failed = not is_written
         state = self._parts.device.state
         if self._writer.refusal or (self._has_stopped and state.is_altered and not state.is_at_break):
             self.end()  # no retry could succeed
@@ -99,13 +99,12 @@ class HandOver:
         if self.over.done():
             return
         # A launcher ends a frozen rank, so one that stays silent under it is only cut off.
-        self._was_cut_off |= self._has_silent_rank() and self._watchdog.is_watched
-        if self._is_overdue and self._has_silent_rank() and not self._was_cut_off:
+        if self._is_overdue and self._has_silent_rank() and not self._watchdog.is_watched:
             self._say("its state cannot be saved without the rank that is silent")
         elif self._watchdog.busy_s_of("copying") > self._copy_s:
             self._say(f"its state cannot be saved: the device has not copied it in {self._copy_s:.0f} s")
         elif waited_s >= self.limit_s:
-            self._say(f"its state is not saved after {waited_s:.0f} s (FTHSDP_NOTICE_SECONDS)")
+            self._say(f"its state is not saved after {waited_s:.0f} s (FTHSDP_HANG_SECONDS)")
         else:
             self._parts.loop.after(POLL_S, partial(self._give_up_after, waited_s + POLL_S))
             return

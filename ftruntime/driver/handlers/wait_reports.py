@@ -11,10 +11,11 @@ from typing import Final
 
 import msgspec
 
+from ftruntime._failure_causes import Limit
 from ftruntime.driver.watchdog import Watchdog
 from ftruntime.failure_record import HANG, FailureRecord, withdraw_failure, write_failure
 from ftruntime.limits import HANG_S, hang_seconds
-from ftruntime.observe import Observer, inform, say
+from ftruntime.observe import Observer, echo, inform, say
 from ftruntime.protocol import effects as f
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError
@@ -169,7 +170,7 @@ class WaitReports:
         late_s = self._late_ticks() * TICK_S
         if len(self._earlier_steps_ticks) <= 2:
             late_s = max(round_s / 2, 1.1 * self._earlier_steps_ticks[-1] * TICK_S)
-        if (round_s, self._limit_s) == (Timeouts().round, HANG_S):  # the defaults grow with the steps
+        if round_s >= Timeouts().round and self._limit_s >= HANG_S:  # these limits grow with the steps
             return late_s
         return min(late_s, max(round_s / 2, round_s - NAMING_TICKS * TICK_S), self._limit_s / 2)
 
@@ -201,7 +202,23 @@ class WaitReports:
             for effect in effects
         ]
 
-    def record_hang(self, reason: str) -> str:
+    def shows_stack(self) -> bool:
+        """Thousands of ranks may only wait. The stack to see is the culprit's, or else the leader's."""
+        found = self.holdups.found
+        return found is None or self._parts.settings.position == next(iter(found.culprits), 0)
+
+    def report_stall(self) -> None:
+        """Show where the replica stands, and record its culprits now, since the launcher may soon kill it."""
+        settings = self._parts.settings
+        if self._held_ticks:
+            self._held_ticks += HANG_TICKS
+            self.record_hang("")
+        if self.shows_stack() and (busy := self._watchdog.busy()) is not None:
+            then = "its replica is restarted as soon as that loses no step"
+            say(f"rank {settings.replica}/{settings.position} seems to hang: {busy}; {then}")
+            echo(self._watchdog.stack().rstrip())
+
+    def record_hang(self, reason: str, limit: Limit | None = None) -> str:
         """Tell the launcher that this life ends in a hang, and which ranks hang. Returns the message to
         print. The watchdog's thread calls this too."""
         found = self.holdups.found
@@ -212,7 +229,7 @@ class WaitReports:
             culprits = (self._parts.settings.position,)  # no verdict can reach it
         step = self._parts.device.state.step
         if step or culprits:  # a rank that cannot join keeps trying, so that is not counted
-            write_failure(FailureRecord(step, HANG, reason, culprits=culprits))
+            write_failure(FailureRecord(step, HANG, reason, culprits=culprits, limit=limit))
         return reason
 
     def _job_wait(self) -> str:

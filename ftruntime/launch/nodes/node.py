@@ -16,7 +16,7 @@ import socket
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -315,7 +315,8 @@ class Node:
             steps=self._steps(),
             node_rank=self._line.node_rank if self._line else None,
             shared=self._line.shared if self._line else "",
-            vitals=self._vitals,
+            vitals=cast(Vitals, self._vitals[:-1]),
+            site=self._vitals.site,
             own_folder=self._own_folder or "",
             config=read_config(self._own_folder) if self._own_folder and self._has_started_leader() else b"",
         )

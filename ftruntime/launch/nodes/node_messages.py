@@ -78,6 +78,7 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     vitals:   whether the ranks of the assignment advance
     own_folder:  where its ranks keep their files, if it does not see the launcher's folder
     config:   the ``job.json`` that they have written there
+    site:     that of ``vitals``. It travels apart, since a launcher of 0.6 refuses a longer tuple
     """
 
     name: str
@@ -96,6 +97,7 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     vitals: Vitals = Vitals()
     own_folder: str = ""
     config: bytes = b""
+    site: int = 0
 
 
 class NodeOrder(msgspec.Struct, frozen=True, tag=True):
@@ -104,7 +106,7 @@ class NodeOrder(msgspec.Struct, frozen=True, tag=True):
     store_port:  the port of the store on the launcher's host, or 0 if the store is elsewhere
     assignment:  the ranks to run, or None for a spare
     signal:      the one that the action "interrupt" sends
-    stops:       how often the ranks were found to hang, and told to save and exit
+    stops:       how often the ranks were found to hang, and told to save
     """
 
     job: JobSpec

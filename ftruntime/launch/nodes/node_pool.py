@@ -298,7 +298,11 @@ class NodePool:
     def vitals(self, replica: Replica) -> Vitals:
         parts = [part for part in self._parts.get(replica, ()) if part.ranks]
         if any(self._is_silent(part) and _alive(part) for part in parts):
-            return Vitals(Condition.UNREACHABLE)
+            # Ranks that wait for a silent host are stalled, and could free their own hosts.
+            heard = combined([part.vitals for part in parts if not self._is_silent(part)])
+            return (
+                heard._replace(site=0) if heard.condition is Condition.BUSY else Vitals(Condition.UNREACHABLE)
+            )
         return combined([part.vitals for part in parts])
 
     def order_stop(self, replica: Replica) -> None:
@@ -676,7 +680,7 @@ class NodePool:
     def _update(self, part: _Part, node: _Node) -> None:
         report = node.report
         part.steps = report.steps
-        part.vitals = report.vitals
+        part.vitals = report.vitals._replace(site=report.site)
         for position, pid in report.pids.items():
             part.ranks[position].pid = pid
         if report.leaving:

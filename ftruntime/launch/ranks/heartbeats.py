@@ -2,14 +2,24 @@
 
 A rank's CPU time shows no advance, because a wait for a GPU or for NCCL spins. Work also touches new memory
 or moves data. Of a child process, such as a compiler or a loader's worker, the CPU time does count.
+
+Trackers, progress bars and monitors go on beside a hang, so what counts depends on who does it:
+
+    who                                          advances with
+    -------------------------------------------  -------------------------------------------------------
+    a rank's main thread, or a loader's worker   any work between two scans
+    another child, such as W&B's service         work in two scans in a row, or one heavy burst
+    children that have ended, as nvidia-smi has  one heavy burst of CPU time
+    a rank's other threads                       ``RANK_BYTES_PER_S``, in a job of one replica
 """
 
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from ftruntime.heartbeat import Condition, Slot, Vitals, combined
 from ftruntime.protocol.ids import Position
@@ -21,6 +31,21 @@ SILENT_POLLS: Final = 3
 SCAN_POLLS: Final = 3  # between two scans of /proc, which take milliseconds
 WORKING_FAULTS_PER_S: Final = 20
 RANK_BYTES_PER_S: Final = 1e6  # the reports about a hang can reach a third of this
+HEAVY_CPU_S: Final = 0.5
+HEAVY_BYTES: Final = 1e6  # W&B reads about 60 kB for each sample of the system's metrics
+LOADER_WORKER: Final = b"pt_data_worker"  # the name that torch gives these processes
+
+
+class _Counter(NamedTuple):
+    """Shows an advance if ``total`` grows by ``burst`` in one scan, or by ``steady`` in two in a row."""
+
+    total: float
+    steady: float
+    burst: float
+
+
+def _counter(total: float, per_s: float, burst: float = 0.0) -> _Counter:
+    return _Counter(total, per_s * SCAN_POLLS, burst or per_s * SCAN_POLLS)
 
 
 @dataclass
@@ -54,12 +79,15 @@ class Heartbeats:
         self._reported = Vitals()
         self._quiet_polls = 0
         self._work: dict[tuple[int, str], float] = {}
+        self._working: set[tuple[int, str]] = set()  # in the last scan
+        self._is_saving = False
         self._advances = 0
 
     def add(self, position: Position, slot: Slot, pid: int) -> None:
         self._ranks[position] = _Rank(slot, pid)
 
     def order_stop(self) -> None:
+        self._is_saving = True
         for rank in self._ranks.values():
             rank.slot.order_stop()
 
@@ -67,34 +95,49 @@ class Heartbeats:
         """``is_plain`` says that the script has no Trainer, so that only the kernel can show an advance."""
         vitals = combined([rank.poll()._replace(position=p) for p, rank in self._ranks.items()])
         may_work = is_plain or vitals.condition in (Condition.BUSY, Condition.SILENT)
-        is_quiet = vitals == self._reported and may_work
+        has_advanced = vitals.advances != self._reported.advances
+        is_quiet = may_work and vitals.condition == self._reported.condition and not has_advanced
         self._reported = vitals
+        self._is_saving &= not has_advanced
         self._quiet_polls = self._quiet_polls + 1 if is_quiet else 0
         if not is_quiet:
-            self._work = {}
+            self._work, self._working = {}, set()
         elif self._quiet_polls % SCAN_POLLS == 0:
-            before, self._work = self._work, dict(self._scan())
-            if before and any(done - before.get(key, 0.0) > SCAN_POLLS for key, done in self._work.items()):
-                self._advances += 1
+            self._advances += self._has_worked()
         return vitals._replace(advances=vitals.advances + self._advances)
 
-    def _scan(self) -> Iterator[tuple[tuple[int, str], float]]:
-        """Yield the counters of all processes, scaled so that work adds at least 1 a second."""
+    def _has_worked(self) -> bool:
+        counters = dict(self._scan())
+        before, self._work = self._work, {key: counter.total for key, counter in counters.items()}
+        if not before:
+            return False
+        growth = {key: total - before.get(key, 0.0) for key, total in self._work.items()}
+        worked, self._working = self._working, {key for key in growth if growth[key] > counters[key].steady}
+        return any(key in worked or growth[key] > counters[key].burst for key in self._working)
+
+    def _scan(self) -> Iterator[tuple[tuple[int, str], _Counter]]:
         ranks = {rank.pid for rank in self._ranks.values()}
         found = descendants.find(descendants.marks_of(min(ranks)), ranks)
         for pid, counters in traffic.moved_bytes(found).items():
-            if pid not in ranks:
-                yield (pid, "cpu"), found[pid] / WORKING_SHARE
-                yield (pid, "bytes"), sum(counters.values()) / WORKING_BYTES_PER_S
-                continue
-            # The page faults include those of children that have ended, as compilers soon do.
-            yield (pid, "faults"), sum(map(int, _status(pid)[7:11])) / WORKING_FAULTS_PER_S
-            yield (
-                (pid, "files"),
-                sum(map(int, _of_main_thread(pid, "io").split()[1:4:2])) / WORKING_BYTES_PER_S,
-            )
-            if not self._has_peers:
-                yield (pid, "bytes"), sum(counters.values()) / RANK_BYTES_PER_S
+            moved = sum(counters.values())
+            if pid in ranks:
+                yield from self._scan_rank(pid, moved)
+            elif _of_main_thread(pid, "comm").strip() == LOADER_WORKER:
+                yield (pid, "cpu"), _counter(found[pid], WORKING_SHARE)
+                yield (pid, "bytes"), _counter(moved, WORKING_BYTES_PER_S)
+            else:
+                yield (pid, "cpu"), _counter(found[pid], WORKING_SHARE, HEAVY_CPU_S)
+                yield (pid, "bytes"), _counter(moved, WORKING_BYTES_PER_S, HEAVY_BYTES)
+
+    def _scan_rank(self, pid: int, moved: int) -> Iterator[tuple[tuple[int, str], _Counter]]:
+        status = _status(pid)
+        yield (pid, "faults"), _counter(sum(map(int, status[7:10:2])), WORKING_FAULTS_PER_S)
+        children_s = sum(map(int, status[13:15])) / os.sysconf("SC_CLK_TCK")
+        yield (pid, "children"), _Counter(children_s, HEAVY_CPU_S, HEAVY_CPU_S)
+        files = sum(map(int, _of_main_thread(pid, "io").split()[1:4:2]))
+        yield (pid, "files"), _counter(files, WORKING_BYTES_PER_S)
+        if not (self._has_peers or self._is_saving):
+            yield (pid, "bytes"), _counter(moved, RANK_BYTES_PER_S)
 
 
 def _status(pid: int) -> list[bytes]:

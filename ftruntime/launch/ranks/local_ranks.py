@@ -260,7 +260,7 @@ class LocalRanks:
         return self._heartbeats[replica].poll(is_plain)
 
     def order_stop(self, replica: Replica) -> None:
-        """Tell the ranks of a replica that hangs to save and exit."""
+        """Tell the ranks of a replica that seems to hang to save."""
         if replica in self._heartbeats:
             self._heartbeats[replica].order_stop()
 

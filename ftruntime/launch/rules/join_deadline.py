@@ -48,6 +48,7 @@ class JoinDeadlines:
         self._longest: int | None = None
         self._counts: dict[Replica, StepCount] = {}  # of lives that have stepped without joining
         self._hung_at = 0  # the step of the last such hang
+        self.missed_s = 0.0  # the limit for which ``look`` has last ended a life
 
     def awaits(self, replica: Replica) -> bool:
         return replica in self._looks
@@ -111,9 +112,11 @@ class JoinDeadlines:
         busy = self._looks[replica] - (self._advanced_at[replica] if is_plain else 0)
         # The first look may come at any time after the start, so it counts for nothing.
         if self._idle[replica] > patience:
-            what = f"has been idle for {patience * self.interval_s:g} s"
+            self.missed_s = patience * self.interval_s
+            what = f"has been idle for {self.missed_s:g} s"
         elif busy > most and (self._wants_restarts or not is_plain):
-            what = f"is still computing after {most * self.interval_s:g} s"
+            self.missed_s = most * self.interval_s
+            what = f"is still computing after {self.missed_s:g} s"
         else:
             return ""
         self._missed[replica] = 1 if step and step != self._hung_at else self._missed[replica] + 1

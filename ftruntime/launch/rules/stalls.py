@@ -4,72 +4,109 @@ A *stall* lasts while a rank is busy or silent, and no rank or child of the repl
 (``ftruntime/heartbeat.py``). Ranks that wait for other replicas or for the store are idle, and not stalled.
 The first row that applies gives its limit:
 
-    the replica                                               is ended after
+    the replica                                               its limit
     --------------------------------------------------------  ---------------------------------------------
     has a rank that a signal has stopped                      ``timeouts.round``
-    was ended at this place before                            ``hang_s``
+    was ended at this step before                             ``hang_s``, the *full* limit
     is busy, and the job's first step is yet to be measured   ``hang_s``
-    is needed, and its control thread is blocked              ``hang_s``
-    is needed, and the user has raised only ``hang_s``        ``hang_s``
-    any other                                                 ``timeouts.round``, or what sound work has taken
+    is at a line where a healthy wait may recur               ``hang_s`` (``_wait_sites.py``)
+    is needed, and the user has raised ``hang_s``             ``hang_s``
+    any other                                                 ``timeouts.round``, or three usual steps
 
-A wait for a slow server looks like a hang. So the first end at a place is *early*: it uses up no retry, and
-if the next attempt passes, its stall counts as sound work from then on.
+A wait for a slow server looks like a hang, so only the first row is a fact. For any other, the replica is
+ended before the full limit only if its state is *safe*: saved, or held by a healthy replica. Its ranks are
+therefore told to save, which stops nothing. If the wait ends first, they train on.
+
+An end before the full limit is *early*, and uses up no retry.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from dataclasses import dataclass, field, replace
+from collections import Counter, deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from statistics import median_low
 from typing import Final, NamedTuple
 
-from ftruntime.heartbeat import Condition, Vitals
+from ftruntime._failure_causes import FailureCause, Limit
+from ftruntime.heartbeat import ON_HOST, Condition, Vitals
 from ftruntime.limits import HANG_S, full_limit_s
 from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Position, Replica, Step
-from ftruntime.protocol.step_time import ROUND_STEPS, TIMED_STEPS
+from ftruntime.protocol.step_time import TIMED_STEPS, round_limit_s
+
+from ._wait_sites import WaitSites
 
 POLL_S: Final = 1.0
 LEAST_S: Final = 10.0  # it takes several polls to see that a child advances
-MARGIN: Final = 2.0  # on a stall that has turned out to be sound work
+RELAY_S: Final = 3.0  # for an order to reach the ranks, or for their advance to show here
+REMIND_S: Final = 5.0  # between two orders to save; a leader forgets one after ``leader.STALLED_S``
+MARGIN: Final = 2.0  # on the longest stall of a first step
+LEAST_STEPS: Final = 1.5  # a limit that every step exceeds would allow no training
 FROZEN: Final = (Condition.SILENT, Condition.SUSPENDED)
 STALLED: Final = (Condition.BUSY, Condition.BLOCKED, *FROZEN)
+EXITING: Final = (Condition.SAVING, Condition.UNWATCHED)
+QUICK: Final = "timeouts.round"
+FULL: Final = "FTHSDP_HANG_SECONDS"
 
 
 class Stuck(NamedTuple):
-    """Says that a replica must be ended. If it ``can_save``, its ranks are told to, and else killed."""
+    """Says that a replica must be killed. If it ``can_save``, its ranks are only told to do that."""
 
     reason: str
     can_save: bool
     culprit: Position | None = None
+    code: FailureCause = FailureCause.HANG
+    limit: Limit | None = None
 
 
-@dataclass(frozen=True)
+@dataclass
 class SoundStalls:
-    """The longest stalls that have turned out to be sound work. A job keeps them from launch to launch.
+    """What a job has learned about its healthy stalls. It keeps that from launch to launch.
 
-    start_s:    up to a life's first commit
-    retried_s:  that a second attempt has got past
+    start_s:  the longest one up to a life's first commit
     """
 
     start_s: float = 0.0
-    retried_s: float = 0.0
+    sites: WaitSites = field(default_factory=WaitSites)
+
+
+@dataclass
+class _Stall:
+    """The present stall of a replica.
+
+    safe_s:    for how long the state has been safe since the stall has neared its limit
+    told_s:    its ``seconds`` when the ranks were last told to save
+    is_long:   it has outlasted the quick limit
+    is_early:  the replica was called stuck before the full limit, for the first time at this step
+    """
+
+    seconds: float = 0.0
+    safe_s: float = 0.0
+    told_s: float = 0.0
+    is_long: bool = False
+    is_early: bool = False
+    samples: Counter[int] = field(default_factory=Counter)
+
+    @property
+    def site(self) -> int:
+        """Where it was seen most often, since a loop that polls has several lines."""
+        return self.samples.most_common(1)[0][0]
 
 
 @dataclass
 class _Life:
     vitals: Vitals = field(default_factory=Vitals)
-    stalled_s: float = 0.0
+    stall: _Stall = field(default_factory=_Stall)
+    last_stall: _Stall | None = None  # after which its ranks have begun to exit
     longest_s: float = 0.0  # of its stalls since it has last trained
+    long_site: int | None = None  # of the last of these that was long
     has_trained: bool = False
-    is_told: bool = False  # to save and exit
-    is_early: bool = False
 
 
-class _Place(NamedTuple):
+class _Retry(NamedTuple):
     """The steps at which a replica gets the full limit; all if it ``was_left_out``, until it trains again."""
 
     first: Step
@@ -84,7 +121,7 @@ class Stalls:
         self._hang_s = hang_s
         self._head: Head | None = None
         self._lives: dict[Replica, _Life] = {}
-        self._places: dict[Replica, _Place] = {}
+        self._retries: dict[Replica, _Retry] = {}
         self._per_sample_s = deque[float](maxlen=TIMED_STEPS)  # the stalls of the last steps
         self._is_start_measured = False  # in this launch, whose script may compile more than the last one's
         self.sound = SoundStalls()
@@ -93,11 +130,36 @@ class Stalls:
         self._lives[replica] = _Life()
 
     def is_early(self, replica: Replica) -> bool:
-        """Whether the present life was found stuck, and that was the first time at its place."""
-        return self._lives[replica].is_early
+        """Whether the present life was found stuck, and that was the first time at its step."""
+        life = self._lives[replica]
+        return (life.last_stall or life.stall).is_early
+
+    def is_healthy(self, replica: Replica) -> bool:
+        """Whether the replica trains or waits for others, and has not begun to stall itself."""
+        life, head = self._lives[replica], self._head
+        if head is None or life.vitals.condition not in (Condition.IDLE, Condition.BUSY):
+            return False
+        return life.stall.seconds < LEAST_S / 2 + self._usual_s(head)
+
+    def ended(self, replica: Replica) -> None:
+        """Learn from the stall in which a life has ended, if it has."""
+        life, head = self._lives[replica], self._head
+        stall = life.last_stall or life.stall
+        if head is None or not (stall.is_early or stall.is_long):
+            return
+        # The watchdog's time begins with the step, so it may end a stall somewhat before the full limit.
+        if stall.samples and stall.seconds > self._full_limit(head).seconds - Timeouts().round:
+            self.sound.sites.hung(stall.site)
+        elif stall.samples and stall.is_early:
+            self.sound.sites.ended_early(stall.site, head.end.step)
+        step = head.end.step
+        if (earlier := self._retries.get(replica)) is None:
+            self._retries[replica] = _Retry(step, step, _is_left_out(replica, head))
+        else:  # work that goes by the clock comes at another step each time
+            self._retries[replica] = _Retry(0, max(step, earlier.last), _is_left_out(replica, head))
 
     def see(self, head: Head) -> None:
-        """Take in the job's newest head. A commit shows that its contributors' stalls were sound work."""
+        """Take in the job's newest head. A commit shows that its contributors' stalls were healthy."""
         before, self._head = self._head, head
         if before is None or head.end.step <= before.end.step:
             return
@@ -105,79 +167,107 @@ class Stalls:
         for replica in (member.replica for member in head.end.contributors):
             if (life := self._lives.get(replica)) is None:
                 continue
+            retry = self._retries.get(replica)
             if life.has_trained:
                 usual.append(life.longest_s / _samples(before))
-            else:
+            elif retry is None or not self._is_start_measured:  # a retry may repeat a wait, which is no start
                 self._is_start_measured = True
-                self.sound = replace(self.sound, start_s=max(self.sound.start_s, life.longest_s))
-            place = self._places.get(replica)
-            if place is not None and not life.is_told and head.end.step > place.last:
-                self.sound = replace(self.sound, retried_s=max(self.sound.retried_s, life.longest_s))
-                del self._places[replica]
-            life.has_trained = True
-            life.stalled_s = life.longest_s = 0.0
+                self.sound.start_s = max(self.sound.start_s, life.longest_s)
+            if life.long_site is not None:
+                self.sound.sites.passed(life.long_site, head.end.step, is_retry=retry is not None)
+            if retry is not None and not life.stall.is_early and head.end.step > retry.last:
+                del self._retries[replica]
+            self._lives[replica] = _Life(life.vitals, has_trained=True)
         if usual:
             self._per_sample_s.append(max(usual))
 
-    def poll(self, replica: Replica, vitals: Vitals) -> Stuck | None:
-        """Take in the replica's ``vitals``, every ``POLL_S``. Return why it must be ended, if it must."""
+    def poll(self, replica: Replica, vitals: Vitals, is_safe: Callable[[], bool]) -> Stuck | None:
+        """Take in the replica's ``vitals``, every ``POLL_S``. Return what must be done about it, if anything.
+        ``is_safe`` says whether its end would lose no step."""
         life, head = self._lives[replica], self._head
-        before, life.vitals = life.vitals, vitals
-        is_suspended = vitals.condition is Condition.SUSPENDED
-        has_advanced = vitals.advances != before.advances and not is_suspended
-        is_same = (vitals.condition in FROZEN) == (before.condition in FROZEN)
-        if head is None or vitals.condition not in STALLED or has_advanced or not is_same:
-            if life.is_told and vitals.condition is Condition.IDLE:  # it has got on just in time
-                life.is_told = life.is_early = False
-            life.stalled_s = 0.0
+        if not _time_stall(life, vitals) or head is None or life.stall.seconds < LEAST_S:
             return None
-        life.stalled_s += POLL_S
-        if not is_suspended:
-            life.longest_s = max(life.longest_s, life.stalled_s)
-        if life.stalled_s < LEAST_S or life.stalled_s < self._limit_s(replica, head):
+        stall = life.stall
+        if vitals.condition is Condition.SUSPENDED:
+            return self._judge_suspended(replica, head)
+        stall.samples[vitals.site if vitals.condition is Condition.BUSY else ON_HOST] += 1
+        limit, full = self._quick_limit(life, head), self._full_limit(head)
+        if stall.seconds >= min(limit.seconds, full.seconds):
+            stall.is_long, life.long_site = True, stall.site
+        if limit.seconds >= full.seconds or self._needs_full_limit(replica, head):
+            limit = full
+        if stall.seconds < limit.seconds - RELAY_S:  # the ranks save ahead, so that a hang costs no more
             return None
-        if vitals.condition is Condition.BUSY:  # the ranks know better which of them only wait
-            stuck = Stuck(_describe(life), can_save=not life.is_told)
-        else:
-            stuck = Stuck(_describe(life), can_save=False, culprit=vitals.position)
-        if not life.is_told:
-            life.is_early = life.stalled_s < self._hang_s and not self._is_second_attempt(replica, head)
-            self._note_place(replica, head)
-        life.is_told = True
-        life.stalled_s = 0.0
-        return stuck
+        stall.is_early = limit is not full and stall.seconds < full.seconds - RELAY_S
+        stall.safe_s = stall.safe_s + POLL_S if is_safe() else 0.0
+        # Not at once: an outage that has held up both the step and the save releases both together.
+        if stall.safe_s >= RELAY_S and stall.seconds >= limit.seconds:
+            return _verdict(life, limit)
+        if vitals.condition is not Condition.BUSY:
+            return _verdict(life, full) if stall.seconds >= full.seconds else None
+        # A busy replica is never killed unsaved. At the full limit its watchdogs end it, after a last save.
+        if stall.seconds < stall.told_s + REMIND_S:
+            return None
+        stall.told_s = stall.seconds
+        return _verdict(life, limit)._replace(can_save=True)
 
-    def _limit_s(self, replica: Replica, head: Head) -> float:
+    def _judge_suspended(self, replica: Replica, head: Head) -> Stuck | None:
         life = self._lives[replica]
-        condition, round_s = life.vitals.condition, life.vitals.round_s or Timeouts().round
-        is_default = round_s == Timeouts().round
-        if condition is Condition.SUSPENDED or life.is_told:
-            return min(round_s, self._hang_s)
-        usual_s = median_low(self._per_sample_s or [0.0]) * _samples(head)
-        full_s = full_limit_s(self._hang_s, usual_s)
-        may_compile = condition is Condition.BUSY and not self._is_start_measured
-        if may_compile or self._is_second_attempt(replica, head):
-            return full_s
-        if condition is Condition.BLOCKED or (is_default and self._hang_s > HANG_S):
-            if not _is_left_out(replica, head):
-                return full_s
-        limits = [round_s, MARGIN * self.sound.retried_s]
+        round_s = _round_s(life)
+        limit = Limit(QUICK, round_s) if round_s < self._hang_s else Limit(FULL, self._hang_s)
+        if life.stall.seconds < limit.seconds:
+            return None
+        life.stall.is_long = True
+        life.stall.is_early = life.stall.seconds < self._hang_s and not self._is_retry(replica, head)
+        return _verdict(life, limit)
+
+    def _usual_s(self, head: Head) -> float:
+        return median_low(self._per_sample_s or [0.0]) * _samples(head)
+
+    def _full_limit(self, head: Head) -> Limit:
+        return Limit(FULL, full_limit_s(self._hang_s, self._usual_s(head)))
+
+    def _quick_limit(self, life: _Life, head: Head) -> Limit:
+        usual_s = self._usual_s(head)
+        seconds = max(round_limit_s(_round_s(life), usual_s), LEAST_STEPS * usual_s)
         if not (life.has_trained and self._per_sample_s):
-            limits.append(MARGIN * self.sound.start_s)
-        if is_default or usual_s > round_s:  # a limit that every step exceeds would allow no training
-            limits.append(ROUND_STEPS * usual_s)
-        return min(max(limits), full_s)
+            seconds = max(seconds, MARGIN * self.sound.start_s)
+        return Limit(QUICK, seconds)
 
-    def _is_second_attempt(self, replica: Replica, head: Head) -> bool:
-        place = self._places.get(replica)
-        return place is not None and (place.was_left_out or place.first <= head.end.step <= place.last)
+    def _needs_full_limit(self, replica: Replica, head: Head) -> bool:
+        life = self._lives[replica]
+        may_compile = life.vitals.condition is Condition.BUSY and not self._is_start_measured
+        if may_compile or self._is_retry(replica, head) or self.sound.sites.may_recur(life.stall.site):
+            return True
+        # Whoever has also lowered ``timeouts.round`` wants hangs to end quickly.
+        wants_patience = self._hang_s > HANG_S and _round_s(life) >= Timeouts().round
+        return wants_patience and not _is_left_out(replica, head)
 
-    def _note_place(self, replica: Replica, head: Head) -> None:
-        step = head.end.step
-        if (earlier := self._places.get(replica)) is None:
-            self._places[replica] = _Place(step, step, _is_left_out(replica, head))
-        else:  # work that goes by the clock comes at another step each time
-            self._places[replica] = _Place(0, max(step, earlier.last), _is_left_out(replica, head))
+    def _is_retry(self, replica: Replica, head: Head) -> bool:
+        retry = self._retries.get(replica)
+        return retry is not None and (retry.was_left_out or retry.first <= head.end.step <= retry.last)
+
+
+def _time_stall(life: _Life, vitals: Vitals) -> bool:
+    """Add a poll to the stall of ``life``, or end that stall. Return whether it goes on."""
+    before, life.vitals = life.vitals, vitals
+    is_suspended = vitals.condition is Condition.SUSPENDED
+    has_advanced = vitals.advances != before.advances and not is_suspended
+    # A call with the interpreter's lock has begun or returned, unless a save has taken that lock.
+    has_changed = (vitals.condition in FROZEN) != (before.condition in FROZEN) and not life.stall.told_s
+    has_changed |= is_suspended != (before.condition is Condition.SUSPENDED)
+    life.last_stall = (life.last_stall or life.stall) if vitals.condition in EXITING else None
+    if vitals.condition not in STALLED or has_advanced or has_changed:
+        life.stall = _Stall()
+        return False
+    life.stall.seconds += POLL_S
+    if not is_suspended:
+        life.longest_s = max(life.longest_s, life.stall.seconds)
+    return True
+
+
+def _round_s(life: _Life) -> float:
+    return life.vitals.round_s or Timeouts().round
 
 
 def _samples(head: Head) -> int:
@@ -191,13 +281,18 @@ def _is_left_out(replica: Replica, head: Head) -> bool:
     return bool(head.end.contributors) and all(member.replica != replica for member in members)
 
 
-def _describe(life: _Life) -> str:
-    rank, duration = f"rank {life.vitals.position}", f"for {life.stalled_s:g} s"
-    if life.vitals.condition is Condition.SUSPENDED:
-        return f"{rank} is frozen: a signal has stopped it {duration}; check its host"
-    if life.vitals.condition is Condition.SILENT:
-        remedy = "if a long call holds the interpreter's lock, put it into `with job.pause():`"
-        return f"{rank} is frozen: it has had no heartbeat {duration}; {remedy}"
-    if life.vitals.condition is Condition.BLOCKED:
-        return f"{rank} hangs: its control thread has been blocked {duration}; check its GPU and its disks"
-    return f"no rank has advanced {duration}"
+def _verdict(life: _Life, limit: Limit) -> Stuck:
+    condition, position = life.vitals.condition, life.vitals.position
+    duration = f"for {life.stall.seconds:g} s"
+    if condition is Condition.SUSPENDED:
+        reason = f"rank {position} is frozen: a signal has stopped it {duration}; check its host"
+        return Stuck(reason, False, position, FailureCause.FROZEN, limit)
+    duration += f" ({limit.setting} allows {limit.seconds:.0f} s)"
+    if condition is Condition.BLOCKED:
+        reason = f"rank {position} hangs: its control thread has been blocked {duration}"
+        return Stuck(f"{reason}; check its GPU and its disks", False, position, limit=limit)
+    remedy = f"raise {limit.setting}, or put long work into `with job.pause():`"
+    if condition is Condition.SILENT:  # it is no culprit, since a rank may wait for another with that lock
+        reason = f"rank {position} has had no heartbeat {duration}; if a healthy call holds the GIL, {remedy}"
+        return Stuck(reason, False, code=FailureCause.FROZEN, limit=limit)
+    return Stuck(f"no rank has advanced {duration}; if that is no hang, {remedy}", False, limit=limit)

@@ -32,6 +32,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from ftruntime._failure_causes import FailureCause, Limit
 from ftruntime.heartbeat import Condition, Vitals
 from ftruntime.limits import HANG_S, NOTICE_S
 from ftruntime.protocol.config import Timeouts
@@ -47,7 +48,7 @@ from .life_end import Ended as Ended
 from .life_end import LifeEnd as LifeEnd
 from .plain_script import PlainScript
 from .restart_policy import QUICK_S, RestartPolicy
-from .stalls import Stalls, Stuck
+from .stalls import FULL, Stalls, Stuck
 
 TRIES: Final = 5  # the default of ``fthsdp launch --tries``
 SHRUNK_TRIES: Final = 2  # shrunk lives in a row that may fail before a whole one is tried
@@ -142,7 +143,6 @@ class Life:
     is_paused: bool = False  # its script does other work, which has no time limit
     has_lost_lease: bool = False
     may_miss_order: bool = False  # the finished job was told to go on, and it has not trained since
-    unleased_looks: int = 0  # in a row, while another replica had a lease
     idle_looks: int = 0  # in a row, since the script has left its loop
     waiting_looks: int = 0  # in a row in its loop without a commit, since another replica has exited
     advances: int = 0  # of its last ``Vitals``
@@ -334,9 +334,7 @@ class Supervisor:
         self[number].life.is_paused = is_paused
 
     def leased(self, number: Replica, is_live: bool) -> None:
-        life = self[number].life
-        life.has_lost_lease = not is_live
-        life.unleased_looks = 0
+        self[number].life.has_lost_lease = not is_live
 
     # -- hangs ---------------------------------------------------------------------------------
 
@@ -351,8 +349,27 @@ class Supervisor:
             self._deadlines.advanced(number)
         is_cut_off = vitals.condition is Condition.UNREACHABLE and not self[number].is_leased
         if self._is_superfluous(number) and (is_cut_off or self._deadlines.is_overdue(number)):
-            return Stuck("it shows no sign of life, and the others have finished the job", can_save=False)
-        return self.stalls.poll(number, vitals if has_store and self._is_timed(life, vitals) else Vitals())
+            reason = "it shows no sign of life, and the others have finished the job"
+            code = FailureCause.LOST_HOST if is_cut_off else FailureCause.START_TIMEOUT
+            return Stuck(reason, can_save=False, code=code)
+        timed = vitals if has_store and self._is_timed(life, vitals) else Vitals()
+        return self.stalls.poll(number, timed, lambda: self._is_expendable(number))
+
+    def _is_expendable(self, number: Replica) -> bool:
+        """Whether the replica's end would lose no step. A holder that stalls too, as in an outage of their
+        file server, or that is about to leave, is no backup."""
+        head = self._head
+        assert head is not None, "stalls are judged once there is a head"
+        if head.stored(head.end.lineage) or self._is_superfluous(number):
+            return True
+        planned = set(head.plan.contributors if head.status is Status.RUNNING else ())
+        for other, replica in self._replicas.items():
+            life = replica.life
+            holds = MemberId(other, life.incarnation) in planned or life.lineage == head.end.lineage
+            stays = replica.is_leased and life.announced is None
+            if other != number and holds and stays and self.stalls.is_healthy(other):
+                return True
+        return False
 
     def _is_timed(self, life: Life, vitals: Vitals) -> bool:
         """Whether ``vitals`` may show a stall. Outside its loop, ``look`` judges a life that runs."""
@@ -401,26 +418,26 @@ class Supervisor:
         if self._deadlines.awaits(number):
             is_plain = self.script.is_plain or self.script.count.signs > 0
             is_over = self._is_finished and self._one_is_done
-            reason = self._deadlines.look(number, works, is_plain, is_over) if has_store else ""
-            return LifeEnd(reason, Ended.HUNG) if reason else None
+            if not has_store or not (reason := self._deadlines.look(number, works, is_plain, is_over)):
+                return None
+            code = FailureCause.HANG if self.script.count.signs else FailureCause.START_TIMEOUT
+            return LifeEnd(reason, Ended.HUNG, code=code, limit=Limit(FULL, self._deadlines.missed_s))
         waits = has_store and self[number].is_leased and not (life.is_paused or life.has_left_loop)
         life.waiting_looks = life.waiting_looks + 1 if waits and self._one_is_done else 0
-        limit = f"for {self._limits.hang_s:g} s"
         has_finished = self._is_finished and life.has_lost_lease
         life.idle_looks = life.idle_looks + 1 if (has_finished or life.has_left_loop) and not works else 0
         # A replica that has left its loop early may first have to save.
         is_idle = (life.idle_looks - LOOKS) * self.look_s > (0 if has_finished else self._limits.notice_s)
+        if not is_idle:
+            return None
+        limit = Limit(FULL, self._limits.hang_s)
+        idle = f"has been idle for {limit.seconds:g} s without exiting ({FULL})"
         # Without the last state it has frozen within its loop, and a restart finishes the job.
-        is_behind = has_finished and self._head is not None and life.lineage != self._head.end.lineage
-        if is_idle and not is_behind:
-            reason = f"has left its training loop, and has been idle {limit} without exiting"
-            return LifeEnd(f"it {reason} (FTHSDP_HANG_SECONDS)", Ended.HUNG, for_good=has_finished)
-        # If no replica has a lease, this one may hold the only copy of the state.
-        if life.has_lost_lease and has_store and not has_finished:
-            life.unleased_looks += any(other.is_leased for other in self._replicas.values())
-        if is_idle or life.unleased_looks > LOOKS:
-            return LifeEnd(f"it hangs: no lease {limit} (FTHSDP_HANG_SECONDS)", Ended.HUNG)
-        return None
+        if has_finished and self._head is not None and life.lineage != self._head.end.lineage:
+            reason, for_good = f"it lacks the last step of the finished job, and {idle}", False
+        else:
+            reason, for_good = f"it has left its training loop, and {idle}", has_finished
+        return LifeEnd(reason, Ended.HUNG, for_good, code=FailureCause.EXIT_TIMEOUT, limit=limit)
 
     def stall(self, number: Replica) -> str:
         """Return a stall that is worth a line after the last ``look``, or ""."""
@@ -457,6 +474,7 @@ class Supervisor:
             end = end.of_plain_script()
         replica.life.end = end
         cause = replica.life.cause = self._cause(number, end)
+        self.stalls.ended(number)
         stuck = self._count_failure(number, end, cause, now)
         cannot_start = self._count_start(replica, end, cause, now)
         if self._only_restarts_count:
