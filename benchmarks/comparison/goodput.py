@@ -69,7 +69,9 @@ def table(results: dict[str, list[dict[str, float]]]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--torchft-python", required=True, type=os.path.abspath, help="one that has torchft")
+    parser.add_argument(
+        "--torchft-python", required=True, type=os.path.abspath, help="with torchft and wandb"
+    )
     parser.add_argument("--trials", type=int, default=3)
     parser.add_argument("--page", type=Path, default=Path(__file__).with_suffix(".md"))
     given = parser.parse_args()

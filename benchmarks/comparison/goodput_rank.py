@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import wandb
 from torch import nn
 
 SETTINGS = json.loads(Path("settings.json").read_text())
@@ -48,6 +49,8 @@ def record(name: str, *fields: object) -> None:
 
 def committed(step: int, replicas: int) -> None:
     record("commits", time.monotonic(), step, replicas / SETTINGS["replicas"])
+    if wandb.run is not None:
+        wandb.log({"step": step, "replicas": replicas})
 
 
 def batch_of(texts: torch.Tensor, step: int) -> torch.Tensor:
@@ -141,6 +144,8 @@ def with_ddp(model: nn.Module, optimizer: torch.optim.Optimizer, texts: torch.Te
 
 def main() -> None:
     record("ranks", PLACE, os.getpid(), socket.gethostname())
+    if os.environ["RANK"] == "0":  # its service goes on beside a hang
+        wandb.init(mode="offline")
     torch.manual_seed(0)
     model = Transformer()
     loop = {"fthsdp": with_fthsdp, "torchft": with_torchft, "torchrun": with_ddp}[SETTINGS["system"]]

@@ -182,6 +182,7 @@ def main() -> None:
     settings = Settings(**json.loads(Path("settings.json").read_text()))
     shell("ip link add switch up type bridge")
     os.environ.update(GLOO_SOCKET_IFNAME="eth0", OMP_NUM_THREADS="1", FTHSDP_TOKEN=secrets.token_hex())
+    os.environ["WANDB_ERROR_REPORTING"] = "false"
     job = Job(settings)
     recoveries = {fault: job.suffer(fault, int(sys.argv[1]) % settings.hosts) for fault in settings.faults}
     pairs = itertools.pairwise(Commit(*fields) for fields in recorded("commits"))

@@ -162,8 +162,7 @@ TOLERANCES: Final = f"""\
 - Without `fthsdp launch`, nothing ends a freeze, only torchrun ends a start that has lost a rank, and a wait
   with the GIL at one of several ranks may lose the unsaved steps.
 - Seconds with a star also grow in proportion to a raised `timeouts.chunk` or `timeouts.round`.
-- A store that has died stays down while the launcher is. Without a shared folder, the store also counts as
-  down while the launcher has lost both the bucket and a node.
+- A store that has died stays down while the launcher is.
 - A step's all-reduce and commit may take {STEP_SLACK_S:g} s, and {FTAR_POLLS_S:g} s more with simulated FTAR.
   Clients reconnect to the store within {RECONNECT_S:g} s. A job ends within three saves and {END_S:g} s.
 - The reported goodput is true to {100 * GOODPUT_ERROR:g} points and one step, and to {UNCOUNTED_S:g} s for

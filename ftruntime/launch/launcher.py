@@ -84,7 +84,7 @@ class _Replica:
         self.failed_at = 0.0  # Unix time of the newest failure
         self.warn_at = 0.0  # when that is reported next
         self.reason = ""  # for its last end, also a planned one
-        self.ordered: LifeEnd | None = None  # why its ranks were told to save and exit, until it trains
+        self.ordered: LifeEnd | None = None  # why its ranks were told to save, until it trains
 
     @property
     def state(self) -> ProcessState:
@@ -109,7 +109,7 @@ class Launcher:
     steps:    returns the optimizer steps of a replica's newest life, if that has no Trainer
     max_restarts:  a replica is given up at the next failure after so many
     limits:   all limits of the restart policy, in place of ``tries`` and ``max_restarts``
-    vitals, order_stop:  return whether a replica's ranks advance, and tell those that hang to save and exit
+    vitals, order_stop:  return whether a replica's ranks advance, and tell those that seem to hang to save
     """
 
     def __init__(
@@ -557,7 +557,8 @@ class Launcher:
         number, life = replica.number, replica.status.life
         was_asked = life.announced is Cause.PREEMPTED
         loss = self._hosts.host_loss(number)
-        diagnosis = diagnose(Evidence(end, replica.failed, found, loss, replica.ordered, was_asked))
+        ordered = replica.ordered if replica.status.life.cause is Cause.STALLED else None
+        diagnosis = diagnose(Evidence(end, replica.failed, found, loss, ordered, was_asked))
         may_still_run = bool(self._hosts.given_up(number))
         self._log("cause", number, self.incarnation(number), diagnosis.code.value, may_still_run)
         if life.cause is Cause.JOB_ENDS and not life.incarnation:
@@ -771,7 +772,7 @@ class Launcher:
             vitals = self._vitals(number)
             if (stuck := self.supervisor.poll(number, vitals, self._client.up)) is None:
                 continue
-            end = LifeEnd(stuck.reason, Ended.HUNG, culprit=stuck.culprit)
+            end = LifeEnd(stuck.reason, Ended.HUNG, culprit=stuck.culprit, code=stuck.code, limit=stuck.limit)
             if stuck.can_save:
                 replica.ordered = end
                 self._order_stop(number)

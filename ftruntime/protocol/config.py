@@ -28,9 +28,7 @@ GradientRetention: TypeAlias = Literal["device", "host", "none"]
 Batch: TypeAlias = Literal["elastic", "constant"]
 StragglerPolicy: TypeAlias = Literal["ignore", "name", "ease", "replace"]
 SAVE_MINUTES: Final = 10.0
-OUTAGE_S: Final = (
-    1000.0  # how long the only copy of the state waits for a rank that is cut off from its leader
-)
+OUTAGE_S: Final = 1000.0  # how long a leader under a launcher waits for a rank that does not answer
 
 
 class Timeouts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -39,7 +37,7 @@ class Timeouts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     chunk:           how long a ring neighbour may make no progress; after twice this time it is accused
     round:           how long a replica tries to complete a round before it gives the round up (design 3.3)
     seal:            how long a leader waits for its own ranks when it gives a round up; then its replica
-                     restarts
+                     restarts, but under a launcher only up to 1,000 s later
     close:           how long a round may stay open before any leader closes it; it doubles with each close in
                      a row, unless a replica was lost
     lease:           how long a replica may go without renewing its lease before plans leave it out

@@ -10,6 +10,7 @@ import json
 import os
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -53,6 +54,37 @@ def wait():
     time.sleep(LONG_S)
 
 
+def decode_in_bursts():
+    for _ in range(4):
+        Path(torch.__file__).read_bytes()
+        time.sleep(9)
+
+
+def start_monitors():
+    """Start what goes on beside a hang in an ordinary script."""
+    import wandb
+    from torch.utils.tensorboard import SummaryWriter
+    from tqdm import tqdm
+
+    run, board, bar = wandb.init(mode="offline"), SummaryWriter(flush_secs=1), tqdm(total=STEPS)
+
+    def poll():
+        while True:
+            load = float(subprocess.check_output(["sh", "-c", "cat /proc/loadavg"]).split()[0])
+            run.log({"load": load})
+            board.add_scalar("load", load)
+            bar.refresh()
+            time.sleep(1)
+
+    threading.Thread(target=poll, daemon=True).start()
+
+
+def evaluate_at_main_replica():
+    if os.environ["FTHSDP_REPLICA"] == "0":
+        for _ in range(3):
+            write_slowly()
+
+
 # The steps at which the loop's body does the work.
 IN_BODY = {
     "evaluation": ({2}, evaluate),
@@ -61,10 +93,19 @@ IN_BODY = {
     "slow_writes": ({5}, write_slowly),
     "slow_first_step": ({0}, wait),
     "evaluation_at_one_rank": ({4}, lambda: os.environ["RANK"] == "0" and evaluate()),
-    "remote_evaluations": ({3, 6}, wait),
+    "remote_evaluations": ({2, 4, 6}, wait),
     "call_that_holds_the_gil": ({4}, lambda: ctypes.PyDLL(None).sleep(LONG_S)),
+    "evaluation_at_one_replica": ({3}, evaluate_at_main_replica),
+    "hang_beside_monitors": ({4}, lambda: os.environ["FTHSDP_LIFE"] == "0" and time.sleep(1e4)),
 }
-IN_LOADER = {"busy_loader_worker": (1, decode), "waiting_loader": (0, wait)}  # with the number of workers
+# With the number of workers.
+IN_LOADER = {
+    "busy_loader_worker": (1, decode),
+    "loader_worker_in_bursts": (1, decode_in_bursts),
+    "waiting_loader": (0, wait),
+    "hang_beside_monitors": (2, None),
+}
+ROUNDS_S = {"hang_beside_monitors": 21, "loader_worker_in_bursts": 21}  # W&B samples the system every 15 s
 
 
 class Samples(Dataset):
@@ -91,7 +132,15 @@ def main(kinds):
     workers, load = IN_LOADER.get(kinds[0], (0, None))
     model, optimizer = new_model()
     loader = DataLoader(Samples(load), 2 // int(os.environ["WORLD_SIZE"]), num_workers=workers)
-    job = Trainer(model, optimizer, loader, config={"timeouts": {"chunk": 4, "round": 10}})
+    if "hang_beside_monitors" in kinds and os.environ["FTHSDP_LIFE"] == "0":
+        start_monitors()
+
+    def log(update):
+        if "slow_hook" in kinds and update.step == 6:
+            wait()
+
+    timeouts = {"chunk": 4, "round": ROUNDS_S.get(kinds[0], 10)}
+    job = Trainer(model, optimizer, loader, after_update=log, config={"timeouts": timeouts})
     for step in job.steps(until=STEPS):
         if step.number in works and not step.warm_up:
             works[step.number]()

@@ -9,12 +9,16 @@ from tests.processes import Processes
 
 from . import long_work
 
-ADVANCE = [
-    "slow_first_step+evaluation+compilation+compiler_process+slow_writes",
-    "evaluation_at_one_rank",
-    "busy_loader_worker",
-]
-LOOK_LIKE_HANGS = ["remote_evaluations", "call_that_holds_the_gil", "waiting_loader"]
+RESTARTS = {
+    "slow_first_step+evaluation+compilation+compiler_process+slow_writes": 0,
+    "evaluation_at_one_rank": 0,
+    "busy_loader_worker": 0,
+    "loader_worker_in_bursts": 0,
+    "call_that_holds_the_gil+slow_hook": 0,
+    "waiting_loader": 1,
+    "remote_evaluations": 2,
+    "hang_beside_monitors": 1,
+}
 
 
 def plain_weights():
@@ -27,13 +31,20 @@ def plain_weights():
 
 
 @pytest.mark.real_time
-@pytest.mark.parametrize("kind", ADVANCE + LOOK_LIKE_HANGS)
-def test_long_work_completes_and_restarts_once_only_if_it_shows_no_advance(tmp_path, kind):
+@pytest.mark.parametrize("kind", RESTARTS)
+def test_long_work_completes_and_restarts_only_if_it_shows_no_advance_and_is_saved(tmp_path, kind):
     ranks = 2 if kind == "evaluation_at_one_rank" else 1
-    with Processes(tmp_path) as job:
+    with Processes(tmp_path, FTHSDP_HANG_SECONDS="120", WANDB_ERROR_REPORTING="false") as job:
         options = "--replicas", 1, "--ranks", ranks, "--max-restarts", 0
         job.fthsdp("launch", *options, "--", long_work.__file__, *kind.split("+"))
         assert job.statuses() == [0], job.output
         result = json.loads((tmp_path / "result.json").read_text())
-        assert result["restarts"] == (kind in LOOK_LIKE_HANGS), job.output
+        assert result["restarts"] == RESTARTS[kind] and "rolls back" not in job.output, job.output
         assert result["weights"] == pytest.approx(plain_weights())
+
+
+@pytest.mark.real_time
+def test_a_replica_that_works_while_the_other_trains_on_is_not_restarted(tmp_path):
+    with Processes(tmp_path) as job:
+        job.fthsdp("launch", "--replicas", 2, "--", long_work.__file__, "evaluation_at_one_replica")
+        assert job.statuses() == [0] and "restart 1" not in job.output, job.output

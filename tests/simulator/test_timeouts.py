@@ -89,7 +89,7 @@ def test_a_replica_that_raises_leaves_the_state_to_no_dead_one_that_has_a_lease(
 @pytest.mark.slow
 @pytest.mark.parametrize(("late_s", "status"), [(5, 0), (5000, -9)], ids=["slow", "frozen"])
 def test_a_rank_may_finish_its_export_when_its_leader_has_failed_for_the_last_save(simulator, late_s, status):
-    full = fault("disk_full", rank=[0, 0], duration=150)
+    full = fault("disk_full", rank=[0, 0], duration=700)
     shape = {"script": "trainer", "replicas": 1, "ranks": 2, "until": 4, "requeues": False}
     first = check(simulator, job(full, **shape))
     export_s = times_of(first, "the script goes on")[0] - times_of(first, "submits")[0] + 0.2

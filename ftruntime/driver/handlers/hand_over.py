@@ -20,6 +20,7 @@ from ftruntime.observe import say
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol.leaving import DISMISSED, LAST_HOLDER, STOPPED
+from ftruntime.protocol.shard import Phase
 
 from .checkpoint_writer import USUAL_BPS, CheckpointWriter
 from .driver_parts import DriverParts
@@ -103,6 +104,11 @@ class HandOver:
             self._say("its state cannot be saved without the rank that is silent")
         elif self._watchdog.busy_s_of("copying") > self._copy_s:
             self._say(f"its state cannot be saved: the device has not copied it in {self._copy_s:.0f} s")
+        elif (
+            self._parts.rank.member.phase is Phase.CHANGING
+            and self._watchdog.busy_s >= self._watchdog.limit_s
+        ):
+            self._say("its state cannot be saved: its update is not finished")
         elif waited_s >= self.limit_s:
             self._say(f"its state is not saved after {waited_s:.0f} s (FTHSDP_HANG_SECONDS)")
         else:

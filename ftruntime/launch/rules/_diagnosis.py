@@ -35,7 +35,7 @@ class Evidence(NamedTuple):
 
     failed:     the exit statuses of the ranks that have failed by themselves
     of_hosts:   why a host was taken from the replica, if one was
-    ordered:    why the launcher has told the ranks to save and exit, if it has
+    ordered:    why the launcher has told the ranks to save, if they have then ended before the full limit
     was_asked:  the replica has announced that it leaves on request
     """
 

@@ -45,6 +45,7 @@ RELAY_S: Final = 3.0  # for an order to reach the ranks, or for their advance to
 REMIND_S: Final = 5.0  # between two orders to save; a leader forgets one after ``leader.STALLED_S``
 MARGIN: Final = 2.0  # on the longest stall of a first step
 LEAST_STEPS: Final = 1.5  # a limit that every step exceeds would allow no training
+NEARLY: Final = 0.9  # of the full limit; a watchdog counts from the start of the step, and may be first
 FROZEN: Final = (Condition.SILENT, Condition.SUSPENDED)
 STALLED: Final = (Condition.BUSY, Condition.BLOCKED, *FROZEN)
 EXITING: Final = (Condition.SAVING, Condition.UNWATCHED)
@@ -147,8 +148,7 @@ class Stalls:
         stall = life.last_stall or life.stall
         if head is None or not (stall.is_early or stall.is_long):
             return
-        # The watchdog's time begins with the step, so it may end a stall somewhat before the full limit.
-        if stall.samples and stall.seconds > self._full_limit(head).seconds - Timeouts().round:
+        if stall.samples and stall.seconds > NEARLY * self._full_limit(head).seconds:
             self.sound.sites.hung(stall.site)
         elif stall.samples and stall.is_early:
             self.sound.sites.ended_early(stall.site, head.end.step)
@@ -198,7 +198,7 @@ class Stalls:
             limit = full
         if stall.seconds < limit.seconds - RELAY_S:  # the ranks save ahead, so that a hang costs no more
             return None
-        stall.is_early = limit is not full and stall.seconds < full.seconds - RELAY_S
+        stall.is_early = limit is not full and stall.seconds <= NEARLY * full.seconds
         stall.safe_s = stall.safe_s + POLL_S if is_safe() else 0.0
         # Not at once: an outage that has held up both the step and the save releases both together.
         if stall.safe_s >= RELAY_S and stall.seconds >= limit.seconds:

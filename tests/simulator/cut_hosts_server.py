@@ -1,0 +1,21 @@
+"""A server of the simulator in which, from second 20 on, hosts 3 and 4 reach all hosts but each other."""
+
+import contextlib
+import sys
+
+from conformance.simulator import judge
+from conformance.simulator.server import serve
+from conformance.simulator.system.kernel import BOOT_S, kernel
+from conformance.simulator.system.network import network
+
+
+@contextlib.contextmanager
+def cut_hosts():
+    judge.PATIENCE_S = 2000.0  # it does not know of this fault, and would end the history as overdue
+    network.cuts.append(
+        lambda *ends: kernel.now - BOOT_S > 20 and {end.name for end in ends} == {"host-3", "host-4"}
+    )
+    yield
+
+
+serve(sys.argv[1], cut_hosts)
