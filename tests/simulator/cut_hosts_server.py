@@ -3,7 +3,6 @@
 import contextlib
 import sys
 
-from conformance.simulator import judge
 from conformance.simulator.server import serve
 from conformance.simulator.system.kernel import BOOT_S, kernel
 from conformance.simulator.system.network import network
@@ -11,10 +10,13 @@ from conformance.simulator.system.network import network
 
 @contextlib.contextmanager
 def cut_hosts():
+    judge = sys.modules["conformance.simulator.judge"]  # the runtime must not be imported before ``serve``
     judge.PATIENCE_S = 2000.0  # it does not know of this fault, and would end the history as overdue
-    network.cuts.append(
-        lambda *ends: kernel.now - BOOT_S > 20 and {end.name for end in ends} == {"host-3", "host-4"}
-    )
+
+    def connects(*ends):
+        return kernel.now - BOOT_S < 20 or {end.name for end in ends} != {"host-3", "host-4"}
+
+    network.connects = connects
     yield
 
 

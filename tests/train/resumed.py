@@ -68,6 +68,8 @@ def launch(name, folder="run", replicas=1, ranks=1, begin_with=None, unmounted=F
             os.environ["FTHSDP_CHECKPOINTS"] = "mount-point"
         if shared:  # as under torchrun, the launcher knows nothing of this folder
             os.environ["FTHSDP_CHECKPOINTS"] = shared
+        if settings.get("blocked"):  # for so long it tries its last save
+            os.environ["FTHSDP_HANG_SECONDS"] = "45"
         try:
             train(name, **settings)
         except Exception:
