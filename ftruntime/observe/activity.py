@@ -60,6 +60,9 @@ def frame_of(thread: int) -> FrameType | None:
     """Return the innermost frame that runs for ``thread``. On a GPU, its backward pass runs on a thread of
     torch's, which Python has not started."""
     frames = sys._current_frames()
+    # With this call's own frame, the dict would be in a reference cycle. It would keep the tensors in all
+    # other frames alive until the next collection, which torchtitan puts off for 50 steps.
+    frames[threading.get_ident()] = sys._getframe(1)
     frame = frames.get(thread)
     if frame is None or frame.f_code.co_name != "_engine_run_backward":
         return frame
