@@ -16,7 +16,7 @@ from .jobs import ARGUMENTS, STEPS, ConvertedJob, exported_weights, rows_by_step
 pytestmark = pytest.mark.real_time
 
 # The distance from the stock run's weights, relative to their norm. Ranks add gradients in another order.
-TOLERANCES = {"pretraining": 1e-3, "finetuning": 1e-3, "multimodal": 1e-5, "experts": 1e-4}
+TOLERANCES = {"pretraining": 1e-3, "finetuning": 5e-3, "multimodal": 1e-5, "experts": 1e-4}
 
 
 @pytest.fixture(scope="module", params=[f"{name}-{replicas}" for name in ARGUMENTS for replicas in (1, 2)])

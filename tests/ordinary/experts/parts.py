@@ -11,13 +11,13 @@ from tests.ordinary import witness
 
 def _text_of(sample):
     witness.read()
-    return sample["text"]
+    return sample["text"][:24]  # so that every other step reads
 
 
 def recipe():
     """Return the recipe with the command line's changes."""
     DATASETS["python"].sample_processor = _text_of
-    sizes = ["--training.seq_len=64", "--training.local_batch_size=1"]
+    sizes = ["--training.seq_len=16", "--training.local_batch_size=1"]
     export = ["--checkpoint.enable", "--checkpoint.last_save_model_only", "--checkpoint.interval=500"]
     return debug_config("deepseek_v3", 2, [*sizes, *export, *sys.argv[1:]])
 

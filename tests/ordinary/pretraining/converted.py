@@ -9,11 +9,21 @@ from fthsdp import Trainer, local_device
 from tests.ordinary import witness
 from tests.ordinary.pretraining import parts
 
+recent = {"points": []}  # a rank that becomes the main one logs these again
+
 
 def log(update):
-    if update.is_main:
-        run = wandb.run or wandb.init(project="pretraining", mode="offline", id="gpt", resume="allow")
-        run.log({"loss": update.loss, **update.metrics}, step=update.step)
+    point = update.step, {"loss": update.loss, **update.metrics}
+    points = recent["points"] = [*recent["points"][-199:], point]
+    if not update.is_main:
+        wandb.finish()
+        return
+    if wandb.run is None:
+        wandb.init(project="pretraining", mode="offline", id="gpt", resume="allow")
+    else:
+        points = points[-1:]
+    for step, values in points:
+        wandb.log(dict(values), step=step)
 
 
 @record
@@ -34,6 +44,7 @@ def main():
         accumulation=parts.ACCUMULATION,
         max_norm=1.0,
         batch="constant",
+        state={"recent": recent},
         metrics=["validation"],
         after_update=log,
     )
@@ -50,6 +61,7 @@ def main():
                 print(f"step {step.number}: loss {loss.item():.4f}")
     if job.is_main:
         torch.save(gpt.state_dict(), "final.pt")
+    wandb.finish()
 
 
 if __name__ == "__main__":
