@@ -45,6 +45,7 @@ from .notes import read_note, write_note
 
 FORMAT: Final = 2  # 1 has no checksum
 _CARRY_FORMAT: Final = 3  # only for a stream with "carry", which earlier releases would read in another order
+_SEEDS_FORMAT: Final = 4  # only for a stream with "own_seeds", to which they would give other random numbers
 INITIAL: Final = "initial"  # the name of the checkpoint that holds the state with which a run begins
 SKIPS: Final = "skips.json"
 NOTED_REPLICAS: Final = (0, 1)  # two show whether a script always makes the same weights
@@ -83,6 +84,8 @@ def write_run(folder: Path, digest: str, run: Run) -> None:
     """Store ``run`` in its ``folder``, unless it is there already. Raises OSError."""
     file = folder / f"settings-{digest}.json"
     number = _CARRY_FORMAT if "carry" in run.feed else FORMAT
+    if "own_seeds" in run.feed:
+        number = _SEEDS_FORMAT
     content = with_checksum(msgspec.structs.replace(run, format=number))
     if not (file.exists() and file.read_bytes() == content):
         durable(file, content)
@@ -98,7 +101,7 @@ def read_run(folder: Path, digest: str = "*") -> Run | None:
             return None
         file = files[-1]
         content = file.read_bytes().removeprefix(codecs.BOM_UTF8)
-        if why := refusal_of_json(content, _CARRY_FORMAT):
+        if why := refusal_of_json(content, _SEEDS_FORMAT):
             raise ConfigError(f"{file}: {why}")
         run = msgspec.json.decode(checked(content), type=Run)
         named = re.fullmatch(r"settings-([0-9a-f]{16})\.json", file.name)

@@ -70,8 +70,8 @@ def test_samples_are_read_once_and_a_restart_begins_at_a_bookmark(tmp_path):
     reads.clear()
     job.restart(0)
     assert job.run(1).values() == list(range(408)) and reads == [0, 1, 0, 1, *range(396, 408)]
-    next(tmp_path.rglob("201.bookmark")).write_bytes(formats.header(4))
-    with pytest.raises(ConfigError, match="format 4 is newer"):
+    next(tmp_path.rglob("201.bookmark")).write_bytes(formats.header(5))
+    with pytest.raises(ConfigError, match="format 5 is newer"):
         job.restart(0)
         job.step()
 

@@ -144,7 +144,7 @@ def test_job_notes_are_read_with_all_their_values_and_written_with_a_higher_numb
 
 
 @pytest.mark.parametrize("release", ["e153df53"], indirect=True)
-@pytest.mark.parametrize(("more", "number"), [({}, 2), ({"carry": 1}, 3)])
+@pytest.mark.parametrize(("more", "number"), [({}, 2), ({"carry": 1}, 3), ({"carry": 1, "own_seeds": 0}, 4)])
 def test_only_a_stream_in_the_new_order_gets_a_higher_number(stored, tmp_path, more, number):
     then = read_run(next(stored.glob("stream/**/settings-*.json")).parent)
     write_run(tmp_path, then.config.digest(), msgspec.structs.replace(then, feed=then.feed | more))

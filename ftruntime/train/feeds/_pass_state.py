@@ -14,6 +14,7 @@ import torch
 import xxhash
 from torch.utils.data import DataLoader, get_worker_info
 
+from ._generators import Seeding, present_keys
 from .content import fingerprint, reseed
 from .loader_state import DatasetState
 from .workers import inner_loader
@@ -29,23 +30,17 @@ class PassState:
     What has a ``set_epoch`` takes its order from that, and is not watched.
     """
 
-    def __init__(self, loader: Any) -> None:
+    def __init__(self, loader: Any, seeding: Seeding | None) -> None:
         self._loader = loader
         self._unused = _digest(loader)
         self._epoch: Any = None
         self._unchanged_in: Any = ()  # for each persistent worker, the last epoch that it began unchanged
-        if isinstance(loader, DatasetState):
-            loader = loader.loader
-        inner = inner_loader(getattr(loader, "dataset", loader))
-        self._watch_workers(loader if inner is None else inner)
-
-    def _watch_workers(self, loader: Any) -> None:
-        if not (isinstance(loader, DataLoader) and loader.persistent_workers):
-            return
-        if hasattr(loader.dataset, "__iter__") and not hasattr(loader.dataset, "set_epoch"):
+        if (inner := persistent_loader(loader)) is not None:
             self._epoch = multiprocessing.RawValue("q")
-            self._unchanged_in = multiprocessing.RawArray("q", loader.num_workers)
-            loader.worker_init_fn = partial(_watch, loader.worker_init_fn, self._epoch, self._unchanged_in)
+            self._unchanged_in = multiprocessing.RawArray("q", inner.num_workers)
+            inner.worker_init_fn = partial(
+                _watch, inner.worker_init_fn, seeding, self._epoch, self._unchanged_in
+            )
 
     @property
     def has_workers(self) -> bool:
@@ -64,18 +59,43 @@ class PassState:
         return any(epoch != self._epoch.value for epoch in self._unchanged_in)
 
 
-def _watch(worker_init_fn: Callable[[int], None] | None, epoch: Any, unchanged_in: Any, worker: int) -> None:
+def persistent_loader(loader: Any) -> DataLoader[Any] | None:
+    """Return the DataLoader in ``loader`` whose workers keep their stream for all epochs, if there is one."""
+    if isinstance(loader, DatasetState):
+        loader = loader.loader
+    if (inner := inner_loader(getattr(loader, "dataset", loader))) is not None:
+        loader = inner
+    if not (isinstance(loader, DataLoader) and loader.persistent_workers):
+        return None
+    return (
+        loader if hasattr(loader.dataset, "__iter__") and not hasattr(loader.dataset, "set_epoch") else None
+    )
+
+
+def _watch(
+    worker_init_fn: Callable[[int], None] | None,
+    seeding: Seeding | None,
+    epoch: Any,
+    unchanged_in: Any,
+    worker: int,
+) -> None:
     """Run in a persistent worker, where only the dataset's ``__iter__`` learns that an epoch begins."""
     if worker_init_fn is not None:
         worker_init_fn(worker)
     info: Any = get_worker_info()
     kind = type(info.dataset)
     unused = _digest(info.dataset)
+    first, started_in = present_keys(), epoch.value
+    if seeding is not None and started_in:  # now, since a state that is loaded next may have generators
+        seeding.seed_epoch(first, started_in)
 
     def begin(dataset: Any) -> Iterator[Any]:
         if epoch.value != begun.epoch:
             begun.epoch = epoch.value
-            reseed(epoch.value, worker)  # or a restart would have to repeat the draws of all earlier epochs
+            if seeding is None:
+                reseed(epoch.value, worker)
+            elif epoch.value != started_in:
+                seeding.seed_epoch(first, epoch.value)
             if unused is not None and _digest(dataset) == unused:
                 unchanged_in[worker] = epoch.value
         rows: Iterator[Any] = kind.__iter__(dataset)

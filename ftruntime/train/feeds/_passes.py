@@ -16,7 +16,9 @@ from torch.utils.data import DataLoader
 
 from ftruntime.observe import inform, say
 
-from ._pass_state import PassState
+from ._generators import ALIKE, Generators, Seeding, SharedGenerators
+from ._pass_state import PassState, persistent_loader
+from ._worker_draws import with_worker_draws
 from .bookmarks import Past
 from .content import fingerprint, seeded
 from .loader_state import resumable, state_of
@@ -31,9 +33,14 @@ class Passes:
     """Reads the epochs of the loaders that ``make()`` builds. ``past`` is that of the first epoch to be read.
 
     Without ``carries``, each epoch has a new loader, as in a job that began with release 0.5 or earlier.
+    Without ``seeding``, all shards draw the same numbers, as in one that began with 0.6 or earlier.
     """
 
-    def __init__(self, name: str, make: Callable[[], Any], carries: bool, past: Past) -> None:
+    def __init__(
+        self, name: str, make: Callable[[], Any], carries: bool, past: Past, seeding: Seeding | None
+    ) -> None:
+        self.generators = SharedGenerators(ALIKE) if seeding is None else Generators(seeding)
+        self._seeding = seeding
         self._name = name
         self._make = make
         self._carries = carries
@@ -92,14 +99,16 @@ class Passes:
         self._epoch = epoch
         is_new = self._loader is None
         if is_new:
-            with seeded():
+            with self.generators.making():
                 self._loader = self._make()
             tie_workers(self._loader)
-        with seeded(epoch):
+        with self.generators.beginning(epoch):
             set_epoch(self._loader, epoch)
             if is_new and self._carries:
-                self._loader = resumable(_with_later_seeds(self._loader, epoch))
-                self._watch = PassState(self._loader)
+                self._loader = resumable(self._with_worker_seeds(self._loader, epoch))
+                if self._seeding is not None:
+                    self._loader = with_worker_draws(self._loader)
+                self._watch = PassState(self._loader, self._seeding)
             elif is_new:
                 self._loader = resumable(self._loader)
             if self._carries:
@@ -109,10 +118,20 @@ class Passes:
                 self._is_loading = self._carries
             self._iterator = iter(self._loader)
 
+    def _with_worker_seeds(self, loader: Any, epoch: int) -> Any:
+        """Persistent workers keep the seed of the first epoch, also if a restart makes them in another."""
+        persistent = persistent_loader(loader)
+        if self._seeding is None or persistent is None:
+            return _with_later_seeds(loader, epoch)
+        if persistent is loader:  # ``make`` may return the same one again
+            persistent = loader = with_dataset(loader, loader.dataset)
+        persistent.generator = persistent.generator or self.generators.first_of_torch()
+        return loader
+
     def read(self, offset: int) -> Any:
         """Return the next batch, which is number ``offset`` of its epoch, or ``END``."""
         assert self._iterator is not None
-        with seeded(self._epoch, offset):
+        with self.generators.reading(self._epoch, offset):
             content = next(self._iterator, END)
         if self._is_loading:
             self._is_loading = False

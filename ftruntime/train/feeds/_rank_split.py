@@ -114,7 +114,7 @@ def is_split(epoch: Iterator[Any], batch: int, part: int, is_known: bool, is_new
     overlaps = start == first_start
     if is_new and not is_known:
         sample = chain(batches, islice(epoch, min(_SAMPLED_BATCHES, _SAMPLED_ROWS // batch)))
-        rows = {fingerprint(_row(content, index, batch)) for content in sample for index in range(batch)}
+        rows = {fingerprint(row_of(content, index, batch)) for content in sample for index in range(batch)}
         overlaps = len(rows & of_first_rank(rows)) > _MAX_COMMON * len(rows)
     wrong = ""
     if part == first_part and start != first_start:
@@ -134,13 +134,15 @@ def is_split(epoch: Iterator[Any], batch: int, part: int, is_known: bool, is_new
     return True
 
 
-def _row(content: Any, index: int, batch: int) -> Any:
+def row_of(content: Any, index: int, batch: int) -> Any:
     """Return the values of row ``index`` in a collated batch. Those without one for each row stay whole."""
     if isinstance(content, Mapping):
-        return {key: _row(value, index, batch) for key, value in content.items()}
+        return {key: row_of(value, index, batch) for key, value in content.items()}
     if _has_rows(content, batch):
         return content[index]
-    return [_row(value, index, batch) for value in content] if isinstance(content, list | tuple) else content
+    return (
+        [row_of(value, index, batch) for value in content] if isinstance(content, list | tuple) else content
+    )
 
 
 def _has_rows(content: Any, batch: int) -> bool:

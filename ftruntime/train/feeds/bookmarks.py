@@ -23,7 +23,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.stalled_disk import DiskCalls
 from ftruntime.threads import RankThread
 
-FORMAT = 3  # 1 has no checksum at its end, and 2 no ``past``
+FORMAT = 4  # 1 has no checksum at its end, 2 no ``past``, and 3 no ``generators``
 _SUM_BYTES = 8
 _KEPT_PER_LEVEL = 2
 
@@ -48,6 +48,7 @@ class Bookmark(NamedTuple):
 
     state:        the loader's pickled ``state_dict`` there; empty if it has none
     fingerprint:  the hash of the batch at this position
+    generators:   the states of the random generators around that batch (``Generators.dump``)
     """
 
     number: int
@@ -56,6 +57,7 @@ class Bookmark(NamedTuple):
     state: bytes
     fingerprint: str
     past: Past = NO_PAST
+    generators: bytes = b""
 
 
 class Bookmarks:
@@ -80,7 +82,9 @@ class Bookmarks:
     def save(self, mark: Bookmark) -> None:
         """Write a bookmark and thin out older ones. If the storage fails or stalls, that is printed once, and
         training goes on."""
-        content = formats.header(FORMAT) + msgspec.msgpack.encode(mark)
+        # A job of an earlier release has no generators, and stays readable for that release.
+        number, fields = (FORMAT, mark[:]) if mark.generators else (3, mark[:-1])
+        content = formats.header(number) + msgspec.msgpack.encode(fields)
         content += xxhash.xxh3_64_digest(content)
         if self.folder is not None:
             self._try(lambda: self._disk.unless_stalled(lambda: self._write(mark.number, content)))

@@ -48,7 +48,7 @@ def fingerprint(content: Any) -> str:
     """Return a hash of the arrays, numbers and strings in ``content``. Of other objects, only the name of the
     type is hashed."""
     digest = hashlib.blake2b(digest_size=8)
-    for leaf in _leaves(content):
+    for leaf in leaves(content):
         if isinstance(leaf, torch.Tensor):
             flat = leaf.detach().cpu().to_dense().flatten().clone(memory_format=torch.contiguous_format)
             digest.update(flat.view(torch.uint8).numpy().tobytes())
@@ -83,7 +83,7 @@ def sampled(read: Callable[[Key], Any], keys: Iterable[Key]) -> dict[Key, str]:
 
     def digest(key: Key) -> str:
         with seeded():
-            return fingerprint(list(map(_comparable, _leaves(read(key)))))[:6]
+            return fingerprint(list(map(_comparable, leaves(read(key)))))[:6]
 
     found: dict[Key, str] = {}
     deadline_s = time.monotonic() + SAMPLING_S
@@ -114,16 +114,16 @@ def rows(content: Any) -> int | None:
 
 def shapes(content: Any) -> list[list[int]]:
     """Return the shapes of the arrays in ``content``."""
-    return [list(leaf.shape) for leaf in _leaves(content) if isinstance(leaf, torch.Tensor | np.ndarray)]
+    return [list(leaf.shape) for leaf in leaves(content) if isinstance(leaf, torch.Tensor | np.ndarray)]
 
 
-def _leaves(content: Any) -> Iterator[Any]:
+def leaves(content: Any) -> Iterator[Any]:
     if isinstance(content, Mapping):
         content = [content[key] for key in sorted(content, key=str)]
     elif dataclasses.is_dataclass(content):
         content = [getattr(content, field.name) for field in dataclasses.fields(content)]
     if isinstance(content, list | tuple):
         for part in content:
-            yield from _leaves(part)
+            yield from leaves(part)
     else:
         yield content

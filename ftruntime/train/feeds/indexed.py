@@ -13,12 +13,13 @@ from typing import Any
 from msgspec.structs import replace
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, TensorDataset
 
-from ftruntime.data.order import Striping
+from ftruntime.data.order import Striping, random_bits
 from ftruntime.observe import say
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange, exhausted
 from ftruntime.protocol.plan import Plan
+from ftruntime.train.model.replica_collectives import of_first_rank
 
 from .agreement import Agreement
 from .content import attributes_of, fingerprint, reseed, sampled, seeded
@@ -45,6 +46,7 @@ class IndexedFeed(Feed):
 
     state: FeedState
     repeats = 1
+    _is_repeatable = True  # whether the global generators decide all that a sample draws
 
     def __init__(self, loader: DataLoader[Any], batch: int, epochs: int | None, max_damaged: int) -> None:
         self._loader = loader
@@ -186,9 +188,20 @@ class IndexedFeed(Feed):
         self._agreement = Agreement(share.part, 0 if uneven else sharers, max_damaged > 0) if shared else None
         reader = _Reader(self._loader, self._order, self.batch, max_damaged, self._total, shared)
         self._attributes = self._present_attributes()
-        self._prefetcher = Prefetcher(
-            reader, self._loader, config.samples_per_step // share.ranks // self.batch
-        )
+        depth = config.samples_per_step // share.ranks // self.batch
+        self._prefetcher = Prefetcher(reader, self._loader, depth, self._worker_seed(config))
+        if not self._is_repeatable and share.replica == 1:
+            say(
+                f"a sample of {type(self.maker).__name__} differs at each read: if it has a generator "
+                "that is seeded by the rank, all replicas draw the same numbers, so use a global generator"
+            )
+
+    def _worker_seed(self, config: JobConfig) -> int:
+        """Return another seed for each share if the dataset has its own generator, which it may seed from
+        ``get_worker_info()``. Otherwise return 0, so that any replica reads the same samples alike."""
+        if not self._loader.num_workers or of_first_rank(self._is_repeatable):
+            return 0
+        return random_bits(self._order.seed, config.origin.step, *self._share)
 
     def batches(self, ranges: Sequence[SampleRange], plan: Plan | None) -> list[Batch]:
         """Return this rank's batches. An unreadable sample counts towards ``max_damaged`` when its batch is
@@ -278,6 +291,7 @@ class IndexedFeed(Feed):
             found: dict[str, str] = reader.get([()], iter(()))[0]
         finally:
             reader.close()
+        self._is_repeatable = bool(found)
         return found
 
     def probe(self) -> dict[str, str]:

@@ -32,10 +32,12 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import Ledger, SampleRange
 from ftruntime.protocol.plan import Plan
-from ftruntime.train.model.replica_collectives import replica_digest
+from ftruntime.train.model.replica_collectives import largest, of_first_rank, replica_digest
 
+from ._generators import Library, Seeding, present_states
 from ._markers import Markers
 from ._rank_split import declared_parts, for_rank, is_split, reads_first_share, split_otherwise
+from ._shard_seeds import ShardSeeds
 from .background_reader import BackgroundReader
 from .bookmarks import Bookmarks
 from .content import fingerprint, rows, seeded
@@ -48,6 +50,7 @@ _AUDITED_SHARDS = 16
 _MAX_FOREIGN_READERS = 8  # for streams of absent replicas; each may have worker processes
 _MAX_CACHED_LAG = 4096  # samples; with a higher max_stream_lag, each stream gets its own reader
 _NEAR_STEPS = 3  # reading past the samples of so many steps does not count as a seek
+_ALIKE = {"own_seeds": 0, "later_seeds": 0}  # the fields of ``Seeding``, which jobs of earlier releases lack
 
 
 class IteratedFeed(Feed):
@@ -64,6 +67,8 @@ class IteratedFeed(Feed):
         loader: DataLoader[Any] | None = None,
     ) -> None:
         self._loader = loader
+        self._of_script = present_states()
+        self._seed_warning = ""
         self._shares = 1  # into how many the loader splits itself: 1, or one for each data-parallel rank
         self._name = name
         self._data = data
@@ -96,6 +101,9 @@ class IteratedFeed(Feed):
         shape |= self._order(earlier)
         self._carries = earlier is None or "carry" in earlier  # a stored job keeps the order of its rows
         saved.update(shape | {"carry": 1} if self._carries else shape)
+        saved.update({key: value for key, value in (earlier or {}).items() if key in _ALIKE})
+        if earlier is None:
+            saved.update(_ALIKE)
         self._stride = shape.get("stride", 1)
         self._waits = "wait" in shape
         self._announces = self._stride < self._shards
@@ -120,7 +128,8 @@ class IteratedFeed(Feed):
         ):
             loader, is_known = for_rank(loader, self.part, ranks)
             self._data = dataclasses.replace(self._data, make=partial(shard_of, loader))
-            reader = ShardReader(self._name, partial(shard_of, loader, 0, 1), Bookmarks(None, 1), kept=1)
+            make, alike = partial(shard_of, loader, 0, 1), self._seeding(0) and Seeding()
+            reader = ShardReader(self._name, make, Bookmarks(None, 1), kept=1, seeding=alike)
             self._first, _ = reader.get(0)
             epoch = takewhile(lambda read: read[1] == 0, map(reader.get, count()))
             if is_split((content for content, _ in epoch), self.batch, self.part, is_known, self._is_new):
@@ -129,9 +138,37 @@ class IteratedFeed(Feed):
             raise split_otherwise(parts)
         else:
             self._first, _ = self._open_shard(0, Bookmarks(None, 1)).get(0)
+        if self._is_new and (seeds := self._shard_seeds(ranks)) is not None:
+            _, own, later = seeds.choose()
+            self.state.values.update(own_seeds=int(own), later_seeds=int(later))
+            self._seed_warning = seeds.warning
+        if self.state.values.get("own_seeds") and (self._is_new or self._is_whole):
+            self._first, _ = self._open_shard(0, Bookmarks(None, 1)).get(0)
         self._identity = fingerprint(self._first)
         if self._shares > 1:
             self._identity = replica_digest(self._identity.encode())
+        elif self._is_new and not self._is_whole and largest(self._identity != of_first_rank(self._identity)):
+            raise ConfigError(
+                "shard 0 begins with another batch at each rank: split and seed it by the arguments "
+                "of Sharded's function, not by the rank, which is the same in every replica"
+            )
+
+    def _shard_seeds(self, ranks: int) -> ShardSeeds | None:
+        """Return None if all shards take turns in one loader, whose batches each have their own draws."""
+        loaders = self._shards // self._stride
+        if loaders == self._shares == 1:
+            return None
+        part = self.part if ranks > 1 and dist.is_initialized() else None
+        return ShardSeeds(
+            lambda shard: self._data.make(shard % loaders, loaders), self.batch, self._of_script, part
+        )
+
+    def _seeding(self, shard: int) -> Seeding | None:
+        values = self.state.values
+        if "own_seeds" not in values:
+            return None
+        loader = self.part % self._shares if self._is_whole else shard
+        return Seeding(loader, Library(values["own_seeds"]), Library(values["later_seeds"]))
 
     def _order(self, earlier: dict[str, int] | None) -> dict[str, int]:
         """Choose how batches are divided among the data shards, and return that choice as the key of a dict.
@@ -157,10 +194,24 @@ class IteratedFeed(Feed):
         self._on_disk = checkpoints / "loaders" / self._identity if checkpoints else None
         self._folder = self.bucket / "loaders" / self._identity if self.bucket else self._on_disk
         self._own = range(share.replica, config.stream_count, config.replicas)
+        if share.replica == 0 and self._seeding(0) is None:
+            self._check_stored_seeds()
         if share.replica == share.part == 0:
             self._warn(config)
         for stream in self._own:
             self._check_first(self._shard(stream), self._reader(stream).get(0)[0])
+
+    def _check_stored_seeds(self) -> None:
+        """Find out, once for a job of an earlier release, whether its shards share their random numbers."""
+        if (seeds := self._shard_seeds(self._share.ranks)) is None:
+            return
+        is_first_rank = not (dist.get_rank() if dist.is_initialized() else self._share.part)
+        is_due = is_first_rank and (not self._folder or self._markers.create(self._folder / "seeds-checked"))
+        if of_first_rank(is_due) and seeds.were_shared():
+            self._seed_warning = (
+                "draws the same random numbers in all shards, since the job keeps the order of the release "
+                "with which it began: for different ones, export the model and begin a new job with it"
+            )
 
     def batches(self, ranges: Sequence[SampleRange], plan: Plan | None) -> list[Batch]:
         """Return this rank's batches; prefetching is left to the script's loaders. The warm-up gets copies of
@@ -296,6 +347,8 @@ class IteratedFeed(Feed):
         if ``part`` is "lengths". Each way of dividing batches among shards has its own folder."""
         order = "-strided" if self._stride > 1 else "-waiting" if self._waits else ""
         order += "-carried" if self._carries else ""
+        if seeding := self._seeding(0):
+            order += f"-seeds-{seeding.own:d}{seeding.later:d}"
         return self._folder / f"{part}-of-{self._shards}{order}" if self._folder else None
 
     def _bookmarks(self, shard: int) -> Bookmarks:
@@ -319,7 +372,9 @@ class IteratedFeed(Feed):
         kept = self._number(0, config.max_stream_lag + _NEAR_STEPS * config.samples_per_step)
         name = self._name if self._is_whole else "shard 0 of 1"
         make, turn = partial(self._data.make, 0, 1), (part // self._shares, ranks // self._shares)
-        return ShardReader(name, make, self._bookmarks(part), kept, *turn, carries=self._carries)
+        return ShardReader(
+            name, make, self._bookmarks(part), kept, *turn, None, self._carries, self._seeding(0)
+        )
 
     def _open_shard(self, shard: int, bookmarks: Bookmarks) -> ShardReader:
         make = partial(self._data.make, shard // self._stride, self._shards // self._stride)
@@ -327,7 +382,9 @@ class IteratedFeed(Feed):
         lengths = ShardLengths(self._folder_of("lengths"), self._shards, self._count)
         others = partial(lengths.of_others, shard) if self._waits else None
         turn = shard % self._stride // self._shares, self._stride // self._shares
-        return ShardReader(name, make, bookmarks, self._kept, *turn, others, self._carries)
+        return ShardReader(
+            name, make, bookmarks, self._kept, *turn, others, self._carries, self._seeding(shard)
+        )
 
     def _count(self, shard: int, epoch: int, begins: int, passes: int) -> Iterator[int]:
         return self._open_shard(shard, self._bookmarks(shard)).count(epoch, begins, passes)
@@ -352,7 +409,7 @@ class IteratedFeed(Feed):
         if shard >= self._stride and fingerprint(content) == self._identity:
             raise ConfigError(
                 f"shards 0 and {shard} have the same first batch: Sharded's function must split the data "
-                "by its arguments (shard, shards)"
+                "by its arguments (shard, shards), or seed its sampling by the shard"
             )
 
     def _announce_end(self, batches: list[Batch]) -> None:
@@ -389,6 +446,8 @@ class IteratedFeed(Feed):
             )
 
     def _warn(self, config: JobConfig) -> None:
+        if self._seed_warning and not (dist.is_initialized() and dist.get_rank()):
+            say(f"{self._name} {self._seed_warning}")
         if not self._carries and reads_first_share(self._loader):
             say(
                 f"litdata gives this job only the first rank's share of {self._name}, and the job keeps the "

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import copy
 import pickle
-import random
 from collections.abc import Callable, Iterator
 from functools import partial
 from importlib.util import find_spec
 from itertools import islice
 from typing import Any, Final
 
-import numpy as np
-import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+from ._generators import present_states, set_states
 from .shards import is_from, with_dataset
 
 _SNAPSHOT_EVERY: Final = 50  # batches; workers send their states to the rank, and these may be large
@@ -110,14 +108,10 @@ def _save_generators(worker_init_fn: Callable[[int], None], worker: int) -> None
     save, load = info.dataset.state_dict, info.dataset.load_state_dict
 
     def state_dict() -> dict[str, Any]:
-        generators = torch.get_rng_state().numpy(), np.random.get_state(), random.getstate()
-        return {"dataset": save(), "generators": pickle.dumps(generators)}
+        return {"dataset": save(), "generators": pickle.dumps(present_states())}
 
     def load_state_dict(state: dict[str, Any]) -> None:
         load(state["dataset"])
-        of_torch, of_numpy, of_python = pickle.loads(state["generators"])
-        torch.set_rng_state(torch.from_numpy(of_torch))
-        np.random.set_state(of_numpy)
-        random.setstate(of_python)
+        set_states(pickle.loads(state["generators"]))
 
     vars(info.dataset).update(state_dict=state_dict, load_state_dict=load_state_dict)

@@ -17,9 +17,12 @@ from .workers import tied
 
 class Prefetcher:
     """Evaluates ``reader[request]`` at least ``depth`` requests ahead, with the worker settings of
-    ``loader``."""
+    ``loader``. The workers' seeds follow from ``seed``, unless that is 0."""
 
-    def __init__(self, reader: Dataset[Any], loader: DataLoader[Any], depth: int) -> None:
+    def __init__(self, reader: Dataset[Any], loader: DataLoader[Any], depth: int, seed: int = 0) -> None:
+        generator = torch.Generator()  # or each restart would draw from the global generator
+        if seed:
+            generator.manual_seed(seed)
         self._requests = _Requests()
         workers: dict[str, Any] = {}
         if loader.num_workers:
@@ -37,7 +40,7 @@ class Prefetcher:
             sampler=self._requests,
             collate_fn=_unchanged,
             pin_memory=loader.pin_memory,
-            generator=torch.Generator(),  # or each restart would draw from the global generator
+            generator=generator,
             **workers,
         )
         self._results: Any = iter(self._loader)

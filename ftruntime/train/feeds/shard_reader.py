@@ -13,6 +13,7 @@ from typing import Any, Final
 from ftruntime.observe import inform, say
 from ftruntime.protocol.errors import ConfigError
 
+from ._generators import ALIKE, Seeding
 from ._passes import END, Passes
 from .bookmarks import NO_PAST, Bookmark, Bookmarks, Past
 from .content import fingerprint
@@ -26,13 +27,12 @@ class ShardReader:
     """Reads the batches of one shard, and seeks when they are requested out of order. ``make()`` builds a new
     loader. The last ``kept`` batches are cached for retries.
 
-    Seeds do not depend on the shard: a loader that shuffles and then splits needs one order in all shards.
-
     first, stride:  the shard consists of the loader's batches ``first``, ``first + stride`` and so on, across
                     epochs. Bookmarks and private methods use the loader's batch numbers, not the shard's
     others:         ``ShardLengths.of_others``, if this shard must wait at its end for longer ones. Meanwhile
                     its batches are ``IDLE``, so that all shards begin the next epoch at the same number
     carries:        whether a loader keeps its state from one epoch to the next (``Passes``)
+    seeding:        how the global generators are seeded for it (``Passes``)
     length:         the number of batches in the first epoch that this reader has seen end, or 0 until then
     """
 
@@ -49,7 +49,9 @@ class ShardReader:
         stride: int = 1,
         others: Callable[[int, int, int, int], Iterator[int]] | None = None,
         carries: bool = True,
+        seeding: Seeding | None = ALIKE,
     ) -> None:
+        self._seeding = seeding
         self._carries = carries
         self._others = others
         self._longer: Iterator[int] | None = None  # what ``others`` yields, once the loader has ended
@@ -62,7 +64,7 @@ class ShardReader:
         self._kept = kept
         self._recent: dict[int, tuple[Any, int]] = {}
         self._number = self._epoch = self._offset = 0  # the position of the next batch
-        self._passes = Passes(name, make, carries, NO_PAST)
+        self._passes = Passes(name, make, carries, NO_PAST, seeding)
 
     @property
     def past(self) -> Past:
@@ -129,7 +131,7 @@ class ShardReader:
             return bool(state)
         with suppress(SampleError):  # the step that trains the batch reports it
             if (content := self._read()) is not END:
-                return self._restore(Bookmark(1, 0, 1, state, fingerprint(content)))
+                return self._restore(self._bookmark(state, content)._replace(past=NO_PAST))
         return True
 
     def seek(self, number: int, since: float = math.inf) -> Iterator[None]:
@@ -155,6 +157,8 @@ class ShardReader:
         if self._epoch < mark.epoch and not is_on_the_way:
             self._rewind(begins, mark.epoch, past=mark.past)
         yield from self._skip_to(mark.number, save=False)
+        if mark.offset:  # a library's retry may have drawn a number in the training that it does not draw now
+            self._passes.generators.load(mark.generators)
         if fingerprint(self._next(save=False)) == mark.fingerprint:
             return
         if not mark.past.firsts:
@@ -185,6 +189,7 @@ class ShardReader:
         self._rewind(mark.number, mark.epoch, mark.offset, mark.past)
         try:
             self._start(mark.state)
+            self._passes.generators.load(mark.generators)
             content = self._read()  # an end that comes too early must not count as the shard's
             if content is not END and fingerprint(content) == mark.fingerprint:
                 self._advance(content)
@@ -198,7 +203,7 @@ class ShardReader:
         self._number = number
         self._epoch = epoch
         self._offset = offset
-        self._passes = Passes(self._name, self._make, self._carries, past)
+        self._passes = Passes(self._name, self._make, self._carries, past, self._seeding)
         self._longer = None
         self._recent.clear()
 
@@ -235,11 +240,13 @@ class ShardReader:
             self._longer = None
             return self._next(save)
         elif due:
-            self._bookmarks.save(
-                Bookmark(self._number, self._epoch, self._offset, state, fingerprint(content), self.past)
-            )
+            self._bookmarks.save(self._bookmark(state, content))
         self._advance(content)
         return content
+
+    def _bookmark(self, state: bytes, content: Any) -> Bookmark:
+        position = self._number, self._epoch, self._offset
+        return Bookmark(*position, state, fingerprint(content), self.past, self._passes.generators.dump())
 
     def _advance(self, content: Any) -> None:
         if self._number % self._stride == self._first:

@@ -85,9 +85,10 @@ def copy_of(loader: DataLoader[Any], copied: dict[int, Any]) -> DataLoader[Any]:
     """Return ``loader`` with a deep copy of its dataset, all of whose new objects are put into ``copied``."""
     try:
         return with_dataset(loader, copy.deepcopy(loader.dataset, copied))
-    except TypeError as error:
+    except Exception as error:  # locks, queues and open files each refuse in their own way
+        cause = str(error).strip().partition("\n")[0] or type(error).__name__
         raise ConfigError(
-            f"{type(loader.dataset).__name__} cannot be copied ({error}): give {SHARDED}"
+            f"{type(loader.dataset).__name__} cannot be copied ({cause}): give {SHARDED}"
         ) from None
 
 
