@@ -6,6 +6,8 @@ import collections
 import functools
 import itertools
 import random
+import threading
+from dataclasses import dataclass
 from types import SimpleNamespace
 
 import numpy as np
@@ -186,6 +188,26 @@ def with_helper(helper, use):
         return optimizer
 
     return make
+
+
+@dataclass(slots=True)
+class Plan:
+    params: tuple
+    held: object = None
+    steps: int = 0
+
+    def count(self):
+        self.steps += 1
+
+
+@pytest.mark.parametrize("held", [None, threading.Lock()], ids=["picklable", "opaque"])
+def test_a_plan_with_slots_may_hold_parameters_but_may_not_change(held):
+    model = network()
+    plan = Plan(tuple(model.parameters()), held)
+    train(model, with_helper(plan, id)(model.parameters()), until=2)
+    assert not torch.equal(plan.params[0], next(network().parameters()))
+    with pytest.raises(ConfigError, match="changes a Plan"):
+        train(model, with_helper(plan, Plan.count)(model.parameters()), until=2)
 
 
 def grows(optimizer, group, state, grad):

@@ -7,11 +7,13 @@ of an optimizer (``optimizer_cells``), and an *outline* is its serialisable desc
 
 from __future__ import annotations
 
+import io
 import pickle
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
+from types import SimpleNamespace
 from typing import Any, Final
 
 import torch
@@ -349,14 +351,26 @@ def _is_helper(value: object) -> bool:
     return not (value is None or isinstance(value, (*IMMUTABLE, Tensor, nn.Module, optim.Optimizer)))
 
 
+class _HelperPickler(pickle.Pickler):
+    """Leaves out the values of parameters, which every step changes."""
+
+    def persistent_id(self, obj: Any) -> object:
+        if isinstance(obj, nn.Parameter | nn.Module | optim.Optimizer):
+            return id(obj)
+        return (id(obj), obj._version) if isinstance(obj, Tensor) else None
+
+
 def _summary(helper: object) -> list[object]:
     """Return a fingerprint of ``helper``, to detect changes. It covers the numbers and tensors in the
     object's attributes, or the whole object if it has no ``__dict__``, like a set or a NumPy generator."""
     if not hasattr(helper, "__dict__"):
         try:
-            return [pickle.dumps(helper)]
+            _HelperPickler(pickled := io.BytesIO()).dump(helper)
+            return [pickled.getvalue()]
         except (TypeError, AttributeError, pickle.PicklingError):
-            return [repr(helper)]
+            if not (slots := getattr(helper, "__slots__", ())):
+                return [repr(helper)]
+            helper = SimpleNamespace(**{name: getattr(helper, name, None) for name in slots})
     leaves = tree_leaves(dict(vars(helper)))
     numbers = [repr(leaf) for leaf in leaves if type(leaf) in PLAIN and type(leaf) is not bool]
     tensors = (leaf for leaf in leaves if isinstance(leaf, Tensor) and not isinstance(leaf, nn.Parameter))
