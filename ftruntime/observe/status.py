@@ -16,6 +16,7 @@ from ftruntime.protocol.record import Record
 from ftruntime.protocol.skips import ahead
 from ftruntime.protocol.store import View
 
+from ._global_batch import global_batch
 from .failure_rows import failure_rows
 from .report import HUNG, JOB, PLAIN, STOPPED, Report, short
 from .stalls import PHASES
@@ -68,6 +69,9 @@ def status(view: View, reports: Iterable[Report]) -> dict[str, Any]:
             for replica in range(len(head.incarnations))
         ],
         "paused": any(record.paused and record.member in view.leased for record in view.records),
+        "global_batch": global_batch(
+            sorted(view.records, key=lambda record: record.member not in view.leased)
+        ),
         "mixed_versions": mixed_versions(head, view.records),
         **_checkpoints(head, view, [*leaders, *filter(None, [job])], failures),
         **_orders(head),

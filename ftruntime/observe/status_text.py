@@ -6,6 +6,7 @@ from __future__ import annotations
 import time
 from typing import Any, Final, NamedTuple
 
+from ._global_batch import GlobalBatch
 from .start_phases import PHASES, describe_return
 
 Found = dict[str, Any]  # the result of ``status.status``
@@ -78,12 +79,14 @@ def alerts(found: Found) -> list[str]:
 
 
 def remarks(found: Found) -> list[str]:
-    """Return a line for each of the slowest restarts of replicas, for the all-reduce's cost, for the latest
-    rollback, and for each order of an operator that is in force."""
+    """Return a line for each of the slowest restarts of replicas, for the global batch, for the all-reduce's
+    cost, for the latest rollback, and for each order of an operator that is in force."""
     starts = {row["replica"]: row.get("start_seconds", {}) for row in found.get("replicas", [])}
     back_again = [replica for replica, seconds in starts.items() if seconds.keys() == set(PHASES)]
     back_again.sort(key=lambda replica: -sum(starts[replica].values()))
     lines = [describe_return(replica, starts[replica]) for replica in back_again[:NAMED_RETURNS]]
+    if batch := found.get("global_batch"):
+        lines.append(str(GlobalBatch(**batch)))
     if (share := found.get("all_reduce_share")) is not None:
         lines.append(f"{share:.1%} of a step waits for the all-reduce")
     if counts := found.get("failure_counts"):

@@ -23,7 +23,8 @@ from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.data.order import Striping
 from ftruntime.driver.device.gradient_blocks import takes_scales
 from ftruntime.failure_record import FailureRecord, write_failure
-from ftruntime.observe import say
+from ftruntime.observe import inform, say
+from ftruntime.observe._global_batch import GlobalBatch
 from ftruntime.protocol.config import JobConfig, Origin, check
 from ftruntime.protocol.description import LAYOUT
 from ftruntime.protocol.errors import ConfigError
@@ -157,13 +158,16 @@ class StartUp:
             self.phase.record(shelf.folder)
         saves_initial = shelf is None or not (resumption.stateless or self._find_stored(shelf))
         head = resumption.found.head
+        batch = self._global_batch()
+        if me.replica == me.position == 0:
+            inform(str(batch))
         return Entry(
             me,
             self.phase,
             self.config,
             self._execution,
             shelf,
-            description=resumption.description,
+            description=batch.added_to(resumption.description),
             key=resumption.key,
             data_digest=data_digest,
             stateless=resumption.stateless,
@@ -174,6 +178,14 @@ class StartUp:
             skips=head.steering.skips if head and resumption.joins else self.config.origin.skips,
             self_test=self._self_test(shelf, body),
         )
+
+    def _global_batch(self) -> GlobalBatch:
+        samples, replicas = self.config.samples_per_step, self.config.replicas
+        size, ranks = self._feed.batch, self._layout.batch_ranks
+        if isinstance(self._feed, SourceFeed):  # it gives one batch for a step
+            size = samples // ranks
+        ramps = self._script.ramp is not None
+        return GlobalBatch(samples * replicas, size, samples // (size * ranks), ranks, replicas, ramps)
 
     def _find_stored(self, shelf: TorchShelf) -> bool:
         """Return whether a checkpoint holds the initial state. One with frozen weights is written now,

@@ -8,7 +8,7 @@ import re
 import pytest
 import torch
 from accelerate import Accelerator
-from accelerate.state import AcceleratorState
+from accelerate.state import AcceleratorState, PartialState
 from lightning_fabric import Fabric
 
 from fthsdp import Trainer, job_size
@@ -73,3 +73,27 @@ def test_the_recipe_for_a_schedule_has_the_steps_of_a_job_whose_epochs_end_withi
         for x in step:
             step.backward(model(x).mean())
     assert job.step == script["scheduler"].T_max == 8
+
+
+def test_the_recipe_for_accelerates_schedule_has_the_rates_of_four_processes():
+    from transformers import get_scheduler
+
+    plain, accelerator, expected = new_script(), Accelerator(), []
+    schedule = get_scheduler("cosine", plain["optimizer"], 2 * 4, 6 * 4)
+    optimizer, schedule = accelerator.prepare(plain["optimizer"], schedule)
+    PartialState().num_processes = 4
+    for _ in range(6):
+        expected.append(optimizer.param_groups[0]["lr"])
+        optimizer.step()
+        schedule.step()
+    (recipe,) = re.findall("```python\n(scheduler = .*?)```", (ROOT / "docs/frameworks.md").read_text(), re.S)
+    script, updates = new_script() | {"get_scheduler": get_scheduler, "warmup": 2, "max_iters": 6}, []
+    exec(recipe, script)
+    model = script["model"]
+    job = Trainer(
+        model, script["optimizer"], loader(), scheduler=script["scheduler"], after_update=updates.append
+    )
+    for step in job.steps(until=6):
+        for x, _ in step:
+            step.backward(model(x).mean())
+    assert [update.lr for update in updates] == pytest.approx(expected)

@@ -1,0 +1,44 @@
+"""States a job's global batch and its factors, for the log and the status.
+
+A script that divides its batch by the world size sees only one replica, and so trains more than it means to.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from ftruntime.protocol.description import packed, unpacked
+from ftruntime.protocol.record import Record
+
+
+class GlobalBatch(msgspec.Struct, frozen=True):
+    """The ``samples`` of a step in which no replica is away. If the batch ``ramps``, it is the largest."""
+
+    samples: int
+    batch_size: int
+    accumulation: int
+    data_ranks: int  # of one replica
+    replicas: int
+    ramps: bool
+
+    def __str__(self) -> str:
+        return (
+            f"the global batch {'ramps up to' if self.ramps else 'is'} {self.samples} samples: batch size "
+            f"{self.batch_size} x accumulation {self.accumulation} x data-parallel ranks {self.data_ranks} "
+            f"x replicas {self.replicas}"
+        )
+
+    def added_to(self, description: bytes) -> bytes:
+        """Return a replica's ``description`` with this batch, which is how the status learns it."""
+        if not description:
+            return description
+        return packed(msgspec.json.decode(unpacked(description)) | {"global_batch": self})
+
+
+def global_batch(records: Iterable[Record]) -> dict[str, Any] | None:
+    """Return the fields of the ``GlobalBatch`` in the first of ``records`` that has one."""
+    described = (msgspec.json.decode(unpacked(one.description)) for one in records if one.description)
+    return next(filter(None, (one.get("global_batch") for one in described)), None)
