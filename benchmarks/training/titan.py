@@ -62,9 +62,9 @@ class Curve(BaseLogger):
         return torch.tensor(sorted(map(json.loads, set(self._path.read_text().splitlines()))))
 
 
-def stock_main(config: Any, folder: Path) -> None:
+def stock_main(config: Any, folder: Path, replicas: int = REPLICAS) -> None:
     """Train with torchtitan's own HSDP."""
-    config.parallelism.data_parallel_replicate_degree = REPLICAS
+    config.parallelism.data_parallel_replicate_degree = replicas
     config.dump_folder = str(folder)
     trainer = config.build()
     for group in (

@@ -49,7 +49,12 @@ def dense_attention(q: Tensor, k: Tensor, v: Tensor, **options: Any) -> tuple[Te
         with torch.utils._python_dispatch._disable_current_modes():  # not a part of what is recomputed
             blocks.dense = create_mask(blocks.mask_mod, len(q), 1, q.size(2), k.size(2), "cpu")
     kept = {name: options[name] for name in ("scale", "enable_gqa")}
-    return scaled_dot_product_attention(q, k, v, blocks.dense, **kept), AuxOutput()
+    extra = AuxOutput()
+    if any(options.get("return_aux") or ()):  # for attention sinks and QK-clip
+        keys = k.repeat_interleave(q.size(1) // k.size(1), 1)
+        scores = (q @ keys.mT * (kept["scale"] or q.size(-1) ** -0.5)).masked_fill(~blocks.dense, -1e30)
+        extra = AuxOutput(scores.logsumexp(-1), scores.amax(-1))
+    return scaled_dot_product_attention(q, k, v, blocks.dense, **kept), extra
 
 
 class ByteTokenizer(BaseTokenizer):

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Iterator
 from datetime import timedelta
 from itertools import islice
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch.distributed import config as distributed_config
@@ -15,11 +16,20 @@ from torchtitan.distributed.utils import set_pg_timeouts
 from torchtitan.observability.logging import init_logger
 from torchtitan.trainer import Trainer as TitanTrainer
 
-from ftruntime.train import ConfigError, Sharded, Step, Trainer, Update, final_refusals
+from ftruntime.train import ConfigError, Sharded, Step, Trainer, Update, final_refusals, job_size
 
 from . import titan_common as common
 from .options import with_options
 from .versions import check_method, needs
+
+# What modules collect during a step, and torchtitan clears in hooks of its optimizers.
+_EXPERT_COUNTS: Final = "_cumulative_expert_counts_E"  # of BatchWiseLoadBalanceLoss
+_MAX_LOGITS: Final = "max_attention_logits_H"  # of QK-clip
+_BUFFERS: Final = {
+    "*required_bias_histogram_EB": "sum",
+    "*instance_acc": "local",
+    f"*{_EXPERT_COUNTS}": "local",
+}
 
 
 class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
@@ -27,6 +37,13 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
 
     The constructor raises ConfigError for a setting that cannot work, such as CUDA graphs or CPU offload.
     """
+
+    def __new__(cls, config: Any = None, /, *arguments: Any, **options: Any) -> Any:
+        """Also inherit from the recipe's own trainer if that only builds more, as Flux's does."""
+        owner = getattr(config, "_owner", TitanTrainer)
+        if issubclass(cls, owner) or not _only_builds(owner):
+            return super().__new__(cls)
+        return super().__new__(type(cls.__name__, (cls, owner), {}))
 
     @needs("torchtitan")
     def __init__(self, config: Any, /, **options: Any) -> None:
@@ -43,22 +60,30 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
             common.check_export(engine.checkpointer)
         self.output_folder = config.dump_folder
         tokens = config.training.num_tokens_per_train_step
+        self._accumulation = common.accumulation(
+            "training.num_tokens_per_train_step", tokens, self.gradient_accumulation_steps
+        )
+        self._balancing = _modules_with(_EXPERT_COUNTS, engine)
+        self._clipping = _modules_with(_MAX_LOGITS, engine)
         own = {
             # Each shard begins again by itself, as torchtitan's endless loaders do.
             "data": Sharded(self._loader, batch_size=1, wait=False),
-            "accumulation": common.accumulation(
-                "training.num_tokens_per_train_step", tokens, self.gradient_accumulation_steps
-            ),
+            "accumulation": self._accumulation,
             "batch": "constant",
             "scheduler": engine.optim.lr_schedulers,
             "max_norm": engine.optim.config.max_norm,
             "state": {} if engine.optim.ema is None else {"ema": engine.optim.ema},
-            "buffers": common.BUFFERS | {"*required_bias_histogram_EB": "sum", "*instance_acc": "local"},
+            "buffers": common.BUFFERS | _BUFFERS,
             "after_update": self._after_update,
             "save_every": 0 if config.checkpointer is None else config.checkpointer.interval,
             "mesh": engine.parallelism_context._global_meshes["dense"],
         }
         self.job = Trainer(engine.model_parts, engine.optim.optimizers, **with_options(own, options))
+        if self._balancing and (self.job.me.replica, self.job.me.position) == (1, 0):
+            logging.getLogger("fthsdp").warning(
+                "BatchWiseLoadBalanceLoss balances the experts over the batch of each replica, and a stock "
+                "run over the global batch: for exactly that loss, use one replica"
+            )
 
     def _loader(self, shard: int, shards: int) -> _Groups:
         training = self.config.training
@@ -101,9 +126,16 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
         engine = self.engine
         metrics = self.metrics_processor
         began_s = time.perf_counter()
-        for group in step:
+        for module in self._clipping:  # no update follows a warm-up or a failed attempt
+            getattr(module, _MAX_LOGITS).clear()
+        for index, group in enumerate(step):
+            if index % self._accumulation == 0:  # later microbatches are those of an absent replica
+                for module in self._balancing:
+                    getattr(module, _EXPERT_COUNTS).zero_()
             metrics.data_loading_times.append(time.perf_counter() - began_s)
-            metrics.ntokens_since_last_log += sum(microbatch.labels.numel() for microbatch in group)
+            metrics.ntokens_since_last_log += (
+                len(group) * self.config.training.num_tokens_per_microbatch_per_dp_rank
+            )
             tokens = sum(microbatch.loss_token_counts for microbatch in group)
             routed = sum(microbatch.routing_token_counts for microbatch in group)
             # An auxiliary loss is a mean over the routed tokens, and gets the same weight as the loss.
@@ -141,19 +173,31 @@ class _Groups:
         self._loader.close()  # or its thread would live on
 
 
+def _only_builds(trainer: type) -> bool:
+    """Return whether ``trainer`` overrides nothing of torchtitan's own but its constructor and settings."""
+    overridden = {name for name in vars(trainer) if hasattr(TitanTrainer, name) and not name.startswith("__")}
+    return trainer.__bases__ == (TitanTrainer,) and overridden <= {"Config", "_abc_impl"}
+
+
+def _modules_with(attribute: str, engine: Any) -> list[torch.nn.Module]:
+    return [module for part in engine.model_parts for module in part.modules() if hasattr(module, attribute)]
+
+
 @final_refusals()
 def _check_engine(engine: Any) -> None:
     counts = ["global_loss_token_counts", "global_routing_token_counts"]
     check_method("torchtitan", type(engine).forward_backward, takes=["microbatch_groups", *counts])
     common.refuse_resumed(engine.num_completed_steps)
-    buffers = (name for part in engine.model_parts for name, _ in part.named_buffers())
-    if any(name.endswith("_cumulative_expert_counts_E") for name in buffers):
-        raise ConfigError("BatchWiseLoadBalanceLoss would see one replica: use the microbatch-wise loss")
+    if _modules_with(_MAX_LOGITS, engine) and (replicas := job_size().replicas) > 1:
+        raise ConfigError(
+            f"QK-clip would scale the weights of {replicas} replicas differently, each by its own attention "
+            "logits: use one replica, or an attention without QK-clip"
+        )
 
 
 @final_refusals()
 def _check(config: Any) -> None:
-    common.check_common(config, TitanTrainer)
+    common.check_common(config, config._owner if _only_builds(config._owner) else TitanTrainer)
     refused = {
         "sdc_replayer": (config.sdc_replayer, "use the job's duplicate_every"),
         "dist_moe_runtime": (config.dist_moe_runtime, "use plain expert parallelism"),

@@ -1,0 +1,32 @@
+"""The debug recipe of each family of torchtitan 0.4 trains as its stock run. ``.ci/titan`` runs this."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from pkgutil import iter_modules
+
+import pytest
+
+if not all(map(find_spec, ["torchtitan", "grain", "attn_gym"])):
+    pytest.skip("needs the libraries of .ci/titan", allow_module_level=True)
+
+from benchmarks.training.titan_families import RECIPES, Distance, compare
+
+pytestmark = pytest.mark.slow
+
+
+def test_every_family_has_a_recipe():
+    families = {one.name for one in iter_modules(find_spec("torchtitan.models").submodule_search_locations)}
+    assert {family for family, *_ in RECIPES.values()} == families - {"base", "common"}
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("name", RECIPES)
+def test_a_debug_recipe_trains_as_its_stock_run(name, replicas, tmp_path):
+    found = compare(name, replicas, tmp_path)
+    if (name, replicas) == ("kimi_k2_7", 2):
+        assert "QK-clip" in found and "use one replica" in found
+        return
+    balances_alone = replicas > 1 and name in ("gpt_oss", "qwen3_moe")
+    assert isinstance(found, Distance) and max(found) < (1e-2 if balances_alone else 1e-3), found
+    assert ("batch of each replica" in (tmp_path / "ours/output").read_text()) == balances_alone
