@@ -119,7 +119,7 @@ def run_of(checkpoint: Path) -> Run | None:
     else from the run's folder. Raises BadCheckpoint and ConfigError."""
     with contextlib.suppress(BadCheckpoint):  # reported if the checkpoint is used
         if settings := read_seal(checkpoint).settings:
-            if why := refusal_of_json(settings.encode(), _CARRY_FORMAT):
+            if why := refusal_of_json(settings.encode(), _SEEDS_FORMAT):
                 raise ConfigError(f"{checkpoint}: the settings' {why}")
             return msgspec.json.decode(settings, type=Run)
     return read_run(checkpoint.parent)

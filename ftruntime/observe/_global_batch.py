@@ -26,7 +26,7 @@ class GlobalBatch(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         return (
-            f"the global batch {'ramps up to' if self.ramps else 'is'} {self.samples} samples: batch size "
+            f"the global batch {'ramps up to' if self.ramps else 'is'} {self.samples} = batch size "
             f"{self.batch_size} x accumulation {self.accumulation} x data-parallel ranks {self.data_ranks} "
             f"x replicas {self.replicas}"
         )

@@ -118,7 +118,7 @@ def test_the_job_keeps_its_batch_and_has_one_folder_and_one_run_with_every_step(
     assert len(turns) > 1 and {file.name for file in turns} == {"run-first.wandb"}
     assert {point for file in turns for point in wandb_losses(file)} == set(enumerate(losses, 1))
 
-    line = "24 samples: batch size 6 x accumulation 2 x data-parallel ranks 1 x replicas 2"
+    line = "global batch is 24 = batch size 6 x accumulation 2 x data-parallel ranks 1 x replicas 2"
     status = subprocess.run(
         [sys.executable, "-m", "fthsdp", "status", folder / "run"], capture_output=True, text=True
     )

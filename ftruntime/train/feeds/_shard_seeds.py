@@ -246,7 +246,6 @@ class _Observer:
         self._make = make
         self._made: Keys = (0,) * len(Library)
         self._loader: DataLoader[Any] | None = None  # if it has workers
-        self._in_worker = _WorkerTrace()
 
     def _observed(self) -> Any:
         made = self._make()
@@ -255,6 +254,7 @@ class _Observer:
         loader = made if loader is None else loader
         if isinstance(loader, DataLoader) and loader.num_workers:
             self._loader = loader
+            self._in_worker = _WorkerTrace()
             self._given = loader.worker_init_fn, loader.collate_fn
             loader.worker_init_fn = partial(self._in_worker.start, loader.worker_init_fn)
             loader.collate_fn = partial(self._in_worker.collate, loader.collate_fn)
