@@ -106,6 +106,9 @@ class Leaving:
             return self._dismiss() if is_stopped else Then.NOTHING
         is_stored = bool(head.stored(head.end.lineage))
         if self.nobody_stays(head, session) and not (ranks.is_committing or saving.is_pending(head, session)):
+            # The plan may name only holders that have died since, so that nobody has the turn to save.
+            if is_stopped and not ranks.is_changing and ranks.held.lineage == head.end.lineage:
+                return self._save_alone(head, saving, ranks, out)
             return self._depart_as_last(describe_saved(head), ranks.round, out)
         if is_stopped and (is_stored or others_hold_state(head, session.client.members, session.me)):
             return self._dismiss()

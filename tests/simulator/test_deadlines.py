@@ -22,7 +22,7 @@ def first_exit_s(outcome):
 
 @pytest.mark.parametrize(
     ("replicas", "line", "limit_s"),
-    [(2, "launcher.* no rank has advanced", 60), (1, "rank 0/0 .*ends: .*answer", 1060)],
+    [(2, "launcher.* no rank has advanced", 60), (1, "rank 0/0 .*ends: .*a rank d", 1170)],
 )
 def test_a_cut_within_a_replica_is_left_to_its_leader_only_if_steps_would_be_lost(replicas, line, limit_s):
     with closing(CutHosts()) as simulator:
@@ -41,9 +41,9 @@ def test_the_deadline_for_joining_ends_a_hung_start(simulator):
     assert times_of(outcome, "replica 0 ends: it has not joined the job")
 
 
-def test_a_finished_job_ends_a_replica_whose_host_stays_away(simulator):
-    outcome = check(simulator, job(fault("link_flap", host=[1, 0], duration=800), way="nodes", replicas=2))
-    assert times_of(outcome, "no sign of life") and times_of(outcome, r"launcher +\[exits with 0")[0] < 300
+def test_a_finished_job_does_not_wait_for_the_deadline_of_a_hung_start(simulator):
+    outcome = check(simulator, job(fault("hang_at_start", rank=[1, 0]), replicas=2))
+    assert times_of(outcome, "no sign of life") and times_of(outcome, r"launcher +\[exits with 0")[0] < 600
 
 
 def test_a_spare_replaces_a_host_that_is_cut_off_with_all_of_its_replica(simulator):

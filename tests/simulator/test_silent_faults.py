@@ -144,7 +144,7 @@ def test_a_replica_that_returns_from_an_outage_does_not_stall_the_ring_again(sim
 def test_no_host_is_blamed_for_an_outage_of_all(simulator):
     outage = fault("link_flap", building=0, duration=150, at=14.0)
     outcome = check(simulator, job(outage, spares=1, until=4, settings={"checkpoint_every": 1}, **TWO_HOSTS))
-    assert restarted(outcome) and not times_of(outcome, "attributed to host")
+    assert not restarted(outcome) and not times_of(outcome, "attributed to host")
 
 
 def test_a_host_that_has_rebooted_is_not_awaited(simulator):

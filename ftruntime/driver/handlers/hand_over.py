@@ -99,8 +99,7 @@ class HandOver:
     def _give_up_after(self, waited_s: float) -> None:
         if self.over.done():
             return
-        # A launcher ends a frozen rank, so one that stays silent under it is only cut off.
-        if self._is_overdue and self._has_silent_rank() and not self._watchdog.is_watched:
+        if self._is_overdue and self._has_silent_rank() and not self._parts.device.state.is_fenced:
             self._say("its state cannot be saved without the rank that is silent")
         elif self._watchdog.busy_s_of("copying") > self._copy_s:
             self._say(f"its state cannot be saved: the device has not copied it in {self._copy_s:.0f} s")
