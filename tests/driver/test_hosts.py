@@ -161,15 +161,16 @@ def test_only_a_minority_that_is_cut_off_takes_spares_and_each_seat_at_most_two_
 
 
 @pytest.fixture
-def cut_off(site):
+def cut_off(site, monkeypatch):
     """The hosts whose ranks say that they are cut off, while replica 1 trains."""
-    cut_off, update = {"b"}, site.pool._update
+    cut_off, advance = {"b"}, node_pool._advance
 
-    def reported(part, node):
-        update(part, node)
-        part.vitals = part.vitals._replace(is_cut_off=node.host in cut_off)
+    def reported(part, report):
+        advance(part, report)
+        part.vitals = part.vitals._replace(is_cut_off=part.node in cut_off)
 
-    site.pool._update, site.pool.contributes = reported, lambda replica: replica == 1
+    monkeypatch.setattr(node_pool, "_advance", reported)
+    site.pool.contributes = lambda replica: replica == 1
     return cut_off
 
 

@@ -34,6 +34,7 @@ class RollCall:
         self._began_s = self._loop.now()
         self._gathered_s = self._began_s + NOBODY_S
         self._ranks_seen_s: dict[Connection, float] = {}
+        self._with_ranks: set[str] = set()  # the names of those nodes
 
     def finds_ranks(self) -> bool:
         """Return whether any node has ranks."""
@@ -84,6 +85,9 @@ class RollCall:
     def _connected(self, connection: Connection, who: PeerIdentity) -> None:
         def reported(report: NodeReport, payload: object) -> None:
             self._ranks_seen_s[connection] = self._loop.now() if report.pids else -math.inf
+            if report.pids and report.name not in self._with_ranks:  # thousands take a while to arrive
+                self._with_ranks.add(report.name)
+                self._gathered_s = max(self._gathered_s, self._loop.now() + STRAGGLE_S)
 
         if not self._ranks_seen_s:
             self._gathered_s = max(self._began_s + GATHER_S, self._loop.now() + STRAGGLE_S)

@@ -91,12 +91,13 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     place: Place = ()
     unfit: str = ""
     caches: Endpoint | None = None
-    steps: StepCount = StepCount()
     node_rank: int | None = None
     shared: str = ""
-    vitals: Vitals = Vitals()
     own_folder: str = ""
     config: bytes = b""
+    # These change in every second, and must stay last (``_report_reader.py``).
+    steps: StepCount = StepCount()
+    vitals: Vitals = Vitals()
     site: int = 0
 
 

@@ -17,6 +17,7 @@
     a replica that trains gets SIGTERM    a silent node counts as gone without a spare too
     a spare is idle while replicas train  it is told from which host to copy compile caches
     a node runs a life that is unknown    a restarted launcher adopts the newest life; others are killed
+    nodes with ranks keep reconnecting    no silent one counts as gone yet, since thousands take a while
 
 Giving up a rank that still lives is safe, because the next life of its replica fences it (design 3.2).
 """
@@ -30,6 +31,7 @@ import itertools
 import math
 import re
 import signal
+import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
@@ -54,9 +56,10 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.stalled_disk import RUN_FOLDER
 from ftruntime.step_count import Earlier, StepCount, merged
-from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity, decoder
+from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity
 
 from ._own_folder import note_at_launcher, refusal_of_own_folder
+from ._report_reader import Advance, ReportReader, decode_report
 from .host_records import RETURNS, Excluder, HostRecords
 from .node_messages import (
     HEARTBEAT_S,
@@ -77,13 +80,14 @@ MOST_SUSPECTS: Final = 2  # hosts for one mismatch; more would use up the spares
 COPY_TICKS: Final = 30  # the longest pause between a spare's copies of compile caches; it doubles from 1
 COPIES_A_TICK: Final = 8
 GOLDEN: Final = 0.618034  # its multiples spread evenly over a replica's hosts, however few are taken
+BATCH_NODES: Final = 1024  # from so many nodes on, their reports are read in batches
+BATCH_S: Final = 0.01  # between two batches, and so the most by which one delays any event
 FINISH_S: Final = 3.0  # how long nodes may take to disconnect at the end of the job
 SCATTERED: Final = "waits for more nodes to join, so that it can lie in one domain"
 Adopt = Callable[[Replica, int, dict[Position, Process]], bool]
-_decode = decoder(NodeReport)
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class _Node:
     """The launcher's record of one connected node, which runs on ``host``."""
 
@@ -100,7 +104,7 @@ class _Node:
     noted: bytes | None = None  # the configuration from its own folder that is stored in the launcher's
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class _Part:
     """The ranks of one life of a replica that run on one node.
 
@@ -130,6 +134,7 @@ class _Part:
     loss: Diagnosis | None = None
     steps: StepCount = field(default_factory=StepCount)
     ranks: dict[Position, RemoteRank] = field(default_factory=dict)
+    living: int = 0  # the ranks without an exit
 
 
 class RemoteRank:
@@ -202,6 +207,10 @@ class NodePool:
         self._reserved: list[Host | None] = []
         self._missing: tuple[Position, ...] = ()  # positions that get no process on the reserved nodes
         self._tick = self._joined_tick = 0
+        self._returned: set[str] = set()  # the nodes that have come back with ranks since none was silent
+        self._returned_tick = 0  # at which the last of them did
+        self._batch_s = 0.0  # when the loop last began to read a batch
+        self._has_batch = False  # in this turn of the loop
         self._records = HostRecords(Path(job.folder))
         self._hosts: dict[str, str] = {}  # of all nodes that have ever joined
         self._first_ticks: dict[str, int] = {}  # at which they first did so
@@ -212,7 +221,7 @@ class NodePool:
         self.without_hosts: set[Replica] = set()  # replicas for which too few nodes are free
         self._finished: Callable[[], object] | None = None
         who = identity or PeerIdentity("launcher", job.name)
-        self._listener = Listener(loop, at.host, at.port, token, lambda: who, _decode, self._connected)
+        self._listener = Listener(loop, at.host, at.port, token, lambda: who, decode_report, self._connected)
         self.endpoint = self._listener.endpoint
         loop.after(HEARTBEAT_S, self._check)
 
@@ -224,7 +233,8 @@ class NodePool:
         A replica's first life waits for all of its nodes as long as nodes keep joining. It asks again and
         again meanwhile, so the nodes are only counted until a choice can succeed.
         """
-        if self._adopt is not None and self._tick < SILENT_TICKS:
+        awaited_tick = 0 if replica in self._parts else self._returned_tick
+        if self._adopt is not None and self._tick < awaited_tick + SILENT_TICKS:
             return "waits for nodes that may still be running it"
         needed = self._job.ranks // self._job.local_ranks
         found = len(list(itertools.islice(self._candidates(replica), needed)))
@@ -511,6 +521,7 @@ class NodePool:
             part = _Part(msgspec.structs.replace(life, first=first), "", self._tick)
             for position in part.assignment.positions:
                 part.ranks[position] = RemoteRank(lambda action: self._order(part, action))
+            part.living = len(part.ranks)
             return part
 
         return [part_from(first) for first in range(0, self._job.ranks, self._job.local_ranks)]
@@ -597,8 +608,35 @@ class NodePool:
     # -- reports -------------------------------------------------------------------------------
 
     def _connected(self, connection: Connection, who: PeerIdentity) -> None:
+        reader = ReportReader()
+        node: _Node | None = None
+        part: _Part | None = None
+
+        def received(message: NodeReport | Advance, payload: object) -> None:
+            nonlocal node, part
+            if isinstance(message, Advance) and node and part and part.living:
+                node.seen_tick = part.seen_tick = self._tick
+                _advance(part, message)
+            else:
+                report = reader.whole(message)
+                self._reported(connection, report)
+                node = self._nodes.get(report.name)
+                part = self._steady_part(node) if node else None
+            if not self._has_batch and len(self._nodes) >= BATCH_NODES:
+                self._has_batch = True
+                self._loop.soon(self._await_next_batch)
+
         connection.payloads = 0
-        connection.on_message = lambda report, _: self._reported(connection, report)
+        connection.decode, connection.on_message = reader.decode, received
+
+    def _steady_part(self, node: _Node) -> _Part | None:
+        """Return what ``node`` runs, unless a repetition of its report could still ask for an action."""
+        report, part = node.report, self._busy.get(node.report.name)
+        if report.unfit or report.leaving or report.exits:
+            return None
+        if report.own_folder and report.config != node.noted:
+            return None
+        return part if part is not None and part.assignment == report.assignment else None
 
     def _reported(self, connection: Connection, report: NodeReport) -> None:
         node = self._nodes.get(report.name)
@@ -620,6 +658,12 @@ class NodePool:
                 part.failed_unheard |= was_silent and any(ended.status for ended in report.exits)
                 self._update(part, node)
         self._send(node)
+
+    def _await_next_batch(self) -> None:
+        """Let reports collect in their sockets. To wake up for each would cost more than to read it."""
+        time.sleep(max(0.0, self._batch_s + BATCH_S - self._loop.now()))
+        self._batch_s = self._loop.now()
+        self._has_batch = False
 
     def _note_own_folder(self, node: _Node) -> None:
         report = node.report
@@ -672,15 +716,19 @@ class NodePool:
             ranks: dict[Position, Process] = {p: rank for part in parts for p, rank in part.ranks.items()}
             if self._adopt(running.replica, running.life, ranks):
                 self._parts[running.replica] = parts
-        for part in self._parts.get(running.replica, ()):
+        seat = running.first // running.count
+        for part in self._parts.get(running.replica, [])[seat : seat + 1]:
             if part.assignment == running and _alive(part):
+                # A node counts once, or one with a bad link could put off the loss of another for ever.
+                if (not part.node or self._is_silent(part)) and report.name not in self._returned:
+                    self._returned.add(report.name)
+                    self._returned_tick = self._tick
                 self._attach(part, node)
         return node
 
     def _update(self, part: _Part, node: _Node) -> None:
         report = node.report
-        part.steps = report.steps
-        part.vitals = report.vitals._replace(site=report.site)
+        _advance(part, report)
         for position, pid in report.pids.items():
             part.ranks[position].pid = pid
         if report.leaving:
@@ -700,6 +748,7 @@ class NodePool:
         rank = part.ranks[ended.position]
         if rank.exit is None:
             rank.exit = ended
+            part.living -= 1
             if ended.status:
                 self._failed.add(part.assignment.replica)
             if not _alive(part):
@@ -723,11 +772,12 @@ class NodePool:
         long_ago = self._tick - SILENT_TICKS
         self._records.store_joined()
         self._records.refresh()
-        for name, node in list(self._nodes.items()):
-            if name in self._busy and self._records[node.host].excluded_by == "operator":
-                reason = f"an operator has excluded host {node.host}"
+        for host in self._excluded():
+            if (name := self._holders[host]) in self._busy and self._records[host].excluded_by == "operator":
+                reason = f"an operator has excluded host {host}"
                 self._give_notice(self._busy[name], FailureCause.EXCLUDED_HOST, reason)
-            if not node.report.pids and self._tick - node.joined_tick < JOIN_TICKS:
+        for name, node in self._nodes.items():
+            if self._tick - node.joined_tick < JOIN_TICKS and not node.report.pids:
                 # A new node imports torch, which holds its interpreter's lock while the libraries load.
                 if name in self._busy:
                     self._busy[name].seen_tick = self._tick
@@ -743,12 +793,14 @@ class NodePool:
             max(node.joined_tick, node.silent_tick) <= long_ago and node.seen_tick >= recently
             for node in free
         )
-        alive = [part for parts in self._parts.values() for part in parts if _alive(part)]
+        alive = [part for parts in self._parts.values() for part in parts if part.living]
         self._replace_cut_off(alive, free)
         # A preempted replica cannot save while it takes a dead one for a holder that stays.
         preempted = {part.assignment.replica for part in alive if part.action == "notice"}
         silent = {part.assignment.replica for part in alive if self._is_silent(part)}
         is_urgent = any(map(self.contributes, preempted - silent))
+        if not silent:
+            self._returned.clear()
         for part in alive:
             if part.action == "kill" and (part.node not in self._nodes or part.action_tick < long_ago):
                 self._give_up(part)
@@ -800,6 +852,8 @@ class NodePool:
 
     def _is_lost(self, part: _Part, spares: int, is_urgent: bool, silent: Collection[Replica]) -> bool:
         replica = part.assignment.replica
+        if self._tick - self._returned_tick <= SILENT_TICKS and not is_urgent:
+            return False  # others are still reconnecting, so it may only wait for its turn
         is_dead = part.hung_up or self._has_successor(part)
         if self.commits(replica) or not (spares > 0 or is_urgent or is_dead):
             return False
@@ -877,4 +931,9 @@ def _natural(place: Place, node: str) -> list[str]:
 
 
 def _alive(part: _Part) -> bool:
-    return any(rank.exit is None for rank in part.ranks.values())
+    return part.living > 0
+
+
+def _advance(part: _Part, report: NodeReport | Advance) -> None:
+    part.steps = report.steps
+    part.vitals = report.vitals._replace(site=report.site) if report.site else report.vitals
