@@ -23,5 +23,5 @@ accept:
   longest_stall_seconds: 180
 
 run:
-  hours: 3                  # a first answer; more seeds narrow its interval
-  seeds: 5
+  hours: 3
+  seeds: 40                 # 400 failures, since the threshold is close; --seeds 5 gives a first answer

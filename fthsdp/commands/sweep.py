@@ -51,7 +51,7 @@ def sweep(
 
     \b
     Examples:
-      fthsdp sweep examples/jobs/paper-98k.yaml --vary replicas=4,8,12,16,24
+      fthsdp sweep examples/jobs/paper-98k.yaml --vary replicas=4,8,12,16,24 --seeds 5
       fthsdp sweep my-job.yaml --vary replicas=4,8 --vary mtbf=9,18,36 --seeds 3 --hours 2
       RAY_ADDRESS=auto fthsdp sweep my-job.yaml --vary restart_seconds=200,400,600 --engine ray --jobs 64
     """
