@@ -1,0 +1,93 @@
+"""The manual's property test passes its script, and finds mistakes that are planted in it."""
+
+import re
+import runpy
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+
+from faultinject import JobShape, Schedule
+from faultinject.vocabulary import Crash, DiskFull
+from fthsdp.crashtest._schedules import command_for
+from fthsdp.crashtest.faults import read_case
+from fthsdp.crashtest.job import launch_options
+from ftruntime.protocol.errors import ConfigError
+
+ROOT = Path(__file__).parents[2]
+EXAMPLE = ROOT / "examples/property_test"
+SHAPE = JobShape(replicas=2, ranks_per_replica=1)
+LOSS = "        step.backward((model(x) - x).square().mean()"
+# The edits of the script, and a part of the finding.
+MISTAKES = {
+    "a warm-up that counts the batches of its process": (
+        {"for step in": "seen = 0\nfor step in", LOSS: f"        seen += 1\n{LOSS} * min(1, seen / 20)"},
+        "gradient",
+    ),
+    "data whose order depends on the start": (
+        {"torch.randn(256, 8)": "torch.randn(256, 8).roll(int(__import__('os').environ['FTHSDP_LIFE']), 0)"},
+        "data|sample",
+    ),
+    # A replica that rejoins finds the others' file. Only after the loss of all is it ahead of the state.
+    "a loss scale in a file that no checkpoint holds": (
+        {
+            "for step in job.steps(until=12):": """from pathlib import Path
+for step in job.steps(until=12):
+    Path(f"step-{step.number}.txt").touch()
+    scale = 0.5 ** max(int(file.stem[5:]) for file in Path().glob("step-*.txt"))""",
+            LOSS: f"{LOSS} * scale",
+        },
+        "gradient",
+    ),
+}
+
+
+def plant(mistake, folder):
+    script = (EXAMPLE / "train.py").read_text()
+    for old, new in MISTAKES[mistake][0].items():
+        assert old in script
+        script = script.replace(old, new)
+    (folder / "train.py").write_text(script)
+
+
+def test_the_guide_shows_the_example():
+    assert (EXAMPLE / "test_faults.py").read_text() in (ROOT / "docs/guides/crash-test.md").read_text()
+
+
+@pytest.mark.parametrize(
+    ("command", "size"),
+    [("a.py", (3, 2)), ("python -m a", (3, 2)), ("fthsdp launch --ranks 4 -- a.py --ranks 5", (3, 4))],
+)
+def test_a_command_gets_the_schedules_shape_unless_it_names_its_own(command, size):
+    sized = command_for(JobShape(replicas=3, ranks_per_replica=2), command.split())
+    expected = launch_options(f"fthsdp launch --replicas {size[0]} --ranks {size[1]} -- a.py".split())
+    assert all(launch_options(sized)[name] == expected[name] for name in ("replicas", "ranks"))
+
+
+def test_the_schedule_of_a_large_dry_run_is_refused():
+    with pytest.raises(ConfigError, match=r"1,024 ranks.*dry_run"):
+        command_for(JobShape(replicas=2, ranks_per_replica=512), ["a.py"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mock_gpu", ["", "h100:8"], ids=["real", "mock"])
+def test_the_sound_script_passes_a_schedule(crashtest, mock_gpu):
+    onset = {"rank": (0, 0), "point": "compute.launch"}
+    schedule = Schedule(job=SHAPE, faults=(DiskFull(step=0, duration=0.3, **onset), Crash(step=3, **onset)))
+    report = crashtest("train.py", faults=schedule, mock_gpu=mock_gpu, folder=EXAMPLE)
+    assert report.recovered and report.on_cpu == (not mock_gpu)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_the_example_reduces_a_planted_mistake(crashtest, tmp_path, monkeypatch, mistake):
+    plant(mistake, tmp_path)
+    monkeypatch.chdir(tmp_path)
+    test = runpy.run_path(str(EXAMPLE / "test_faults.py"))["test_training_keeps_the_guarantees"]
+    with pytest.raises(pytest.fail.Exception, match=rf"FAILED.*\n.*({MISTAKES[mistake][1]})") as failure:
+        test(crashtest, "")
+    report = str(failure.value)
+    shutil.rmtree(Path(re.search("output: (.*)", report)[1]).parent)
+    replay = shlex.split(re.search("replay: (.*)", report)[1])
+    assert len(read_case(replay[2].removeprefix("--faults="))) == 1
