@@ -17,6 +17,7 @@ from .suite import DOES_NOT_APPLY, GUARANTEES, NOT_RUN, guarantee
 EXCUSES: dict[str, Outcome] = {NOT_RUN: "not run", DOES_NOT_APPLY: "does not apply"}
 
 OUTCOMES: dict[str, Outcome] = {"passed": "passed", "failed": "failed", "skipped": "not declared"}
+NEVER_COVERED = "Several real hosts, object stores, large models, adapters of frameworks, and speed"
 
 
 class Recorder:
@@ -28,6 +29,8 @@ class Recorder:
         self._checks: dict[str, Check] = {}
         self._scopes: dict[str, str] = {}
         self._tests: dict[str, int] = {}  # that each back end has, selected or not
+        self._subjects: dict[str, str] = {}  # of the shipped back ends
+        self._hardware: dict[str, str] = {}
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Keep the report of the test's call, unless its setup or teardown did not pass."""
@@ -38,6 +41,9 @@ class Recorder:
         self._backends[backend.name] = backend
         self._scopes[backend.name] = getattr(report, "conformance_scope", "")
         self._tests[backend.name] = getattr(report, "conformance_tests", 0)
+        if subject := getattr(report, "conformance_subject", ""):
+            self._subjects[backend.name] = subject
+            self._hardware = getattr(report, "conformance_hardware", {})
         if report.passed and report.when != "call":  # the test itself may be interrupted
             return
         known = self._checks.get(report.nodeid)
@@ -56,18 +62,44 @@ class Recorder:
         its suite covers if that is limited."""
         lines = []
         for name, scope in self._scopes.items():
-            parts = [scope] if scope else []
+            parts = [scope] if scope and name not in self._subjects else []
             if given(self._config, "--certified"):
                 parts.insert(0, f"not certified ({unmet})" if (unmet := self._unmet(name)) else "certified")
             if parts:
                 lines.append(f"{name.rpartition(':')[2]}: {', '.join(parts)}")
-        return lines
+        return lines + self._coverage()
+
+    def _coverage(self) -> list[str]:
+        """Return lines that say which of the shipped back ends have run here, and why the others have not."""
+        if not self._subjects:
+            return []
+        lines = sorted(map(self._coverage_of, self._subjects), key=lambda line: line.startswith("not"))
+        hardware = "; ".join(f"{name}: {text}" for name, text in self._hardware.items())
+        return [hardware, *lines, f"{'not covered':<15} {NEVER_COVERED}"]
+
+    def _coverage_of(self, name: str) -> str:
+        checks = [check for check in self._checks.values() if check.backend == name]
+        outcomes = {check.outcome for check in checks}
+        details = _counted(checks)
+        if (absent := self._tests[name] - len(checks)) > 0:
+            details = ", ".join(filter(None, [details, f"{absent} deselected or not reached"]))
+        if outcomes & {"failed", "expected to fail"}:
+            word = "FAILED"
+        elif "passed" in outcomes:
+            word = "partly covered" if self._unmet(name) else "covered"
+        else:
+            word = "not covered"
+            details = checks[0].example.removeprefix(NOT_RUN) if checks else details
+        return f"{word:<15} {self._subjects[name]}: {details}"
 
     @property
     def results(self) -> Results:
         certified = bool(given(self._config, "--certified"))
         return Results(
-            list(self._backends.values()), list(self._checks.values()), certified, versions=versions()
+            list(self._backends.values()),
+            list(self._checks.values()),
+            certified,
+            versions=versions() | self._hardware,
         )
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:

@@ -69,6 +69,7 @@ class Ring:
         self.round = 0
         self.all: dict[MemberId, AllReduce] = {}
         self._callers: dict[MemberId, _Caller] = {}
+        self._devices: dict[MemberId, torch.device] = {}
         self._cards: dict[MemberId, bytes] = {}
         self._met: dict[MemberId, set[MemberId]] = {}
         self._history: list[str] = []
@@ -84,6 +85,8 @@ class Ring:
     def _add(self, me: MemberId, join: Join) -> None:
         caller = self._callers[me] = _Caller(f"member {me}")
         self.all[me] = caller.submit(lambda: join(me, self._dtype_name)).result()
+        # "cuda" is the current GPU of the member's thread, which ``join`` may have chosen.
+        self._devices[me] = caller.submit(lambda: torch.empty(0, device=self._device).device).result()
         self._cards[me], self._met[me] = caller.submit(lambda: self.all[me].card).result(), set()
 
     def _remove(self, me: MemberId) -> None:
@@ -108,7 +111,7 @@ class Ring:
         self.note(f"round {self.round}: {', '.join(map(str, grads))} sum buckets of {lengths} elements")
         found = {}
         for me, own in grads.items():
-            blocks = [padded(grad).to(self._device) for grad in own]
+            blocks = [padded(grad).to(self._devices[me]) for grad in own]
             sums = [torch.full_like(block, STALE) for block in blocks]
             found[me] = Summing(self.round, tuple(grads), tuple(g.nbytes for g in own), blocks, sums, **more)
         return found

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import pytest
-import torch
 
 from conformance.allreduce import AllReduceConformance
 from ftruntime.ftar import Communicator, Engine, NativeLoop, Patience
 from ftruntime.ftar.device.kernels import INTERPRETED
 from ftruntime.ftar.device.processor import CpuStream
-from ftruntime.ftar.library.collective import Collective, Nccl
 from tests.ftar.memory_wire import MemoryWire, Net
 
 EVERYTHING = frozenset({"bfloat16", "float16", "names"})
@@ -66,50 +64,6 @@ class TestFtarOfAJob(AllReduceConformance):
     @classmethod
     def lacks(cls):
         return "fast kernels: set TRITON_INTERPRET=0" if INTERPRETED else ""
-
-
-class TestFtarOnGpu(AllReduceConformance):
-    """All members share one GPU; nixl moves what lies in its memory."""
-
-    capabilities = EVERYTHING
-    device = "cuda"
-
-    @classmethod
-    def lacks(cls):
-        if not torch.cuda.is_available():
-            return "GPU"
-        return "compiled kernels: set TRITON_INTERPRET=0" if INTERPRETED else ""
-
-    @pytest.fixture
-    def join(self):
-        from ftruntime.ftar.device.stream import CudaStream
-        from ftruntime.ftar.transport.nixl_wire import NixlWire
-
-        def made(me, dtype, timeout_s):
-            engine = Engine(CudaStream(torch.device("cuda")), 4, 256, dtype, device="cuda")
-            wire = NixlWire(me, engine.sent, engine.received)
-            return Communicator(
-                engine, wire, me, loop=NativeLoop.on_nixl(me, engine.device), patience=patience(timeout_s)
-            )
-
-        return made
-
-
-class TestNccl(AllReduceConformance):
-    capabilities = EVERYTHING
-    device = "cuda"
-
-    @classmethod
-    def lacks(cls):
-        return "" if torch.cuda.device_count() >= cls.members else "GPU for each member"
-
-    @pytest.fixture
-    def join(self):
-        def made(me, dtype, timeout_s):
-            torch.cuda.set_device(me.replica)
-            return Collective(me, Nccl(), dtype, host="127.0.0.1", patience=timeout_s)
-
-        return made
 
 
 @pytest.mark.slow

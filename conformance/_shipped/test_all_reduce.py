@@ -1,0 +1,117 @@
+"""FTAR, its transport, and the libraries to which it falls back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+import torch
+
+from conformance._shipped import machine
+from conformance.allreduce import AllReduceConformance
+from conformance.wires import WireConformance
+from conformance.wires.suite import Make
+from ftruntime.ftar.library.collective import Collective, Nccl
+from ftruntime.ftar.transport import ucx
+from ftruntime.ftar.transport.nixl_wire import NixlWire
+from ftruntime.protocol.ids import MemberId
+from ftruntime.seams import AllReduce
+
+
+@pytest.fixture
+def only_rdma(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Members on one host could otherwise avoid the NIC."""
+    monkeypatch.setenv("UCX_TLS", "ib" if machine.lacks_gpus() else "ib,cuda_copy")
+    ucx.configure("127.0.0.1")
+
+
+class _AllReduce(AllReduceConformance):
+    capabilities = frozenset({"bfloat16", "float16", "names"})
+
+
+class TestGloo(_AllReduce):
+    """The all-reduce by gloo."""
+
+    sums = "nccl"
+
+
+class TestNccl(_AllReduce):
+    """The all-reduce by NCCL, on GPUs."""
+
+    device = "cuda"
+
+    @classmethod
+    def lacks(cls) -> str:
+        return machine.lacks_gpus(cls.members)
+
+    @pytest.fixture
+    def join(self) -> Callable[..., AllReduce]:
+        def on_its_own_gpu(me: MemberId, dtype: str, timeout_s: float) -> AllReduce:
+            torch.cuda.set_device(me.replica)
+            return Collective(me, Nccl(), dtype, host="127.0.0.1", patience=timeout_s)
+
+        return on_its_own_gpu
+
+
+class TestFtar(_AllReduce):
+    """FTAR in host memory."""
+
+    sums = "ftar"
+
+    @classmethod
+    def lacks(cls) -> str:
+        if missing := machine.lacks_ftar():
+            return missing
+        from ftruntime.ftar.device.kernels import INTERPRETED
+
+        return "compiled kernels (set TRITON_INTERPRET=0)" if INTERPRETED else ""
+
+
+@pytest.mark.usefixtures("only_rdma")
+class TestFtarOnRdma(TestFtar):
+    """FTAR in host memory, through an RDMA NIC."""
+
+    @classmethod
+    def lacks(cls) -> str:
+        return super().lacks() or machine.lacks_rdma()
+
+
+class TestFtarOnGpu(TestFtar):
+    """FTAR on a GPU."""
+
+    device = "cuda:0"
+
+    @classmethod
+    def lacks(cls) -> str:
+        return machine.lacks_gpus() or super().lacks()
+
+
+@pytest.mark.usefixtures("only_rdma")
+class TestFtarOnGpuDirect(TestFtarOnGpu):
+    """FTAR on a GPU, through an RDMA NIC."""
+
+    @classmethod
+    def lacks(cls) -> str:
+        return super().lacks() or machine.lacks_rdma(to_gpus=True)
+
+
+class TestNixlWire(WireConformance):
+    """One-sided writes by nixl."""
+
+    @classmethod
+    def lacks(cls) -> str:
+        return machine.lacks_module("nixl", "fthsdp[rdma]")
+
+    @pytest.fixture
+    def make(self) -> Make:
+        ucx.configure("127.0.0.1")
+        return NixlWire
+
+
+@pytest.mark.usefixtures("only_rdma")
+class TestNixlWireOnRdma(TestNixlWire):
+    """One-sided writes by nixl, through an RDMA NIC."""
+
+    @classmethod
+    def lacks(cls) -> str:
+        return super().lacks() or machine.lacks_rdma()
