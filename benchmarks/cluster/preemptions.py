@@ -40,16 +40,17 @@ def launch(job: Processes, server: S3Server, steps: int) -> int:
     """Train so many ``steps`` and be preempted. Return the number of requests up to the first update."""
     shutil.rmtree(job.folder / "run", ignore_errors=True)
     server.relay.requests.clear()
-    port, before = free_port(), job.output.count("updated")
+    (job.folder / "output.txt").write_text("")
+    port = free_port()
     options = f"--replicas=1 --ranks-per-node=1 --interface=lo --port={port} --store-port={free_port()}"
     pods = [
         job.fthsdp("launch", *options.split(), "--checkpoints", PLACE),
         job.fthsdp("node", f"127.0.0.1:{port}", "--", "train.py"),
     ]
-    job.until(lambda: job.output.count("updated") > before)
+    job.until_printed("updated")
     # The launcher's look for a successor goes by the clock.
     requests = sum(b"launchers-" not in line for line in server.relay.requests)
-    job.until(lambda: job.output.count("updated") >= before + steps)
+    job.until(lambda: job.output.count("updated") >= steps)
     for pod in pods:
         pod.terminate()
     for pod in pods:

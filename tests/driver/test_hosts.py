@@ -468,9 +468,11 @@ def test_an_elastic_job_takes_and_returns_hosts_without_a_wait_a_failure_or_anot
         nodes[0].wait(100)
         await_replicas(1)
         found = status()
-        assert (found["failures"], found["waits"], found["hosts"]) == ([], [], [])
+        assert [row["code"] for row in found["failures"]] == ["preempted"]
+        assert (found["waits"], found["hosts"]) == ([], [])
         assert CliRunner().invoke(main, ["tell", str(tmp_path / "run"), "stop"]).exit_code == 0
         assert launcher.wait(100) == 0
     assert not (tmp_path / "run/lives/replica-2.lives").exists()
     assert set((tmp_path / "updates").read_text().splitlines()) == {"6 0.01"}
-    assert [line for line in (tmp_path / "log").read_text().splitlines() if '"culprit"' in line] == []
+    (line,) = (line for line in (tmp_path / "log").read_text().splitlines() if '"culprit"' in line)
+    assert '"code":"preempted"' in line

@@ -118,6 +118,6 @@ def test_a_loss_spike_is_undone_from_a_launch_with_an_empty_disk(tmp_path):
         assert f"fthsdp tell {run} go-back 6" in fthsdp("tell", run, "skip", 7, 9).output
         assert "6, 8, 10" in fthsdp("tell", run, "go-back", 4).output
         options = shlex.split(re.search("--checkpoints .*", fthsdp("tell", run, "go-back", 6).output)[0])
-        tenth = trained(job)[-1]
-        assert launch(7, *options)["saved"]["step"] == 7
-        assert trained(job)[-1] == tenth and os.path.exists(options[-1])
+        *earlier, _ = trained(job)
+        assert launch(9, *options)["saved"]["step"] == 9 and os.path.exists(options[-1])
+        assert set(trained(job)[-3:]).isdisjoint(earlier), "steps 1 to 6 are kept, and 7 to 9 skipped"
