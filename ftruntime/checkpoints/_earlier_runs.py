@@ -60,7 +60,7 @@ def protect(checkpoint: Path) -> None:
 def runs_in(place: Path) -> dict[Path, Run]:
     """Return the runs of all jobs by their folders, the highest number first. Like all that follows, it
     raises OSError, BadCheckpoint and ConfigError."""
-    folders = sorted({file.parent for file in place.glob("*/settings-*.json")})
+    folders = sorted(place.glob("[0-9a-f]" * 12))  # see ``folder_of``
     runs = [(folder, run) for folder in folders if (run := read_run(folder))]
     return dict(sorted(runs, key=lambda found: -found[1].number))
 

@@ -83,6 +83,7 @@ _OWN_FILE = re.compile(
     r"((recorded|prepared|files|format|layout|sums-\d+)\.json|withdrawn|(__\d+|index-\d+)?\.metadata"
     r"|__\d+_\d+\.distcp|suspect|rank-\d+\.shard|offer-[0-9a-f]{16})(\.tmp|\.\w+\.new)?"
 )
+_NOT_ENTERED = re.compile(r"step-\d+-|initial($|\.)|starts$")
 _CHECKSUM_KEY = b',"checksum":"'
 T = TypeVar("T")
 
@@ -448,10 +449,10 @@ def is_original(path: Path) -> bool:
 
 def below(folder: Path, levels: int) -> Iterator[Path]:
     """Yield the paths up to ``levels`` levels below ``folder``. Checkpoints are not entered, because they
-    hold files for every rank. Raises OSError."""
+    hold files for every rank, and neither is ``starts``, which has notes of every launch. Raises OSError."""
     for path in folder.glob("*"):
         yield path
-        if levels > 1 and not re.match(r"step-\d+-|initial($|\.)", path.name) and not holds(path, RECORDED):
+        if levels > 1 and not _NOT_ENTERED.match(path.name) and not holds(path, RECORDED):
             yield from below(path, levels - 1)
 
 
