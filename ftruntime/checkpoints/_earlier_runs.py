@@ -15,14 +15,14 @@ checkpoints. The launcher deletes those of earlier runs, by the first row that a
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
 from ftruntime.protocol.config import SETTINGS
 from ftruntime.protocol.description import Program, differing
-from ftruntime.protocol.head import MILESTONE
+from ftruntime.protocol.head import CANDIDATE, MILESTONE, SKIPPING
 from ftruntime.protocol.ids import Step
 from ftruntime.protocol.setting import Scope
 
@@ -31,8 +31,10 @@ from .catalogue import (
     delete,
     durable,
     forks_in,
+    is_original,
     is_published,
     is_sealed,
+    is_valid,
     recorded,
     remove_if_empty,
     step_in,
@@ -57,17 +59,17 @@ def protect(checkpoint: Path) -> None:
     durable(keep_file(checkpoint))
 
 
-def runs_in(place: Path) -> dict[Path, Run]:
-    """Return the runs of all jobs by their folders, the highest number first. Like all that follows, it
-    raises OSError, BadCheckpoint and ConfigError."""
+def runs_in(place: Path, known: Mapping[Path, Run]) -> dict[Path, Run]:
+    """Return the runs of all jobs by their folders, the highest number first, without reading those that are
+    ``known``. Like all that follows, it raises OSError, BadCheckpoint and ConfigError."""
     folders = sorted(place.glob("[0-9a-f]" * 12))  # see ``folder_of``
-    runs = [(folder, run) for folder in folders if (run := read_run(folder))]
+    runs = [(folder, run) for folder in folders if (run := known.get(folder) or read_run(folder))]
     return dict(sorted(runs, key=lambda found: -found[1].number))
 
 
 def earlier_checkpoints(folder: Path) -> list[Path]:
     """Return the valid checkpoints of earlier runs that lead to the run in ``folder``, the oldest first."""
-    runs = runs_in(folder.parent)
+    runs = runs_in(folder.parent, {})
     if (run := runs.get(folder)) is None or not run.key:
         return []
     found: list[Path] = []
@@ -79,51 +81,65 @@ def earlier_checkpoints(folder: Path) -> list[Path]:
     return sorted(found, key=step_in)
 
 
-def rotate_earlier_runs(folder: Path, job_ids: Collection[str]) -> bool:
-    """Delete what the run in ``folder`` has made obsolete in those of its earlier ``job_ids``. Return whether
-    that is all, so that no later save needs another call."""
-    runs = runs_in(folder.parent)
-    own = recorded(folder)
-    if folder not in runs or not (own or is_published(folder / INITIAL)):
-        return False
-    earlier = dict(_continued_runs(folder, runs, job_ids))
-    valid = [*own, *(path for saved in earlier.values() for path in saved)]
-    steps = sorted({step_in(path) for path in valid if _rotates(path)})
-    kept = runs[folder].config.checkpoints_kept
-    oldest = steps[-kept] if len(steps) >= kept else 0
-    bases = {run.began_with for run in runs.values()}
-    is_done = True
-    for other, saved in reversed(earlier.items()):  # the oldest first, so that a kill leaves no gap
-        # Until this run has saved, a start may continue from that one's initial state (``jobs.py``).
-        if not (own or saved) and (forks_in(other) or (other / SKIPS).exists()):
-            is_done = False
-        else:
-            is_done &= _rotate(other, runs[other], oldest, bases)
-    return is_done
+class EarlierRuns:
+    """Rotates the checkpoints that a job has saved under its earlier ``job_ids``. It remembers what it has
+    read, because the pass after a launch's last save has only seconds.
+
+    runs:  those of all jobs in the place, after the last pass
+    """
+
+    def __init__(self, job_ids: Collection[str]) -> None:
+        self._job_ids = job_ids
+        self.runs: dict[Path, Run] = {}
+        self._valid: set[Path] = set()
+
+    def rotate(self, folder: Path, listed: Iterable[str]) -> bool:
+        """Delete what the run in ``folder`` has made obsolete with the checkpoints that its head has
+        ``listed``. Return whether that is all, so that no later save needs another call."""
+        runs = self.runs = runs_in(folder.parent, self.runs)
+        own = [folder / name for name in listed if is_sealed(folder / name)]
+        if folder not in runs or not (own or is_published(folder / INITIAL)):
+            return False
+        earlier = dict(self._continued_by(folder))
+        valid = [*own, *(path for saved in earlier.values() for path in saved)]
+        steps = sorted({step_in(path) for path in valid if _rotates(path)})
+        kept = runs[folder].config.checkpoints_kept
+        oldest = steps[-kept] if len(steps) >= kept else 0
+        bases = {run.began_with for run in runs.values()}
+        is_done = True
+        for other, saved in reversed(earlier.items()):  # the oldest first, so that a kill leaves no gap
+            # Until this run has saved, a start may continue from that one's initial state (``jobs.py``).
+            is_needed = not (own or saved) and (forks_in(other) or (other / SKIPS).exists())
+            if is_needed or not _rotate(other, runs[other], oldest, bases):
+                is_done = False
+            elif _delete_if_only_notes(other):
+                del runs[other]
+        return is_done
+
+    def _continued_by(self, folder: Path) -> Iterator[tuple[Path, list[Path]]]:
+        """Yield the runs that ``folder`` merely continues, newest first, each with its valid checkpoints."""
+        run = successor = self.runs[folder]
+        phase = earlier_ends(folder)
+        for other, earlier in self.runs.items():
+            if other == folder or earlier.job_id not in self._job_ids or earlier.number > run.number:
+                continue
+            if not _has_same_settings(earlier, run) or earlier_ends(other) != phase or own_end(other):
+                continue
+            # It is listed anew each time, because a launcher that was taken for dead may save on.
+            named = {path for path in other.glob("step-*") if NAME.fullmatch(path.name)}
+            self._valid |= {
+                path for path in sorted(named - self._valid) if is_valid(path) and is_original(path)
+            }
+            saved = sorted(named & self._valid)
+            if not saved:
+                yield other, saved
+            elif earlier.key == run.key and max(map(step_in, saved)) == successor.config.origin.step:
+                successor = earlier
+                yield other, saved
 
 
 def _rotates(checkpoint: Path) -> bool:
-    named = NAME.fullmatch(checkpoint.name)
-    return named is not None and not named["kind"]
-
-
-def _continued_runs(
-    folder: Path, runs: Mapping[Path, Run], job_ids: Collection[str]
-) -> Iterator[tuple[Path, list[Path]]]:
-    """Yield the runs that the one in ``folder`` merely continues, newest first, with their checkpoints."""
-    run = successor = runs[folder]
-    phase = earlier_ends(folder)
-    for other, earlier in runs.items():
-        if other == folder or earlier.job_id not in job_ids or earlier.number > run.number:
-            continue
-        if not _has_same_settings(earlier, run) or earlier_ends(other) != phase or own_end(other):
-            continue
-        saved = recorded(other)
-        if not saved:
-            yield other, saved
-        elif earlier.key == run.key and max(map(step_in, saved)) == successor.config.origin.step:
-            successor = earlier
-            yield other, saved
+    return not checkpoint.name.endswith((MILESTONE, SKIPPING, CANDIDATE))
 
 
 def _has_same_settings(one: Run, other: Run) -> bool:
@@ -148,8 +164,8 @@ def _lasting(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def _rotate(folder: Path, run: Run, oldest: Step, bases: Collection[str]) -> bool:
-    """Delete the checkpoints of an earlier ``run`` before step ``oldest``, and its notes with the last one.
-    Return False if some have yet to become obsolete."""
+    """Delete the checkpoints of an earlier ``run`` before step ``oldest``. Return False if some have yet to
+    become obsolete."""
     paths = sorted(folder.iterdir(), key=lambda path: (step_in(path), path.name))
     is_done = True
     for path in paths:
@@ -166,14 +182,19 @@ def _rotate(folder: Path, run: Run, oldest: Step, bases: Collection[str]) -> boo
                 _delete_if_own(path)
             else:
                 is_done = False
-    left = list(folder.iterdir())
-    # Some object stores go on listing a prefix that has no objects.
-    if not any(_has_content(path) for path in left if not path.name.startswith(NOTES)):
-        for start in NOTES:
-            for path in (path for path in left if path.name.startswith(start)):
-                path.unlink(missing_ok=True)
-        remove_if_empty(folder)
     return is_done
+
+
+def _delete_if_only_notes(folder: Path) -> bool:
+    left = sorted(folder.iterdir())
+    # Some object stores go on listing a prefix that has no objects.
+    if any(_has_content(path) for path in left if not path.name.startswith(NOTES)):
+        return False
+    for start in NOTES:
+        for path in (path for path in left if path.name.startswith(start)):
+            path.unlink(missing_ok=True)
+    remove_if_empty(folder)
+    return True
 
 
 def _has_content(path: Path) -> bool:

@@ -110,6 +110,8 @@ def read_run(folder: Path, digest: str = "*") -> Run | None:
         return run
     except ConfigError:
         raise
+    except FileNotFoundError:  # a launcher has just deleted this run (``_earlier_runs.py``)
+        return None
     except (OSError, ValueError) as error:
         raise BadCheckpoint(f"{file} cannot be read ({error}): restore it, or delete it") from None
 

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from ftruntime.checkpoints._earlier_runs import keep_file, rotate_earlier_runs, runs_in
+from ftruntime.checkpoints._earlier_runs import EarlierRuns, keep_file
 from ftruntime.checkpoints.catalogue import RECORDED, BadCheckpoint, folder_of
 from ftruntime.checkpoints.deadline import JOIN_S, request
 from ftruntime.checkpoints.inventory import read_launch
@@ -73,6 +73,7 @@ class Continuity:
                 self._adopt(request(partial(self._inherited, begin_with)))
         except STORAGE_ERRORS as error:
             say(f"the failures and the goodput of earlier launches are not counted: {error}")
+        self._earlier_runs = EarlierRuns(self._earlier_ids)
 
     def _file(self, job_id: str) -> Path:
         return self._place / f"history-{job_id}.json"
@@ -135,18 +136,19 @@ class Continuity:
         occasion = head.checkpoints or steps.bit_length()
         if steps and occasion != self._rotated_for:
             self._rotated_for = occasion
-            self._deletions.do(partial(self._rotate, folder_of(self._place, head.chain[0].lineage)))
+            self._deletions.do(partial(self._rotate, head))
 
     def _upload(self, handover: Handover) -> None:
         # Writing would create the folder, and so hide that its volume is not mounted.
         if (self._place / f"job-{self._job_id}.json").exists():
             write_note(self._file(self._job_id), handover)
 
-    def _rotate(self, run: Path) -> None:
+    def _rotate(self, head: Head) -> None:
         """Delete obsolete checkpoints, and then the notes that every later start would read for nothing."""
-        is_done = rotate_earlier_runs(run, self._earlier_ids)
+        run = folder_of(self._place, head.chain[0].lineage)
+        is_done = self._earlier_runs.rotate(run, [checkpoint.name for checkpoint in head.checkpoints])
         if self._file(self._job_id).exists():
-            with_runs = {one.job_id for one in runs_in(self._place).values()}
+            with_runs = {one.job_id for one in self._earlier_runs.runs.values()}
             for job_id in self._earlier_ids:
                 self._file(job_id).unlink(missing_ok=True)
                 if job_id not in with_runs:
