@@ -15,8 +15,11 @@ BUCKET_BYTES = 4 * WIDTH**2
 
 
 def train(name):
-    dtype = torch.bfloat16 if name == "bfloat16" else torch.float32
+    dtype = torch.bfloat16 if name in ("bfloat16", "mixed") else torch.float32
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, False, "cuda", dtype) for _ in range(6)))
+    for layer in model if name == "mixed" else ():
+        layer.scale = nn.Parameter(torch.ones(WIDTH, device="cuda"))
+        layer.register_forward_hook(lambda layer, inputs, x: x * layer.scale.to(dtype))
     job = Trainer(model, torch.optim.SGD(model.parameters()), DataLoader(range(99)), job=name.split()[0])
     model(torch.ones(8, WIDTH, device="cuda", dtype=dtype)).sum().backward()  # for cuBLAS's workspaces
     model.zero_grad()
@@ -44,6 +47,6 @@ def train(name):
 if __name__ == "__main__":
     replica_mesh()
     gc.freeze()  # each Trainer searches the heap
-    for name in ("float32", "bfloat16", "longer batch", "evaluation", "nearly full GPU", "full GPU"):
+    for name in ("float32", "bfloat16", "mixed", "longer batch", "evaluation", "nearly full GPU", "full GPU"):
         with open("counts.jsonl", "a") as file:
             print(json.dumps(train(name)), file=file)

@@ -96,12 +96,14 @@ def test_early_buckets_take_free_memory_up_to_a_copy_of_the_gradients(tmp_path):
     assert {name: row["early"] for name, row in counts.items()} == {
         "float32": [6, 6, 6],
         "bfloat16": [6, 6, 6],
+        "mixed": [6, 6, 6],
         "longer batch": [6, 0, 6],
         "evaluation": [0, 6, 6],
         "nearly full GPU": [2, 2, 2],
         "full GPU": [0, 0, 0],
     }
     assert counts["float32"]["copies"] < 2.02 > counts["bfloat16"]["copies"], counts
+    assert counts["mixed"]["copies"] < 2.02 + 1 / 6, counts  # one bucket at a time changes its type
 
 
 WIDE_MODEL = """

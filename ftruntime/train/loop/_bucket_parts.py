@@ -1,12 +1,12 @@
 """Splits a bucket outside FSDP into the parts that a replica all-reduces, each in its gradients' own type.
 
-Most buckets are one part, which is reduced where it lies. A part of another type than its bucket, or with
-gaps, is reduced in a tensor of its own and then copied into the bucket.
+Most buckets are one part, which is reduced where it lies. One of several parts, or one of another type than
+its bucket, is reduced in a tensor of its own and then copied into the bucket.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -33,13 +33,6 @@ class Part:
         *starts, self.elements = accumulate((piece.numel for piece in pieces), initial=0)
         self.packed = [piece._replace(start=start) for piece, start in zip(pieces, starts, strict=True)]
 
-    def span_in(self, bucket: Tensor) -> Tensor | None:
-        """Return this part of ``bucket``, or None if it has gaps there."""
-        start = self.pieces[0].start
-        if self.pieces[-1].start != start + self.packed[-1].start:
-            return None
-        return bucket if self.elements == bucket.numel() else bucket[start : start + self.elements]
-
 
 def parts_of(group: Group, layout: ReplicaLayout) -> list[Part]:
     """Return the parts of the bucket ``group``. Along tp, gradients are equal and need no sum."""
@@ -51,29 +44,32 @@ def parts_of(group: Group, layout: ReplicaLayout) -> list[Part]:
 
 
 class Reduction(NamedTuple):
-    """The all-reduce of the ``values`` of a ``part``, which is over unless it has a ``handle``. If there is a
-    ``bucket``, the values do not lie in it, and enter it times ``factor``."""
+    """The all-reduce of the ``values`` of a ``part``, which is over unless it has a ``handle``. If they do
+    not lie in their bucket, ``bucket`` allocates and returns it, and they enter it times ``factor``."""
 
     part: Part
     values: Tensor
     handle: dist.Work | None
-    bucket: Tensor | None
+    bucket: Callable[[], Tensor] | None
     factor: Number
 
     def is_done(self) -> bool:
         return self.handle is None or self.handle.is_completed()
 
+    def wait(self) -> None:
+        """Wait for the sums. On a GPU only the current stream does."""
+        if self.handle is not None:
+            self.handle.wait()
+
     def finish(self) -> None:
-        """Have the sums in their bucket. On a GPU only the current stream waits for that."""
-        part, values, handle, bucket, factor = self
-        if handle is not None:
-            handle.wait()
-        if bucket is None:
+        """Wait, and have the sums in their bucket."""
+        self.wait()
+        if self.bucket is None:
             return
-        if (span := part.span_in(bucket)) is not None:
-            copy_scaled(span, values, factor)
+        part, values, _, _, factor = self
+        bucket = self.bucket()
+        if bucket.numel() == part.elements:
+            copy_scaled(bucket, values, factor)
         else:
             for (_, start, numel), packed in zip(part.pieces, part.packed, strict=True):
                 copy_scaled(bucket.narrow(0, start, numel), values.narrow(0, packed.start, numel), factor)
-        if handle is not None and not values.is_cpu:  # this may be another stream than the one that owns it
-            values.record_stream(torch.accelerator.current_stream(values.device))

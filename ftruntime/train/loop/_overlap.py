@@ -263,7 +263,7 @@ class OverlappedGradients(Gradients):
     def _withdraw(self, work: Work) -> None:
         while self._reducing:
             for reduction in self._reducing.popleft()[1]:
-                reduction.finish()
+                reduction.wait()
         assert work.withdraw is not None
         self.is_stale = True
         work.withdraw()

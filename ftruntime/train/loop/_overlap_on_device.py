@@ -26,7 +26,7 @@ from torch import Tensor, nn
 
 from ftruntime.driver import Work
 from ftruntime.driver.compute_memory import ComputeMemory
-from ftruntime.train.model.bucket_groups import Group, gradient_dtype
+from ftruntime.train.model.bucket_groups import Group
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.replica_collectives import is_quick_on_host, largest_each
 
@@ -69,7 +69,6 @@ class OverlappedOnDevice(OverlappedGradients):
         super().__init__(model, groups, place, layout)
         self._side = torch.Stream(self._device)
         self._memory = PassMemory(self._device)
-        self._ddp_bytes = sum(param.numel() * gradient_dtype(param).itemsize for param in self._plain)
         self._periods: dict[int, bool] = {}  # of work after the passes, and whether its memory is measured
         self._first_ticks: dict[int, int] = {}  # of the buckets that fit, in their order
         self._nested_ticks = [0] * len(groups)  # by which nested passes have finished each bucket
@@ -77,7 +76,7 @@ class OverlappedOnDevice(OverlappedGradients):
 
     @property
     def _current(self) -> torch.Stream:
-        return torch.accelerator.current_stream(self._device)
+        return torch.accelerator.current_stream(self._device.index)
 
     def _group_for_buckets(self) -> Any:
         return None
@@ -150,7 +149,7 @@ class OverlappedOnDevice(OverlappedGradients):
                 self._take_rest_early()
             raise
         self._has_grown |= self._memory.note_peak(self._copied_bytes)  # before the script can reset it
-        if self._early:
+        if self._sent:
             assert self._work is not None
             self._work.note_wait()
             self._current.wait_stream(self._side)
@@ -212,7 +211,13 @@ class OverlappedOnDevice(OverlappedGradients):
         super()._take_early(bucket)
 
     def _send_reduced(self, wait: bool) -> None:
-        if self._reducing:  # only the side stream waits, and the totals follow the last bucket
+        """Only the side stream waits, and the totals follow the last bucket. In a job of one replica nobody
+        waits for a bucket, so it is left to ``_send_rest``."""
+        if self._reducing and not self.has_one_scale:
+            for reduction in (one for _, some in self._reducing for one in some):
+                if reduction.bucket is not None:
+                    reduction.bucket()  # the side stream could not reuse the memory of the activations
+                    reduction.values.record_stream(self._side)
             self._side.wait_stream(self._current)
             with self._side:
                 super()._send_reduced(wait=True)
@@ -226,8 +231,9 @@ class OverlappedOnDevice(OverlappedGradients):
             self._has_grown |= self._memory.note_peak(self._copied_bytes)
             if self._agree():
                 self._withdraw(work)
-        for bucket in self._sent:
+        for bucket in () if self.is_stale else self._early:
             self._free(self._groups[bucket])
+        super()._send_reduced(wait=True)
         self._send_in_order(work, self._queue.order)
         is_due = self._steps < FIRST_CHECKED_STEPS or self._steps % CHECK_EVERY_STEPS == 0
         if must_agree and (is_due or self.is_stale or self._has_grown or self._queue.order != before):
@@ -237,8 +243,15 @@ class OverlappedOnDevice(OverlappedGradients):
     def _plan(self, work: Work) -> None:
         """Agree on the buckets that fit at all ranks, and on their first ticks."""
         order = self._queue.order
-        self._bucket_bytes = list(map(len, work.grads[: self.buckets]))
-        room_bytes = min(self._memory.free_bytes(), self._ddp_bytes)
+        self._bucket_bytes = [self._early_bytes(work, bucket) for bucket in range(self.buckets)]
+        room_bytes = self._memory.free_bytes()
         held = zip(order, accumulate(self._bucket_bytes[bucket] for bucket in order), strict=True)
         ticks = largest_each(*(self._nested_ticks[at] if size <= room_bytes else NEVER for at, size in held))
         self._first_ticks = dict(zip(order, takewhile(lambda tick: tick < NEVER, ticks), strict=False))
+
+    def _early_bytes(self, work: Work, bucket: int) -> int:
+        """Return the memory that ``bucket`` takes during the pass: that of its gradients, as under DDP, and
+        that of a wider copy if other replicas need one."""
+        block_bytes, parts = len(work.grads[bucket]), self._parts[bucket]
+        own_bytes = sum(part.elements * part.dtype.itemsize for part in parts if part.dtype)
+        return own_bytes if self.has_one_scale or own_bytes == block_bytes else own_bytes + block_bytes

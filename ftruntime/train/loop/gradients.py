@@ -400,9 +400,10 @@ class Gradients(SubmittedGradients):
             if bucket in self._sent:
                 continue
             if group.module is None:
-                for reduction in self._reduce(work, bucket, 1.0, self._unit):
-                    reduction.finish()
+                reductions = self._reduce(work, bucket, 1.0, self._unit)
                 self._free(group)  # makes room for the next bucket
+                while reductions:
+                    reductions.pop().finish()
             elif bucket not in self._being_read and self.losses is None:
                 self._clear(group, self._floats(work, bucket))
             self._send(work, bucket)
@@ -412,13 +413,13 @@ class Gradients(SubmittedGradients):
             for piece in group.pieces:
                 piece.param.grad = None
 
-    def _pending_scale(self, work: Work, bucket: int, flat: Tensor, common: Number) -> Number | None:
+    def _pending_scale(self, work: Work, bucket: int, is_narrow: bool, common: Number) -> Number | None:
         """Return the factor that the driver or the update applies to ``bucket``, if they apply one."""
         if self.losses is not None or (scales := self._scales_of(work)) is None:
             return None
         if self.has_one_scale:
             return self._scale(scales, bucket, common)
-        if flat.dtype == torch.bfloat16:  # the product is then not rounded to that type
+        if is_narrow:  # the product is then not rounded to bfloat16
             scales[bucket] = common
         return scales.get(bucket)
 
@@ -476,30 +477,33 @@ class Gradients(SubmittedGradients):
     def _reduce(self, work: Work, bucket: int, rescale: Number, unit: Number) -> list[Reduction]:
         """Begin to sum a bucket outside FSDP over the replica. Times ``rescale``, its gradients have
         ``unit``. The two factors are applied in turn, which rounds as if ``_rescale`` had run before."""
-        flat = self._floats(work, bucket)
+        floats = partial(self._floats, work, bucket)
         parts = self._parts[bucket % len(self._groups)]
-        if not any(part.elements for part in parts):
-            flat.zero_()
+        is_empty = not any(part.elements for part in parts)
+        if is_empty:
+            floats().zero_()
+        flat = floats() if len(parts) == 1 and not is_empty else None
         if self.losses is not None:  # the passes have added their weighted gradients to the bucket
             unit = 1.0
         common = self._common_unit(unit)
-        pending = self._pending_scale(work, bucket, flat, common)
+        pending = self._pending_scale(work, bucket, flat is not None and flat.itemsize == 2, common)
         reductions = []
         for part in parts:
-            values = span = part.span_in(flat)
-            scale = pending  # the factor that ``values`` lack
-            if values is None or part.dtype not in (None, flat.dtype):
-                values = flat.new_empty(part.elements, dtype=part.dtype)
+            # ``scale`` is the factor that the values lack.
+            if flat is not None and part.dtype in (None, flat.dtype):
+                values, scale = flat, pending
+            else:
+                values = torch.empty(part.elements, dtype=part.dtype or torch.float32, device=self._device)
                 scale = common
             if self.losses is None:
                 self._gather(part, values, rescale, _over(unit, scale))
-            elif values is not span:
-                values.copy_(torch.cat([flat.narrow(0, start, numel) for _, start, numel in part.pieces]))
+            elif values is not flat:
+                values.copy_(torch.cat([floats().narrow(0, start, numel) for _, start, numel in part.pieces]))
             if self._seen_local is not None:
                 for param, start, numel in part.packed:
                     self._seen_local(param, values.narrow(0, start, numel), 1.0 if scale is None else scale)
             handle = self._all_reduce(part, values)
-            into = None if values is span else flat
+            into = None if values is flat else floats
             reductions.append(Reduction(part, values, handle, into, _over(common, pending)))
         return reductions
 
