@@ -121,6 +121,7 @@ def draw_history(r: Random, script: Script) -> History:
         more_steps = min(math.ceil(recovery_s / step_s), 2 if step_s > 12 else 15)
         last = replace(last, until=last.until + CALM_STEPS + more_steps)
     history = replace(history, launches=(*earlier, last))
+    history = _with_overlap(history)
     samples = _samples(r, history)
     if "frozen" in history.habits and r.random() < 0.4:
         history = replace(history, habits=(*history.habits, "teacher"))
@@ -170,6 +171,15 @@ def _with_replaced_launcher(r: Random, history: History) -> History:
     spares = 0 if last.elastic else r.randrange(2)
     last = replace(last, spares=spares, faults=(Injection(make(**onset, **fields)), *others))
     return replace(history, launches=(*earlier, last), has_bucket=True)
+
+
+def _with_overlap(history: History) -> History:
+    """Give most Trainers several gradient buckets, and half of those further backward passes."""
+    drawn = Random(history.seed).random()
+    if history.script != "trainer" or drawn < 0.2:
+        return history
+    more: tuple[Habit, ...] = ("overlap",) if drawn < 0.6 else ("overlap", "second_pass")
+    return replace(history, habits=(*history.habits, *more))
 
 
 def fits_bucket(history: History) -> bool:

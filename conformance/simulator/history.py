@@ -21,6 +21,8 @@ Habit = Literal[
     "frozen",
     "unseeded",
     "teacher",
+    "overlap",
+    "second_pass",
     "accumulation",
     "epochs",
     "stream",

@@ -8,6 +8,8 @@ The history's ``habits`` add to the script:
     frozen        frozen weights, which with ``unseeded`` each process draws anew
     teacher       a hook changes these frozen weights in every fifth update
     accumulation  two microbatches in a step
+    overlap       three gradient buckets, which the backward pass does not finish by number
+    second_pass   from some steps on, each microbatch has one more backward pass, which withdraws buckets
     epochs        three epochs of the map-style data
     stream        iterable data over many epochs; with ``shards`` the script splits it
     evaluation    a regular pause, in which the script swaps other weights in
@@ -16,6 +18,7 @@ The history's ``habits`` add to the script:
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -27,6 +30,7 @@ from ftruntime.driver import Driver, Settings
 from ftruntime.train import Job, Sharded, Trainer, Update
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 from ftruntime.train.execution import Execution
+from ftruntime.train.model import bucket_groups
 
 from ..plain_loops import MOMENTUM, RATE, Weights, first_model, schedule, slopes
 from ..probe import BATCH, InjectedError, Probe, ProbedDriver
@@ -35,6 +39,8 @@ STREAM_ROWS: Final = 23  # so the last batch is short, and shards are unequal
 FROZEN_ELEMENTS: Final = 1 << 16  # fewer would be saved like any other weights
 AUDITED_SAMPLES: Final = 256  # each start hashes the data, which for more takes longer than the history
 EVALUATE_EVERY: Final = 11
+MORE_PASSES_FROM: Final = (2, 7)  # steps
+BUCKET_S: Final = 1e-3  # between two gradients, in which earlier buckets travel
 
 
 class Stream(IterableDataset[tuple[int]]):
@@ -67,9 +73,11 @@ class Model(torch.nn.Module):
         super().__init__()
         self._probe = probe
         self._habits = probe.history.habits
-        self.weights = torch.nn.Parameter(
-            torch.tensor(first_model(probe.samples, probe.experiment)).chunk(2)[0]
-        )
+        weights = torch.tensor(first_model(probe.samples, probe.experiment)).chunk(2)[0]
+        cuts = [len(weights) // 6, len(weights) // 2] if "overlap" in self._habits else []
+        self.parts = torch.nn.ParameterList(part.clone() for part in weights.tensor_split(cuts))
+        for part in self.parts if cuts else ():
+            part.register_post_accumulate_grad_hook(lambda part: time.sleep(BUCKET_S))
         self.counts = {"updates": 0, "samples": 0, "frozen": 0}  # state that is no tensor
         self._before: tuple[Weights, list[int]] | None = None
         if "dropout" in self._habits:
@@ -82,14 +90,17 @@ class Model(torch.nn.Module):
             self.frozen = torch.nn.Parameter(torch.full([FROZEN_ELEMENTS], value), requires_grad=False)
 
     def forward(self, samples: torch.Tensor) -> torch.Tensor:
-        return torch.nn.functional.softplus(self.weights[samples] + self.weights[-1]).mean()
+        *others, last = self.parts
+        last = last.clone()  # it runs first, like an encoder that is defined last
+        weights = torch.cat([*(part.clone() for part in others), last])
+        return torch.nn.functional.softplus(weights[samples] + weights[-1]).mean()
 
     def values(self) -> Weights:
-        return self.weights.detach().numpy().copy()
+        return np.concatenate([part.detach().numpy() for part in self.parts])
 
     def before_update(self, update: Update) -> None:
-        if not update.skipped and self.weights.grad is not None:
-            shares = self.weights.grad.numpy()[:-1] / slopes(self.values())
+        if not update.skipped and self.parts[0].grad is not None:
+            shares = np.concatenate([part.grad.numpy() for part in self.parts])[:-1] / slopes(self.values())
             times = np.maximum(shares != 0, np.rint(shares * update.weight)).astype(int)
             self._before = self.values(), np.repeat(np.arange(len(times)), times).tolist()
 
@@ -127,9 +138,10 @@ def _trainer(probe: Probe, model: Model) -> Trainer:
             return ProbedDriver(probe, settings, self.trainee, shelf, self.trainee.place)
 
     Job.execution = Probed
+    bucket_groups.PLAIN_BYTES = 1  # a bucket for each parameter
     settings = {"lr_scaling": "none", **probe.settings}
     history = probe.history
-    optimizer = torch.optim.SGD([model.weights], RATE, MOMENTUM)
+    optimizer = torch.optim.SGD(model.parts, RATE, MOMENTUM)
     scheduler = (
         torch.optim.lr_scheduler.LambdaLR(optimizer, schedule) if "scheduler" in history.habits else None
     )
@@ -152,11 +164,13 @@ def _trainer(probe: Probe, model: Model) -> Trainer:
 
 
 def _evaluate(probe: Probe, model: Model) -> None:
-    trained = model.weights.detach().clone()
+    trained = [part.detach().clone() for part in model.parts]
     model.eval()
-    model.weights.data.zero_()  # as if it had an average of the weights
+    for part in model.parts:
+        part.data.zero_()  # as if it had an average of the weights
     probe.evaluate()
-    model.weights.data.copy_(trained)
+    for part, values in zip(model.parts, trained, strict=True):
+        part.data.copy_(values)
 
 
 def main(probe: Probe) -> None:
@@ -176,12 +190,14 @@ def main(probe: Probe) -> None:
             probe.compute()
         except InjectedError:
             if probe.rank.fails_perturbed:
-                model.weights.data += 0.25  # as SAM leaves them between its two passes
+                model.parts[0].data += 0.25  # as SAM leaves them between its two passes
             raise
         for (samples,) in step:
             if "dropout" in habits and step.batch_samples and not step.warm_up:
                 probe.drew(step.number, samples.tolist(), model.dropout(torch.ones(64)).numpy().tobytes())
             if "buffers" in habits:
                 model.seen.add_(step.batch_samples)
-            step.backward(model(samples))
+            passes = 1 + sum(step.number >= first for first in MORE_PASSES_FROM if "second_pass" in habits)
+            for _ in range(passes):
+                step.backward(model(samples), step.batch_samples / passes if passes > 1 else None)
     probe.export(job.step, model.values(), job.is_main)

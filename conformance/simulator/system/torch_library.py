@@ -7,6 +7,7 @@ import pickle
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final
 
@@ -88,11 +89,21 @@ def _world() -> _World:
 
 def _gathered(own: object, group: object) -> list[Any]:
     """Return the value of every rank. Raises RuntimeError if one has ended, or after the timeout."""
-    world, rank, size, host = _world(), _rank(), _size(), kernel.process.host
+    return _awaited(_given(own, group))
+
+
+def _given(own: object, group: object) -> dict[int, bytes]:
+    """Begin the next collective of ``group``, and return the place in which the ranks' values gather."""
+    world, rank = _world(), _rank()
     world.calls[rank, group] += 1
     values = world.values.setdefault((group, world.calls[rank, group]), {})
     values[rank] = pickle.dumps(own)
     world.wake()
+    return values
+
+
+def _awaited(values: dict[int, bytes]) -> list[Any]:
+    world, size, host = _world(), _size(), kernel.process.host
 
     def reachable() -> list[Process]:
         return [member for member in world.members.values() if network.connects(host, member.host)]
@@ -113,10 +124,20 @@ def _new_group(*ranks: object, **options: object) -> str:
     return f"group {world.calls[_rank(), 'new']}"
 
 
-def _all_reduce(tensor: torch.Tensor, op: object = dist.ReduceOp.SUM, group: object = None) -> None:
+def _all_reduce(
+    tensor: torch.Tensor, op: object = dist.ReduceOp.SUM, group: object = None, async_op: bool = False
+) -> object:
     array = tensor.detach().numpy()
     reduce: Any = next(reduce for known, reduce in REDUCTIONS if op == known)
-    array[...] = reduce(_gathered(array, group), axis=0)
+    values = _given(array, group)
+
+    def wait() -> None:
+        array[...] = reduce(_awaited(values), axis=0)
+
+    if async_op:
+        return SimpleNamespace(wait=wait, is_completed=lambda: len(values) == _size())
+    wait()
+    return None
 
 
 def _broadcast(tensor: torch.Tensor, src: int = 0, group: object = None, group_src: int = 0) -> None:
@@ -150,6 +171,27 @@ def _buffered_save(obj: object, file: Any, save: Callable[..., None] = torch.sav
         file.write(memoryview(data))
 
 
+def _defer_gradient_hooks() -> None:
+    """Run the hooks of finished gradients in their order, but after autograd's engine has returned. They may
+    block, and the engine keeps its state in the one real thread, which all virtual threads share."""
+    register: Any = torch.Tensor.register_post_accumulate_grad_hook
+    run_engine = torch.autograd.backward
+    due: list[Callable[[], object]] = []
+
+    def register_deferred(param: torch.Tensor, hook: Callable[[torch.Tensor], object]) -> object:
+        return register(param, lambda param: due.append(partial(hook, param)))
+
+    def backward(*arguments: Any, **options: Any) -> None:
+        run_engine(*arguments, **options)
+        hooks, due[:] = list(due), []
+        for hook in hooks:
+            hook()
+
+    tensor: Any = torch.Tensor
+    tensor.register_post_accumulate_grad_hook = register_deferred
+    vars(torch.autograd).update(backward=backward)
+
+
 def install() -> None:
     """Replace the collectives. A process with a WORLD_SIZE above 1 has its process group from the start."""
     vars(dist).update(
@@ -169,6 +211,7 @@ def install() -> None:
     vars(distributed_c10d).update(_get_object_coll_device=lambda group=None: "cpu")
     vars(torch).update(save=_buffered_save)
     vars(c10d_logger).update(_get_msg_dict=lambda *arguments, **named: {})
+    _defer_gradient_hooks()
     # The Trainer's guards replace these while the loop's body runs.
     memory.add(
         (torch.autograd, "backward"),
