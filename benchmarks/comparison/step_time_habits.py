@@ -14,6 +14,7 @@ import subprocess
 import sys
 import time
 from contextlib import nullcontext
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +34,7 @@ HABITS, IS_STOCK, REPLICAS = sys.argv[1], sys.argv[2] == "stock", int(sys.argv[3
 DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 PROCESS = int(os.environ.get("RANK", "0")) + int(os.environ.get("FTHSDP_REPLICA", "0"))  # of the two on CPUs
 ACCUMULATION = {"pretraining": 2, "fine-tuning": 4, "multimodal": 1}[HABITS]
+LENGTHS = (0.5, 0.75, 1.125, 1.625)  # of the microbatches of a fine-tuning, which each rank shuffles
 FIRST = 3  # the steps before it hold what each tool does only at its start, and do not sleep
 END = FIRST + SETTINGS["steps"]
 DATA = torch.ones(4096, 8)
@@ -47,7 +49,7 @@ class Clock:
 
     def begin_step(self, number: int) -> None:
         """Draw the same lengths as the job that this one is compared with."""
-        self._lengths = random.Random(f"{PROCESS} {number}" if DEVICE == "cpu" else 0)
+        self._lengths = cycle(random.Random(f"{PROCESS} {number}").sample(LENGTHS, len(LENGTHS)))
         is_new, self.number = number != self.number, number
         if DEVICE == "cpu" and is_new and not PROCESS and number in (FIRST, END):
             self._measure()
@@ -65,7 +67,7 @@ class Clock:
             Path("seconds.json").write_text(json.dumps(means))
 
     def draw_length(self) -> float:
-        return min(3.0, self._lengths.lognormvariate(-0.125, 0.5))  # about 1 on average
+        return next(self._lengths)
 
     def begin_microbatch(self, length: float) -> None:
         passes = 4 if HABITS == "fine-tuning" else 3  # in forward passes; checkpointing repeats one
