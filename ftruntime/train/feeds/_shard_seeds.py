@@ -27,7 +27,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
-from ftruntime.train.model.replica_collectives import first_given, largest_each
+from ftruntime.train.model.replica_collectives import first_given, largest, largest_each, of_first_rank
 
 from ._generators import (
     ALL,
@@ -146,6 +146,8 @@ class ShardSeeds:
         apart = differing(keys, self._of_part(0, keys, Keys))
         is_shared = largest_each(*(bool(self._part) and library not in apart for library in Library))
         own = Library(sum(library for library, shared in zip(Library, is_shared, strict=True) if not shared))
+        if not largest(bool(apart)):  # also in a dry run in which only one share has a process
+            return NONE
         if self._read(0).batches == self._read(0, own).batches:
             return own
         moving = NONE
@@ -232,7 +234,7 @@ class ShardSeeds:
         """Return at all ranks the value ``own`` of the data-parallel rank ``part``. The others have read
         their loaders too, since these may use collectives. A dry run may have no process for that rank."""
         found = first_given(msgspec.json.encode(own).decode() if self._part == part else "")
-        return own if found is None else msgspec.json.decode(found.value, type=kind)
+        return of_first_rank(own) if found is None else msgspec.json.decode(found.value, type=kind)
 
 
 def _named(libraries: Library) -> str:
