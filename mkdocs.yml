@@ -83,6 +83,7 @@ nav:
           - CHANGELOG.md
   - Measurements:
       - docs/results.md
+      - benchmarks/paper.md
       - benchmarks/README.md
       - benchmarks/cluster/clocks.md
       - benchmarks/cluster/common_causes.md

@@ -58,7 +58,7 @@ GROUPS: dict[str, dict[str, Command]] = {
     "Try before a run": {
         "run": Command(
             "fthsdp.commands.run:run",
-            "Dry-run a CUDA program on mock GPUs: does it fit?",
+            "Dry-run a CUDA program on mock GPUs: does it fit, and work at its scale?",
         ),
         "crashtest": Command(
             "fthsdp.commands.crashtest:crashtest", "Break a training job: does it still train the same?"
@@ -239,8 +239,11 @@ def main() -> None:
 
     \b
     Examples:
-      fthsdp launch --replicas 3 -- train.py    train, and restart what fails
-      fthsdp run --mock-gpu h100:8 -- train.py  does it fit, and how fast is a step?
-      fthsdp crashtest -- train.py              does it resume correctly?
+      fthsdp launch --replicas 3 -- train.py    train through failures
+      fthsdp crashtest -- train.py              test a script under drawn faults
+      fthsdp run --mock-gpu h100:8 --replicas 2 --ranks 1024 -- train.py
+                                                validate a job's scale
+      pytest --pyargs conformance               check a back end or a GPU host
+      fthsdp validate job.yaml                  forecast goodput
       fthsdp COMMAND --help                     all about a command
     """
