@@ -18,7 +18,7 @@ import tempfile
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
-from statistics import median
+from statistics import median, quantiles
 
 from benchmarks.pages import machine, markdown, write_measured
 from tests.cuda.stand_in import build
@@ -79,12 +79,14 @@ def _line(name: str, steps: int) -> list[str]:
 def _launchers(steps: int) -> str:
     costs = costs_of(Training.both_launchers, Row("FSDP2", 32), 2 * steps + 1, ranks=1)[WARM_STEPS % 2 :]
     pairs = list(zip(costs[::2], costs[1::2], strict=False))
-    ratios = sorted(triton.cpu_s / static.cpu_s for static, triton in pairs)
-    quarter = len(ratios) // 4
+    # Only the time inside the graphs differs, and the rest of a step would add its noise.
+    extra_ms = [1e3 * (triton.graphs_s - static.graphs_s) for static, triton in pairs]
+    low, middle, high = quantiles(extra_ms)
+    step_ms = 1e3 * _typical(costs[::2]).cpu_s
     return (
-        f"A step takes {1e3 * _typical(costs[::2]).cpu_s:.0f} ms of CPU time with Inductor's launcher, and "
-        f"{median(ratios):.3f} times that with Triton's. That is the median of {len(pairs)} pairs of steps, "
-        f"whose middle half is {ratios[quarter]:.3f} to {ratios[-quarter - 1]:.3f}."
+        f"A step takes {step_ms:.0f} ms of CPU time with Inductor's launcher. Triton's adds {middle:.1f} ms, "
+        f"or {100 * middle / step_ms:.1f} %. That is the median of {len(pairs)} pairs of steps, whose middle "
+        f"half is {low:.1f} to {high:.1f} ms."
     )
 
 

@@ -9,6 +9,7 @@ import os
 import time
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
 from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -61,10 +62,12 @@ class Block(nn.Module):
 
 
 class Cost(NamedTuple):
-    """What one step takes: the device's time, a rank's CPU time, and counts of the stand-in."""
+    """What one step takes: the device's time, a rank's CPU time, the part of it in compiled graphs, and
+    counts of the stand-in."""
 
     step_s: float
     cpu_s: float
+    graphs_s: float
     launches: float
     waits: float
     collectives: float
@@ -87,13 +90,14 @@ class Training:
                 fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.float32))
         self._optimizer = torch.optim.AdamW(self._model.parameters(), fused=True)
         self._loader = DataLoader(TensorDataset(torch.ones(4096, WIDTH)))
+        self._graphs_s = 0.0
         self._marks: list[tuple[Any, list[float]]] = []
 
     def _updated(self, *unused: object) -> None:
         self._driver.queue_kernel(None, ctypes.c_double(OPTIMIZER_S * SCALE * self._size))
         event = torch.cuda.Event(enable_timing=True)
         event.record()
-        self._marks.append((event, [time.process_time(), *self._usage]))
+        self._marks.append((event, [time.process_time(), self._graphs_s, *self._usage]))
         if len(self._marks) == WARM_STEPS - 2:
             flop_s = LAYER_S * self._row.layers / (6 * self._size * TOKENS)
             self._pace[:] = KERNEL_S, flop_s, SCALE / LINK_BPS
@@ -140,7 +144,16 @@ class Training:
             torch._inductor.config.use_static_cuda_launcher = step % 2 == 0
             return TOKENS + 16 * (step % 2)  # so that each has kernels of its own
 
-        self.trainer(tokens_of)
+        def timed(*given: Any) -> Any:
+            began_s = time.thread_time()
+            outputs = call(*given)
+            self._graphs_s += time.thread_time() - began_s
+            return outputs
+
+        graph = import_module("torch._inductor.output_code").CompiledFxGraph
+        call = graph.__call__
+        with mock.patch.object(graph, "__call__", timed):
+            self.trainer(tokens_of)
 
     def costs(self) -> list[Cost]:
         """Return the cost of each step from number ``WARM_STEPS`` on."""

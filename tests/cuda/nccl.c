@@ -72,6 +72,26 @@ int ncclCommInitRankConfig(Communicator** out, int size, UniqueId id, int rank, 
   return getenv("STAND_IN_CONNECT_MS") && !config->blocking ? begin_connecting(*out, INITIALIZING) : SUCCESS;
 }
 
+// Ranks of one color get a communicator, in the order of their keys. A negative color gets none.
+int ncclCommSplit(Communicator* parent, int color, int key, Communicator** out, const Config* config) {
+  if (parent->splits == SPLITS) return INVALID_USAGE;
+  __auto_type members = parent->counters->splits[parent->splits++];
+  members[parent->rank].color = color;
+  members[parent->rank].key = key;
+  __sync_fetch_and_add(&members[parent->rank].has_come, 1);
+  int rank = 0, size = 0;
+  for (int other = 0; other < parent->size; other++) {
+    while (!members[other].has_come) usleep(2000);
+    if (members[other].color != color) continue;
+    size++;
+    rank += members[other].key < key || (members[other].key == key && other < parent->rank);
+  }
+  UniqueId id;
+  sprintf(id.file, "%.80s-split-%ld-%d", parent->file, parent->splits, color);
+  *out = NULL;
+  return color < 0 ? SUCCESS : ncclCommInitRankConfig(out, size, id, rank, config);
+}
+
 // An all-reduce in place. Each rank leaves its addends in a file, and then adds all in the order of the ranks.
 enum { FLOAT16 = 6, FLOAT32 = 7 };  // any other type is bfloat16
 typedef struct Sum {

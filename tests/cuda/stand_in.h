@@ -76,17 +76,18 @@ typedef struct {
 } Usage;
 
 // The counters lie in a file that all ranks map. Collectives of another kind or size do not match.
-enum { KINDS = 251 };
+enum { KINDS = 251, SPLITS = 64 };
 typedef struct {
   struct {
     volatile long collectives[KINDS][GPUS], messages[GPUS][GPUS][2], arrivals[3];
     volatile char hosts[GPUS];
+    volatile struct { int color, key, has_come; } splits[SPLITS][GPUS];
     volatile double arrivals_s[KINDS][ARRIVALS][GPUS];
   }* counters;
   int rank, size;
   volatile int aborted, is_freed;
   char file[128];
-  long sums;
+  long sums, splits;
   int phase;  // the last one that it has begun to connect, or 0 if connections take no time
   double connected_s;
 } Communicator;

@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -115,12 +116,20 @@ def build(mesh: Any) -> tuple[nn.Module, Any]:
     part = PipelineStage(
         model, stage, mesh["pp"].size(), local_device(), rows, out, group=mesh["pp"].get_group()
     )
-    if (
-        rows.is_cuda
-    ):  # the stages vote on whether all know their shapes, and the stand-in's memory reads as "no"
-        vote = part._warmup_backward_result
+    schedule = Schedule1F1B(part, 4, lambda out, rows: (out - rows).square().sum(), scale_grads=False)
+    if rows.is_cuda:
+        vote_for_known_shapes(part, schedule)
+    return model, schedule
+
+
+def vote_for_known_shapes(part: Any, schedule: Any) -> None:
+    """The stages vote on whether all know their shapes, and the stand-in's memory would read as "no"."""
+    if vote := getattr(part, "_warmup_backward_result", None):
         part._warmup_backward_result = lambda **given: vote(**given).cpu() + 1
-    return model, Schedule1F1B(part, 4, lambda out, rows: (out - rows).square().sum(), scale_grads=False)
+        return
+    says_yes = mock.patch.object(torch.Tensor, "item", lambda vote: 1)
+    name = "_initialize_pipeline_distributed_state"  # of torch 2.16
+    setattr(schedule, name, says_yes(getattr(schedule, name)))
 
 
 def main(layout: str, hangs: list[str]) -> None:
