@@ -47,7 +47,7 @@ def _run_plain(main: Callable[[], None]) -> None:
     for rank in ranks:
         rank.wait()
         if rank.poll():
-            sys.exit(Path("errors").read_text()[-4000:])
+            sys.exit(f"a rank has ended with {rank.poll()}:\n{Path('errors').read_text()[-4000:]}")
 
 
 @functools.cache

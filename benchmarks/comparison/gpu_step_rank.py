@@ -117,6 +117,9 @@ class Training:
             nn.utils.clip_grad_norm_(self._model.parameters(), 1.0)
             self._optimizer.step()
             self._optimizer.zero_grad()
+            if len(self._marks) == 1 and isinstance(self._model, nn.parallel.DistributedDataParallel):
+                with mock.patch.dict(os.environ, STAND_IN_VALUES="1"):  # their order passes through the GPU
+                    self._model.reducer._rebuild_buckets()
             if self._row.reads_loss:
                 loss.item()
 
