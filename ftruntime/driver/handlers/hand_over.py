@@ -27,6 +27,7 @@ from .driver_parts import DriverParts
 
 FLUSH_S: Final = 5.0
 POLL_S: Final = 1.0
+SILENCE_SHARE: Final = 0.8  # of the full limit
 SLOWEST_COPY_BPS: Final = 500e6  # from a device that works
 
 
@@ -101,7 +102,9 @@ class HandOver:
             return
         if self._is_overdue and self._has_silent_rank() and not self._parts.device.state.is_fenced:
             self._say("its state cannot be saved without the rank that is silent")
-        elif self._watchdog.busy_s_of("copying") > self._copy_s:
+        elif self._would_be_killed_unheard():
+            self._say("its state cannot be saved without the rank that is silent")
+        elif self._copying_s(waited_s) > self._copy_s:
             self._say(f"its state cannot be saved: the device has not copied it in {self._copy_s:.0f} s")
         elif (
             self._parts.rank.member.phase is Phase.CHANGING
@@ -114,6 +117,20 @@ class HandOver:
             self._parts.loop.after(POLL_S, partial(self._give_up_after, waited_s + POLL_S))
             return
         self.end()
+
+    def _copying_s(self, waited_s: float) -> float:
+        """Return how long the device has been copying. An abort may yet free a copy that was stuck before."""
+        busy_s = self._watchdog.busy_s_of("copying")
+        return busy_s if self._parts.device.state.queue is None else min(busy_s, waited_s)
+
+    def _would_be_killed_unheard(self) -> bool:
+        """Whether the launcher will soon kill the replica for a rank that waits for this one with the GIL.
+        This rank's exception, which is the cause, is printed only after the wait."""
+        state = self._parts.device.state
+        if state.queue is None or not (state.has_left_loop and self._has_silent_rank()):
+            return False
+        is_late = self._watchdog.busy_s >= SILENCE_SHARE * self._watchdog.limit_s
+        return is_late and state.queue.launches_hold_gil()
 
     def note(self, note: f.Note) -> None:
         """Act on those notes of the protocol that concern the last save."""

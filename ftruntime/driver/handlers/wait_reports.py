@@ -227,6 +227,8 @@ class WaitReports:
         culprits = () if found is None else found.culprits
         if (busy := self._watchdog.busy()) is not None and busy.name == "control" and busy.seconds > 1:
             culprits = (self._parts.settings.position,)  # no verdict can reach it
+        if found is not None and not culprits and self._parts.device.state.has_left_loop:
+            return reason  # the record would keep this rank's own error from being recorded
         step = self._parts.device.state.step
         if step or culprits:  # a rank that cannot join keeps trying, so that is not counted
             write_failure(FailureRecord(step, HANG, reason, culprits=culprits, limit=limit))
