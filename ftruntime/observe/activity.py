@@ -30,6 +30,7 @@ COMMUNICATION: Final = (
     "torch.distributed._functional_collectives",
     "torch.distributed.rendezvous",
 )
+CHECKPOINT_GROUP: Final = "fthsdp_checkpoints"  # the description of that process group
 SYNCHRONIZES: Final = re.compile(r"synchronize\w*\(|\.(item|tolist)\(")
 COPIES: Final = re.compile(r"\.(cpu|cuda|to|numpy)\(|\b(float|int|bool)\(")  # these wait for the device too
 # The functions that dump each recorder, with their arguments. A build without NCCL lacks the second. From
@@ -212,6 +213,8 @@ def with_collectives(rank: Activity, entries: Iterable[Entry]) -> Activity:
     """Add to ``rank`` how far it has got in each process group, and what it waits for."""
     # Groups without a name sum between replicas. The protocol itself finds who is missing there.
     named = _without_parts([entry for entry in entries if entry.process_group[0]])
+    if not rank.waits:  # the rank that hangs may save in the background, and wait there for those it blocks
+        named = [entry for entry in named if entry.process_group[1] != CHECKPOINT_GROUP]
     named.sort(key=lambda entry: entry.time_created_ns)
     unfinished = [entry for entry in named if entry.state != "completed" and not entry.retired]
     reached = {entry.group: entry.collective_seq_id for entry in named if not entry.is_p2p}

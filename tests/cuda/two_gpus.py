@@ -106,7 +106,7 @@ def timed_kernels(rank, store):
 
 
 def early_buckets(rank, store):
-    """Return how many buckets the last step has all-reduced before its backward pass reached the input."""
+    """Return the most buckets that a step has all-reduced before its backward pass reached the input."""
     init_group(rank, store)
     model = torch.nn.Sequential(*(torch.nn.Linear(2048, 2048, bias=False, device="cuda") for _ in range(6)))
     data = torch.utils.data.DataLoader(torch.ones(64, 2048))
@@ -123,7 +123,7 @@ def early_buckets(rank, store):
             rows = x.cuda().repeat(16384, 1).requires_grad_()
             rows.register_hook(lambda _: early.append(sum(size >= 2048**2 for size in sizes)))
             step.backward(model(rows).mean())
-    return early[-1]
+    return max(early)
 
 
 def run_rank(name, rank):

@@ -5,7 +5,7 @@ import random
 import msgspec
 import pytest
 
-from ftruntime.observe.activity import Entry, with_collectives
+from ftruntime.observe.activity import CHECKPOINT_GROUP, Entry, with_collectives
 from ftruntime.observe.holdup import Activity, Survey, groups_of_suspects, holdup, merge, survey_of
 from ftruntime.observe.slow_ranks import WorkloadMeter, busiest, slow_ranks
 from ftruntime.protocol.tree import children
@@ -97,6 +97,11 @@ def test_a_rank_whose_driver_blocks_is_named_only_if_nobody_else_can_be_the_caus
     assert culprits(waiting, one) == (1,)
     assert culprits(waiting, one, rank(2, entry(WORLD, 3, done=True))) == (2,)
     assert culprits(waiting, one, two) == ()
+
+
+def test_a_rank_that_hangs_is_named_though_its_save_waits_for_the_rank_that_it_blocks():
+    blocked = Activity(0, "host-0", "it is in forward", waits=True, blocked=True)
+    assert culprits(blocked, rank(1, entry(("1", CHECKPOINT_GROUP), 4))) == (1,)
 
 
 def test_a_stuck_device_is_named_though_its_host_has_run_ahead():

@@ -100,9 +100,8 @@ class HandOver:
     def _give_up_after(self, waited_s: float) -> None:
         if self.over.done():
             return
-        if self._is_overdue and self._has_silent_rank() and not self._parts.device.state.is_fenced:
-            self._say("its state cannot be saved without the rank that is silent")
-        elif self._would_be_killed_unheard():
+        is_frozen = self._is_overdue and self._has_silent_rank() and not self._parts.device.state.is_fenced
+        if is_frozen or self._would_be_killed_unheard():
             self._say("its state cannot be saved without the rank that is silent")
         elif self._copying_s(waited_s) > self._copy_s:
             self._say(f"its state cannot be saved: the device has not copied it in {self._copy_s:.0f} s")

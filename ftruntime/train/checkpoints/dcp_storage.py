@@ -48,6 +48,7 @@ from ftruntime.checkpoints.rotation import seal, seal_all, settle
 from ftruntime.checkpoints.runs import INITIAL, Run, write_run
 from ftruntime.checkpoints.shelf import NO_COPY
 from ftruntime.memory import Bytes
+from ftruntime.observe.activity import CHECKPOINT_GROUP
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Checkpoint, Written
 from ftruntime.train.model.replica_collectives import Held, distinct, first_given
@@ -120,7 +121,7 @@ class TorchShelf:
         self._frozen_files: list[FrozenFile] = []
         self._origins: list[Path] = []
         self._least_bytes = least_bytes(trainee)
-        self.group = dist.new_group(backend="gloo") if ranks > 1 else None
+        self.group = dist.new_group(backend="gloo", group_desc=CHECKPOINT_GROUP) if ranks > 1 else None
         if position == 0 and inspects:
             with contextlib.suppress(OSError):  # reported when a checkpoint is read or written
                 _refuse_newer(folder)
