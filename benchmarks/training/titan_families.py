@@ -67,11 +67,13 @@ class ImageTokenizer(ByteTokenizer):
 
     @dataclasses.dataclass(kw_only=True, slots=True)
     class Config(ByteTokenizer.Config):
-        pass
+        tokens: list[str]  # the recipe's, of which two may be the same
 
     def __init__(self, config: Config, tokenizer_path: str) -> None:
         super().__init__(config, tokenizer_path)
-        for number, name in enumerate([*self.TOKEN_FIELDS, "eos"], 1):
+        self.eos_token = "\0"
+        for name, token in zip(self.TOKEN_FIELDS, config.tokens, strict=True):
+            number = config.tokens.index(token) + 1
             vars(self).update({f"{name}_token": chr(number), f"{name}_id": number})
 
 
@@ -119,6 +121,9 @@ def small_recipe(name: str, folder: Path) -> Any:
     training.max_context_length = LENGTH
     training.dtype = training.mixed_precision_param = "float32"
     training.disable_cuda_graphs = True
+    for optimizer in config.optim.optimizer.optimizers:
+        if hasattr(optimizer, "ns_steps"):  # Muon's iterations would take most of the time
+            optimizer.ns_steps = 1
     config.override = type(config.override)()  # of Triton kernels
     config.checkpointer = CheckpointManager.Config(interval=100, last_save_model_only=True)
     config.debug.seed = 1
@@ -139,7 +144,8 @@ def _use_local_data(config: Any, folder: Path) -> None:
     else:
         process = partial(_with_image, data.processor.sample_processor)
         processor = dataclasses.replace(data.processor, sample_processor=process, min_pixels=1024)
-        config.tokenizer = ImageTokenizer.Config()
+        tokens = [getattr(config.tokenizer, f"{name}_token") for name in ImageTokenizer.TOKEN_FIELDS]
+        config.tokenizer = ImageTokenizer.Config(tokens=tokens)
         config.dataloader.dataset = dataclasses.replace(data, source=source, processor=processor)
 
 
