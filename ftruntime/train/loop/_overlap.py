@@ -311,4 +311,9 @@ class OverlappedGradients(Gradients):
 
 def _checksum(param: Tensor) -> Tensor | None:
     """Return the sum of a gradient's elements, which unlike their norm shows a change of sign."""
-    return None if param.grad is None else elements_of(param.grad).detach().sum(dtype=torch.float32)
+    if param.grad is None:
+        return None
+    values = elements_of(param.grad).detach()
+    if values.is_cpu and values.dtype == torch.bfloat16 and values.ndim > 1:
+        values = values.sum(-1)  # a CPU would first convert all elements, which takes ten times as long
+    return values.sum(dtype=torch.float32)
