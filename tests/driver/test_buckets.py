@@ -17,7 +17,7 @@ from .toy import Toy
 
 def launch(driver, round, reuse):
     task = Task(Part.CONTRIBUTE, members=2, index=0)
-    plan = SimpleNamespace(round=round, base=SimpleNamespace(step=0))
+    plan = SimpleNamespace(round=round, base=SimpleNamespace(step=0), bucket_order=())
     driver.rounds.launch(SimpleNamespace(plan=plan, task=task, reuse=reuse, kept=0))
 
 
