@@ -80,9 +80,12 @@ def status(view: View, reports: Iterable[Report]) -> dict[str, Any]:
 
 
 def _shown(failures: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the latest ``failures``, and those older ones that explain a replica's latest restart."""
-    latest = {row["culprit"]: index for index, row in reversed(list(enumerate(failures))) if "code" in row}
-    return [row for index, row in enumerate(failures) if index < SHOWN or latest.get(row["culprit"]) == index]
+    """Return the latest ``failures``. Warnings displace none of the launcher's latest records, and each
+    replica keeps the one that explains its last restart."""
+    records = [index for index, row in enumerate(failures) if "code" in row]
+    latest = {failures[index]["culprit"]: index for index in reversed(records)}
+    shown = {*range(SHOWN), *records[:SHOWN], *latest.values()}
+    return [row for index, row in enumerate(failures) if index in shown]
 
 
 def mixed_versions(head: Head, records: Iterable[Record]) -> str:
