@@ -23,7 +23,7 @@ from faultinject.vocabulary import AllReplicasCrash, Crash
 
 SCRIPT: Final = Path(__file__).with_name("train.py")
 # Whatever is drawn, a replica catches up, and the job restores a checkpoint.
-BOTH_RECOVERIES: Final = (
+BOTH_RECOVERIES: Final[tuple[Any, ...]] = (
     Crash(rank=(1, 0), step=1, point="compute.bucket"),
     AllReplicasCrash(step=9, point="compute.launch"),
 )

@@ -47,7 +47,10 @@ class _Runs:
             entries = self._rebuilt(before, after, live, now)
         else:
             entries = self._log.entries(before, after, live, now)
-        self._registered |= {entry[2]: entry[3] for entry in entries if entry[0] == "register"}
+        for entry in entries:
+            match entry:
+                case ["register", _, int(replica), int(incarnation), *_]:
+                    self._registered[replica] = incarnation
         return ((self._number, entry) for entry in entries)
 
     def _rebuilt(self, before: Head | None, after: Head, live: list[Record], now: float) -> list[Entry]:

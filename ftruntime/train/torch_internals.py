@@ -101,7 +101,7 @@ def has_static_launches() -> bool:
 
 def views_like(flat: torch.Tensor, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
     """Return consecutive views of ``flat`` with the shapes of ``tensors``, in one call for all of them."""
-    return list(_unflatten_dense_tensors(flat, tensors))  # type: ignore[no-untyped-call]
+    return list(_unflatten_dense_tensors(flat, tensors))
 
 
 @contextmanager
