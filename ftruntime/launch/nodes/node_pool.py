@@ -862,10 +862,7 @@ class NodePool:
         parts = list(filter(_alive, self._parts[replica]))
         lacking = sum(map(self._is_silent, parts))
         grace_s = self._grace_s(replica, silent, lacking < len(parts))
-        # After an outage of all, its hosts reconnect one by one. The last ones are not lost.
-        nodes = (self._nodes[one.node] for one in parts if one.node in self._nodes)
-        is_reconnecting = any(self._tick - node.joined_tick <= SILENT_TICKS for node in nodes)
-        if grace_s and (spares < lacking or is_reconnecting) and not (is_urgent or is_dead):
+        if grace_s and spares < lacking and not (is_urgent or is_dead):
             return False
         return (self._tick - part.seen_tick) * HEARTBEAT_S > grace_s
 
