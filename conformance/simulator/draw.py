@@ -78,7 +78,7 @@ def numbered(seed: int, number: int, script: Script | None = None) -> History:
     history = draw_history(r, script)
     if (
         script == "trainer"
-        and r.random() < 0.08
+        and r.random() < 0.12
         and fits_bucket(moved := _with_replaced_launcher(r, history))
     ):
         return moved

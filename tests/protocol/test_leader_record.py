@@ -163,7 +163,7 @@ def quiet(c, *steps):
 
 def test_the_first_record_of_an_incarnation_is_always_written():
     (record,) = Chair(CONFIG, HEAD).first[1]
-    assert record == Record(life(0), held(CONFIG, 2), ROUND, ROUND, Stance.RUNNING, False)
+    assert record == Record(life(0), held(CONFIG, 2), ROUND, ROUND, Stance.RUNNING, False, bucket_order=())
 
 
 def test_contributors_without_failures_write_no_record():
