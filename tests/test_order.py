@@ -72,4 +72,5 @@ def test_every_test_that_the_gate_names_exists():
         assert (ROOT / path).exists(), name
         files = {path, path.replace("test_stored_", "store_")}  # that script names a release's stored jobs
         source = "".join((ROOT / file).read_text() for file in files) if test else ""
-        assert not test or (re.search(rf"(def|class) {function}\b", source) and parameter in source), name
+        assert not test or re.search(rf"(def|class) {function}\b", source), name
+        assert all(value in source for value in parameter.split("-")), name

@@ -69,9 +69,9 @@ def test_a_fault_excuses_nothing_once_the_job_is_whole_again():
     account.is_state_lost = True
     account.allow_restart([0], timeline.now)
     timeline.train()  # this step may have had its gradient before the fault
-    assert account.may_lose_steps(has_saved=True) and account.may_fail(0, 0.0)
+    assert account.may_lose_steps() and account.may_fail(0, 0.0)
     timeline.train()
-    assert not account.may_lose_steps(has_saved=True) and not account.may_fail(0, 0.0)
+    assert not account.may_lose_steps() and not account.may_fail(0, 0.0)
     timeline.train(without=[0], late_s=1)
     assert timeline.labels == ["stall", "convergence"]
 

@@ -44,7 +44,7 @@ def test_ctrl_c_keeps_the_failures_so_far_and_their_files_replay(tmp_path, monke
 @pytest.mark.parametrize(
     ("old", "new", "line"),
     [
-        ('"format": 2', '"format": 3', "format 3"),
+        ('"format": 3', '"format": 4', "format 4"),
         ('"habits": []', '"habits": ["dropout"]', 'needs "script": "trainer"'),
         ('"settings": {}', '"settings": {"ftar": {"sums": "nccl"}}', "write ring or ftar"),
         ('"crash"', '"nan_gradient"', "nan_gradient is not simulated here"),
@@ -52,7 +52,7 @@ def test_ctrl_c_keeps_the_failures_so_far_and_their_files_replay(tmp_path, monke
         ('"until": 8', '"until": 8, "ranks": 64', "<= 4"),
         ('"until": 8', '"until": 8, "way": "alone"', 'needs "script": "trainer"'),
         ('"settings": {}', '"settings": {"chain_limt": 4}', "chain_limt"),
-        ('"settings": {}', '"settings": {"timeouts": {"store": 1}}', "default ones"),
+        ('"settings": {}', '"settings": {"timeouts": {"store": 1}}', "timeouts.store is not judged"),
     ],
 )
 def test_a_bad_history_is_refused_in_one_line(tmp_path, old, new, line):
