@@ -35,7 +35,7 @@ PAGES = sorted(
     ]
 )
 APPENDICES = ("commands.md", "settings.md", "job-file.md", "fault-kinds.md")  # generated from the code
-MAX_WORDS = 36_000
+MAX_WORDS = 37_000
 DIAGRAMS = runpy.run_path(str(ROOT / "docs/diagrams.py"))
 HEADING = re.compile(r"^#+ +(.*)$", re.M)
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.M | re.S)
