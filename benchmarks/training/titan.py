@@ -64,6 +64,7 @@ class Curve(BaseLogger):
 
 def stock_main(config: Any, folder: Path, replicas: int = REPLICAS) -> None:
     """Train with torchtitan's own HSDP."""
+    torch.set_num_threads(1)  # after the fork, or autograd's threads race to make torch's thread pool again
     config.parallelism.data_parallel_replicate_degree = replicas
     config.dump_folder = str(folder)
     trainer = config.build()
@@ -76,6 +77,7 @@ def stock_main(config: Any, folder: Path, replicas: int = REPLICAS) -> None:
 
 
 def rank_main(config: Any, folder: Path, kills: int, wait: bool) -> None:
+    torch.set_num_threads(1)  # after the fork, or autograd's threads race to make torch's thread pool again
     killer = Kills(folder, kills)
     config.dump_folder = str(folder)
 

@@ -119,7 +119,8 @@ def small_recipe(name: str, folder: Path) -> Any:
     training = config.training
     training.steps, training.num_tokens_per_microbatch_per_dp_rank = STEPS, LENGTH
     training.max_context_length = LENGTH
-    training.dtype = training.mixed_precision_param = "float32"
+    if name != "muse_spark":  # whose layers cast their inputs to bfloat16
+        training.dtype = training.mixed_precision_param = "float32"
     training.disable_cuda_graphs = True
     for optimizer in config.optim.optimizer.optimizers:
         if hasattr(optimizer, "ns_steps"):  # Muon's iterations would take most of the time
