@@ -1,6 +1,8 @@
 # Four replicas of two pods each, and one spare pod. The cluster needs JobSet and a bucket, but no shared volume.
 # Build IMAGE from the Dockerfile beside this file, and put in your s3://BUCKET/PREFIX.
 # The JobSet's name and namespace identify the job, so a copy of this file under another name is another job.
+# An existing job must keep its --checkpoints URL, or it begins again at step 0. For a job that began with the
+# manifest of release 0.6, remove /$(NAMESPACE)/$(JOBSET) below, and give any copy of the file another PREFIX.
 #   kubectl create secret generic fthsdp --from-literal=FTHSDP_TOKEN=$(openssl rand -hex 16) \
 #       --from-literal=AWS_ACCESS_KEY_ID=... --from-literal=AWS_SECRET_ACCESS_KEY=...
 #   kubectl apply -f examples/cluster/train-kubernetes.yaml
