@@ -22,6 +22,7 @@ from .runs import INITIAL, SKIPS, read_run, run_of
 
 # In 2, a description has its ``values`` among its ``settings``. In 3, a step has weights of its own.
 _FORMAT: Final = 4
+_PLAIN_FORMAT: Final = 3  # release 0.6 reads all notes of a place, and stops at one with a higher number
 
 
 def job_notes(place: Path) -> dict[str, JobNote]:
@@ -35,7 +36,8 @@ def job_note(place: Path, job_id: str) -> JobNote | None:
 
 
 def note_job(place: Path, job_id: str, note: JobNote) -> None:
-    write_note(place / f"job-{job_id}.json", note, _FORMAT)
+    is_plain = note.step is None or bool(note.step.folder)
+    write_note(place / f"job-{job_id}.json", note, _PLAIN_FORMAT if is_plain else _FORMAT)
 
 
 def stored_jobs(place: Path, notes: Mapping[str, JobNote], initial: bool = False) -> list[StoredJob]:

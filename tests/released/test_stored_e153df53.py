@@ -14,6 +14,7 @@ from filelock import FileLock
 from conformance.checker import LogReader
 from fthsdp.cli import main
 from fthsdp.selftest.fuzz.replay import read_case
+from ftruntime.checkpoints.choice import HookEffect, JobNote, RecordedStep
 from ftruntime.checkpoints.jobs import job_notes, note_job
 from ftruntime.checkpoints.runs import read_run, write_run
 from tests.checkpoints.s3 import needs_s3
@@ -132,7 +133,7 @@ def test_the_status_of_a_stored_job_keeps_its_step_rollback_and_lost_time(releas
         assert now.get(key) == then.get(key), key
 
 
-def test_job_notes_are_read_with_all_their_values_and_written_with_a_higher_number(release, stored, tmp_path):
+def test_job_notes_are_read_with_all_their_values_and_written_in_format_3(release, stored, tmp_path):
     files = list(stored.rglob("job-*.json"))
     assert any("sweep" in file.parts for file in files)
     for file in files:
@@ -140,7 +141,13 @@ def test_job_notes_are_read_with_all_their_values_and_written_with_a_higher_numb
         note_job(tmp_path, job_id, job_notes(file.parent)[job_id])
         then, now = read_json(file), read_json(tmp_path / file.name)
         assert_contains(now["value"], then["value"])
-        assert (then["format"], now["format"]) == (2 if release == "e153df53" else 3, 4)
+        assert (then["format"], now["format"]) == (2 if release == "e153df53" else 3, 3)
+
+
+def test_only_a_note_whose_step_has_no_weights_of_its_own_gets_format_4(tmp_path):
+    for where, number in (("folder", 3), ("checkpoint", 4)):
+        note_job(tmp_path, "a", JobNote(step=RecordedStep(None, HookEffect.NONE, **{where: "path"})))
+        assert read_json(tmp_path / "job-a.json")["format"] == number
 
 
 @pytest.mark.parametrize("release", ["e153df53"], indirect=True)
