@@ -185,6 +185,7 @@ class StoredJob(NamedTuple):
     links:           names that it shares with the ids that it continues, or that continue it
     folder_is_gone:  whether this host sees that the folder in ``note`` no longer holds the job
     stopped_at:      the step at which its script has ended its newest run with ``job.stop()``, or 0
+    name:            the ``job`` in the settings of its newest run, or ""
     """
 
     id: str
@@ -194,6 +195,7 @@ class StoredJob(NamedTuple):
     links: frozenset[str] = frozenset()
     folder_is_gone: bool = False
     stopped_at: int = 0
+    name: str = ""
 
     @property
     def is_finished(self) -> bool:

@@ -40,6 +40,8 @@ from .object_path import is_url, location
 from .rotation import NAME_OR_DRAFT, probe
 
 LAUNCH: Final = "launched.json"
+# Ranks get the job's name in this variable, so it tells jobs apart like those of the script.
+_NAME_VARIABLE: Final = "FTHSDP_JOB"
 READ_VARIABLE: Final = re.compile(rb"""(?:environ\[|environ\.get\(|getenv\()\s*["'](\w+)["']""")
 _IMPORT: Final = re.compile(rb"^[ \t]*(?:from|import) (\w[\w.]*)", re.MULTILINE)
 # These are secret, or change when the same job is submitted again.
@@ -102,10 +104,7 @@ def choose_checkpoints(folder: Path, given: str, command: Sequence[str] = (), jo
     Raises ConfigError and OSError.
     """
     place = location(given).resolve() if given else checkpoints_of(folder)
-    here = launch_note(folder, place, command)
-    if job:  # ranks get the job's name in this variable, so it tells jobs apart like those of the script
-        name = "FTHSDP_JOB", checksum_of(os.fsencode(job))[-8:]
-        here = msgspec.structs.replace(here, variables=(*here.variables, name))
+    here = _with_name(launch_note(folder, place, command), job)
     if not given and not read_launch(folder).checkpoints:
         place.mkdir(parents=True, exist_ok=True)
         _move_home(place, job_id_of(folder), here)
@@ -134,6 +133,14 @@ def launch_note(folder: Path, place: Path, command: Sequence[str] = ()) -> JobNo
     return JobNote(
         socket.gethostname(), str(folder.resolve()), str(place.resolve()), words, script_variables(command)
     )
+
+
+def _with_name(note: JobNote, job: str) -> JobNote:
+    """Add the name ``job`` to a launcher's ``note`` that has none."""
+    if not (job and note.host) or _NAME_VARIABLE in dict(note.variables):
+        return note
+    name = _NAME_VARIABLE, checksum_of(os.fsencode(job))[-8:]
+    return msgspec.structs.replace(note, variables=(*note.variables, name))
 
 
 def script_variables(command: Sequence[str]) -> tuple[tuple[str, str], ...]:
@@ -184,6 +191,8 @@ def launch_facts(folder: Path, place: Path) -> tuple[Start, list[StoredJob]]:
         return False
 
     jobs = [job._replace(folder_is_gone=is_gone(job.note)) for job in stored_jobs(place, notes, initial=True)]
+    if _NAME_VARIABLE in dict(here.variables):  # a note of release 0.6 has no name, and would match any
+        jobs = [job._replace(note=_with_name(job.note, job.name)) for job in jobs]
     return Start(here, job_id, owns_place=place.resolve().parent == folder.resolve()), jobs
 
 

@@ -82,6 +82,8 @@ def _grouped(paths: Iterable[Path], initial: bool = False) -> list[StoredJob]:
             counts = initial and (has_begun or is_inherited) and path.exists()
             saved = [saved[0]._replace(has_begun=has_begun)] if counts else []
         job = jobs.get(job_id) or StoredJob(job_id, str(path.resolve().parent.parent))
+        if run and (not job.saved or (saved and saved[0] > job.saved[-1])):
+            job = job._replace(name=run.config.job)
         links = job.links | {key, path.parent.name, *(end.run for end in ends)}
         jobs[job_id] = job._replace(saved=tuple(sorted([*job.saved, *saved])), links=links)
     return [jobs[job_id] for job_id in sorted(jobs)]

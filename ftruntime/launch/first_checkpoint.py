@@ -67,7 +67,9 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
         own = choose(start, jobs).own
         seal_unlisted(checkpoints, [job.id for job in jobs if job.note.host and job not in own])
         start, jobs = launch_facts(folder, checkpoints)
-    begun = [job for job in choose(start, jobs).own if job.id in given_to]
+    own = choose(start, jobs).own
+    other_ids = {job.id for job in jobs if job not in own}  # their notes from release 0.6 may equal ours
+    begun = [job for job in own if job.id in given_to]
     if any(saved.has_begun for job in begun for saved in job.saved):
         jobs = begun  # or each replacement of a lost launcher would go back to ``given`` again
     elif given is not None:
@@ -78,9 +80,11 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
         ):
             start = start._replace(given=given_jobs(given))
     choice = chosen(start, jobs)
-    if homes := [job.note for job in choice.own if job.note.host and job.note != start.note]:
-        for job_id, note in job_notes(checkpoints).items():  # also of launches that have stored no run
-            if note in homes:
+    if own_ids := {job.id for job in choice.own if job.note.host}:
+        notes = job_notes(checkpoints)
+        homes = [note for job_id, note in notes.items() if job_id in own_ids and note != start.note]
+        for job_id, note in notes.items():  # also of launches that have stored no run
+            if note in homes and (job_id in own_ids or job_id not in other_ids):
                 note_job(checkpoints, job_id, start.note)
     base = location(choice.checkpoint).resolve()
     if choice.action is Action.BRANCH and choice.own and base.parent.parent == checkpoints.resolve():

@@ -12,7 +12,7 @@ from ftruntime.checkpoints import Manifest
 from ftruntime.checkpoints._earlier_runs import earlier_checkpoints
 from ftruntime.checkpoints.catalogue import METADATA, RECORDED, WITHDRAWN, durable, recorded, step_in
 from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
-from ftruntime.checkpoints.jobs import next_run_number
+from ftruntime.checkpoints.jobs import job_notes, next_run_number, note_job
 from ftruntime.checkpoints.rotation import settle
 from ftruntime.checkpoints.runs import Run, origin_of, run_of, write_run
 from ftruntime.launch import _step_ledgers
@@ -143,6 +143,23 @@ def test_another_name_is_another_job(pods):
     assert (pods.origin.step, pods.keeper.current.counts) == (0, {})
     pods.launch(3, 4, 5)
     assert (pods.origin.step, pods.steps) == (2, [3, 4, 5, 11, 12])
+
+
+@pytest.mark.parametrize("has_one_host", [False, True])
+def test_notes_without_a_name_stay_with_the_job_that_their_runs_name(pods, monkeypatch, has_one_host):
+    def launch(*saves, name):
+        for job_id, note in job_notes(pods.place).items():
+            note_job(pods.place, job_id, replace(note, variables=()))  # as release 0.6 has written it
+        pods.launch(*saves, name=name)
+        return pods.origin.step
+
+    if has_one_host:
+        monkeypatch.setattr("socket.gethostname", lambda: "pod")
+    launch(1, 2, name="a")
+    assert launch(11, 12, name="b") == 0
+    assert launch(3, 4, 5, name="a") == 2
+    pods.launch(name="b")
+    assert (pods.origin.step, pods.steps) == (12, [3, 4, 5, 11, 12])
 
 
 def test_a_branch_keeps_its_base_and_its_copy_of_it(pods):
