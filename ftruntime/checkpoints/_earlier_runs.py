@@ -30,7 +30,6 @@ from .catalogue import (
     NAME,
     delete,
     durable,
-    forks_in,
     is_original,
     is_published,
     is_sealed,
@@ -40,6 +39,7 @@ from .catalogue import (
     step_in,
 )
 from .inventory import _PASSING_VARIABLE
+from .jobs import _has_given_up_steps
 from .phase_ends import EARLIER, STOPPED, earlier_ends, own_end
 from .rotation import NAME_OR_DRAFT, _delete_if_own
 from .runs import INITIAL, SKIPS, Run, read_run
@@ -109,7 +109,7 @@ class EarlierRuns:
         is_done = True
         for other, saved in reversed(earlier.items()):  # the oldest first, so that a kill leaves no gap
             # Until this run has saved, a start may continue from that one's initial state (``jobs.py``).
-            is_needed = not (own or saved) and (forks_in(other) or (other / SKIPS).exists())
+            is_needed = not (own or saved) and (_has_given_up_steps(other) or (other / SKIPS).exists())
             if is_needed or not _rotate(other, runs[other], oldest, bases):
                 is_done = False
             elif _delete_if_only_notes(other):

@@ -13,8 +13,18 @@ from typing import Final
 
 from ftruntime.protocol.config import Origin
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.head import CANDIDATE
 
-from .catalogue import RECORDED, BadCheckpoint, check_format, forks_in, is_restorable, recorded, step_in
+from .catalogue import (
+    RECORDED,
+    WITHDRAWN,
+    BadCheckpoint,
+    check_format,
+    forks_in,
+    is_restorable,
+    recorded,
+    step_in,
+)
 from .choice import Action, Choice, JobNote, Saved, Start, StoredJob, choose
 from .notes import read_note, write_note
 from .phase_ends import earlier_ends
@@ -76,8 +86,9 @@ def _grouped(paths: Iterable[Path], initial: bool = False) -> list[StoredJob]:
         job_id, number, key = (run.job_id, run.number, run.key) if run else ("", 0, "")
         saved = [Saved(True, len(ends), number, step_in(path), str(path))]
         if path.name == INITIAL:
-            # After a rollback to this state, the checkpoint from which it was copied may be gone.
-            has_begun = (path.parent / SKIPS).exists() or bool(initial and number and forks_in(path.parent))
+            # If the run is back at this state, the checkpoint from which it was copied may be gone.
+            is_back = initial and number > 0 and _has_given_up_steps(path.parent)
+            has_begun = is_back or (path.parent / SKIPS).exists()
             is_inherited = run is not None and run.config.origin != Origin()
             counts = initial and (has_begun or is_inherited) and path.exists()
             saved = [saved[0]._replace(has_begun=has_begun)] if counts else []
@@ -87,6 +98,13 @@ def _grouped(paths: Iterable[Path], initial: bool = False) -> list[StoredJob]:
         links = job.links | {key, path.parent.name, *(end.run for end in ends)}
         jobs[job_id] = job._replace(saved=tuple(sorted([*job.saved, *saved])), links=links)
     return [jobs[job_id] for job_id in sorted(jobs)]
+
+
+def _has_given_up_steps(folder: Path) -> bool:
+    """Whether the run in ``folder`` has gone back, or has forgotten a save. A candidate does not count: it
+    displaces no checkpoint, and the run's initial state may be what has failed."""
+    withdrawn = (marker.parent.name for marker in folder.glob(f"step-*/{WITHDRAWN}"))
+    return bool(forks_in(folder)) or any(not name.endswith(CANDIDATE) for name in withdrawn)
 
 
 def chosen(start: Start, jobs: list[StoredJob]) -> Choice:

@@ -181,10 +181,12 @@ def test_going_back_keeps_the_base_and_what_was_given_up(pods, step, left):
     assert pods.steps == [*left, 12, 13, 14]
 
 
-def test_a_rollback_to_the_initial_state_holds_although_its_source_is_deleted(pods):
+@pytest.mark.parametrize("order", ["go-back", "forget"])
+def test_a_return_to_the_initial_state_holds_although_its_source_is_deleted(pods, order):
     pods.launch((1, "-milestone"), 5)
     pods.launch(6, 7, 8)
-    durable(pods.run / "rollback-9-to-5")
+    if order == "go-back":
+        durable(pods.run / "rollback-9-to-5")
     for step in (6, 7, 8):
         durable(pods.path_of(step) / WITHDRAWN)
     for _ in range(3):
