@@ -88,11 +88,13 @@ class ComparedInParts(Protocol):
 class StateSample(NamedTuple):
     """Some bytes of a state, in one ``block``. ``places`` says where they lie in a copy of the whole state,
     for each tensor by name. ``find_write`` looks for changes that the sample can miss, and returns the name
-    of one or ""; it may wait for the device."""
+    of one or ""; it may wait for the device. ``is_written`` says whether the host alone can see a write, and
+    never calls the device."""
 
     block: Any
     places: Sequence[tuple[str, slice]]
     find_write: Callable[[], str] = str
+    is_written: Callable[[], bool] = bool
 
 
 @runtime_checkable

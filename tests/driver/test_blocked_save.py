@@ -21,6 +21,8 @@ CONFIG = JobConfig(1, 7, fan_out=2)
 class Rank:
     """Plays all that surrounds one ``BlockedSave``: its device, its state and its connections."""
 
+    writer = None  # the position whose step has written to the state
+
     def __init__(self, position, replica, leader):
         self.position, self.replica, self.queue = position, replica, self
         self.copies = 0
@@ -52,6 +54,9 @@ class Rank:
 
     def has_finished_change(self):
         return self.is_updated
+
+    def would_abort_spoil(self):
+        return self.position == self.writer
 
     def give_up(self, round):
         self.has_given_up = True
@@ -108,6 +113,13 @@ def test_a_replica_keeps_its_groups_unless_a_rank_in_its_step_blocks_a_last_save
 def test_a_replica_that_only_seemed_to_hang_ends_after_its_save():
     (effect,) = (effect for rank in run(0, must_end=False) for effect in rank.exits)
     assert effect.restart and effect.overdue
+
+
+@pytest.mark.parametrize("writer", range(CONFIG.ranks_per_replica))
+def test_a_suspicion_alone_aborts_nothing_if_any_step_has_written_to_the_state(monkeypatch, writer):
+    monkeypatch.setattr(Rank, "writer", writer)
+    assert not any(rank.is_fenced or rank.exits for rank in run(0, must_end=False))
+    assert all(rank.has_aborted for rank in run(0))
 
 
 def test_no_rank_waits_for_the_save_of_a_spoilt_state():

@@ -201,6 +201,20 @@ def test_after_an_abort_an_untouched_state_is_saved_and_a_small_tensor_is_put_ri
     assert bytes(state.begin_checked_copy()()) == committed and not state.is_spoilt
 
 
+@pytest.mark.parametrize("written", ["parameter", "object", "data"])
+def test_the_host_knows_before_an_abort_that_the_step_writes_to_the_state(written):
+    state, model, average = committed_state()
+    model(torch.tensor([1])).sum().backward()
+    assert not state.would_abort_spoil()
+    if written == "data":
+        model[1].weight.data.neg_()
+        with pytest.raises(Uncommitted):
+            state.begin_checked_copy()()
+    else:
+        (average if written == "object" else model[1]).weight.detach().neg_()
+    assert state.would_abort_spoil()
+
+
 GARBAGE = {
     **CHANGES,
     "one element": lambda model, average: model[0].weight.detach()[3, 5].fill_(torch.nan),

@@ -99,6 +99,14 @@ class RankState:
         self.hold_if_fenced()
         self.has_left_loop = True
 
+    def would_abort_spoil(self) -> bool:
+        """Whether the step is known to write to the state, so that no copy after an abort could be trusted.
+        A write through ``.data`` has no version, and shows only by having spoilt an earlier copy."""
+        sample = self._sample
+        if sample is None or getattr(self.trainee, "is_frozen", False):
+            return False
+        return self._was_altered or sample.is_written()
+
     def sample_commits(self) -> None:
         """Sample each state from the warm-up on, so that ``begin_checked_copy`` can verify it."""
         self._sampled = self.trainee if isinstance(self.trainee, SamplesState) else None

@@ -12,6 +12,7 @@ complete another's collective with wrong values. So the leader takes all ranks t
     SPOILT    a rank finds that the step has changed its state  stops waiting for the save
 
 A save that is not stuck aborts nothing, so a script that catches its exception keeps its process groups.
+Nor does a replica that only seems to hang, if the abort is known to spoil its state: its wait may yet end.
 """
 
 from __future__ import annotations
@@ -76,6 +77,7 @@ class BlockedSave:
         self._stage = Stage.WATCHING
         self._copies = 0
         self._stuck_s = 0.0
+        self._is_untouched = False
         store.children.on_abort_report = self._heard
         parts.loop.after(TICK_S, self._tick)
 
@@ -89,6 +91,7 @@ class BlockedSave:
             self._stuck_s += TICK_S
         else:
             self._stuck_s = 0.0
+        self._is_untouched = not self._state.would_abort_spoil()
         if self._store.parent is not None:
             self._store.parent.on_abort_order = self._ordered
         if self._stage is not Stage.WATCHING:
@@ -112,6 +115,7 @@ class BlockedSave:
             is_stuck=self._stuck_s >= STUCK_S or any(one.is_stuck for one in below),
             is_safe=is_safe and all(one.is_safe for one in below),
             is_spoilt=is_spoilt or any(one.is_spoilt for one in below),
+            is_untouched=self._is_untouched and all(one.is_untouched for one in below),
         )
         if self._store.parent is not None:
             if repeats or report != self._reported:
@@ -121,8 +125,12 @@ class BlockedSave:
             self._enter(Stage.SPOILT)
         elif report.is_safe:
             self._enter(Stage.ABORTED)
-        elif report.is_stuck and self._is_last_save():
+        elif report.is_stuck and self._is_last_save() and (report.is_untouched or self._must_end()):
             self._enter(Stage.FENCED)
+
+    def _must_end(self) -> bool:
+        leader = self._parts.rank.leader
+        return leader is not None and leader.leaving.must_end
 
     def _is_last_save(self) -> bool:
         leader = self._parts.rank.leader

@@ -74,11 +74,13 @@ class AbortOrder(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 class AbortReport(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Tells a parent whether any copy of the state in a subtree is stuck, whether an abort is safe for all
-    of its ranks, and whether garbage may have reached the state of any."""
+    of its ranks, whether garbage may have reached the state of any, and whether none is known to write to
+    its state in the step."""
 
     is_stuck: bool = False
     is_safe: bool = False
     is_spoilt: bool = False
+    is_untouched: bool = False
 
 
 _decode_up = decoder(Answer, Assembled, AbortReport)

@@ -97,6 +97,10 @@ class StateObject:
         """The tracked object's own tensors at the last ``commit``; ``parts`` may hold copies of them."""
         return [tensor for tensor, _ in self._read.values()]
 
+    def is_written(self) -> bool:
+        """Whether a tensor has another version than at ``commit``. It runs none of the object's code."""
+        return any(tensor._version != version for tensor, version in self._read.values())
+
     def changed(self, tensors_too: bool = True) -> str:
         """Return the name of something that has changed since ``commit``, or "" if nothing has."""
         values, tensors = self._split()

@@ -46,7 +46,9 @@ class StateSampler:
             self._locate(parts)
         if not self._views:
             return None
-        return StateSample(torch.cat(self._views), self._places, self._state.find_write)
+        return StateSample(
+            torch.cat(self._views), self._places, self._state.find_write, self._state.is_written
+        )
 
     def _locate(self, parts: Sequence[Part]) -> None:
         sampled = set(map(id, parts))

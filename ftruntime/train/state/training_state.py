@@ -193,6 +193,11 @@ class State:
         content."""
         self._follow_objects()
 
+    def is_written(self) -> bool:
+        """Whether the tensors' versions show a write since the last update. It never calls the device."""
+        versions = [part.tensor._version for part in self._params]
+        return versions != self._versions or any(one.is_written() for one in self.objects)
+
     def find_write(self) -> str:
         """Return the name of what the step's body has changed, or "". It may wait for the device."""
         if found := self.changed():
