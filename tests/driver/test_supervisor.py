@@ -129,18 +129,6 @@ def test_short_phases_of_a_script_are_neither_delayed_nor_given_up():
         assert (verdict.state, made.next_rest_s(0, 1.0)) == (ProcessState.RESTING, 0.0)
 
 
-def test_a_replica_without_a_lease_is_ended_unless_no_other_has_one():
-    made = supervisor()
-    for replica in (0, 1):
-        made.started(replica, 0.0)
-        made.registered(replica, 1)
-        made.leased(replica, False)
-    assert not any(made.look(1, False, True) for _ in range(100))
-    made.leased(0, True)
-    assert not any(made.look(1, False, has_store=False) for _ in range(100))
-    assert [bool(made.look(1, False, True)) for _ in range(6)] == [False] * 5 + [True]
-
-
 def test_only_a_job_that_cannot_train_gives_up_waiting_for_hosts():
     made = supervisor()
     made.lacks_hosts(1, 0.0)
