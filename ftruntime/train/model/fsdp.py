@@ -42,10 +42,6 @@ class FsdpGroup:
     def __init__(self, group: Any) -> None:
         self._group = group
         self.mesh: DeviceMesh = group.mesh_info.mesh
-        for param in group.fsdp_params if group.is_sharded else ():
-            # Weights that are tied again after ``to_empty`` are new to FSDP until its first forward pass.
-            if getattr(param._module_info.module, param._module_info.param_name) is not param.sharded_param:
-                param.reset_sharded_param()
         trained = [param for param in group.fsdp_params if param.sharded_param.requires_grad]
         for param in trained:  # torch 2.16 allows this, and pads such a gradient between its elements (!)
             if getattr(param, "needs_nonzero_dim_padding", False):
