@@ -269,6 +269,8 @@ class StartUp:
             if "same_data" not in settings and (me.checkpoints or me.replicas > 1):
                 draw = at_first_rank(me.position, lambda: ScriptInputs().unseeded_draw())
             hashes = self._feed.sample(me.position) if same_data and not draw else {}
+            if (draw or not same_data) and isinstance(self._feed, IndexedFeed):
+                self._feed.skip_sample()
             if draw and isinstance(self._feed, IndexedFeed):
                 hashes = {"the size of the data": str(self._feed.epoch_size)}
             program = ScriptProgram(me, trainee, script.buffers, hashes, self._feed.maker)

@@ -156,6 +156,26 @@ def test_seeds_that_differ_only_within_a_replica_repeat_neither_rows_nor_draws(m
     assert distinct(first + second) == [(ROWS, draws)] * EPOCHS
 
 
+def _first_files(library, files):
+    def rows(shard, shards):
+        for file in sorted(range(files), key=lambda _: DRAW[library]())[shard::shards]:
+            for ids in torch.arange(1000 * file, 1000 * (file + 1)).split(BATCH):
+                yield ids, ids
+
+    def make(rank, ranks):
+        Stream("script", library).run_script(rank)
+        return Sharded(rows, BATCH)
+
+    return [read(opened(make, replica), replica)[0][1] // 1000 for replica in range(REPLICAS)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", DRAW)
+def test_large_files_that_are_shuffled_and_then_split_go_to_one_shard_each(library, tmp_path):
+    first, second = at_two_ranks(tmp_path, _first_files, library, 4)
+    assert sorted(first + second) == [0, 1, 2, 3]
+
+
 @pytest.mark.slow
 def test_a_shard_that_seeds_its_pass_by_the_rank_is_refused_or_gets_a_warning(tmp_path, capfd):
     make = partial(_seeds_by_rank, place="__iter__")
@@ -273,6 +293,25 @@ def test_map_style_data_has_different_draws_at_all_ranks_and_replicas(draws, cap
         feed.close()
     assert len(found) == 16
     assert ("use a global generator" in capfd.readouterr().err) == (draws not in DRAW)
+
+
+def _unsampled_draws(workers):
+    rank = dist.get_rank()
+    feed = feed_of(
+        DataLoader(Augmented("its own" if workers[rank] else "numpy"), 2, num_workers=workers[rank])
+    )
+    feed.skip_sample()
+    feed.open(feed.configure(JobConfig(1, 2, samples_per_step=4), 2), Share(0, rank, 2))
+    (batch,) = feed.reread([SampleRange(0, 0, 4)])
+    feed.close()
+    return batch.content.tolist()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [(1, 1), (0, 1)])
+def test_ranks_draw_differently_if_any_data_is_accepted_or_only_some_have_workers(workers, tmp_path):
+    first, second = at_two_ranks(tmp_path, _unsampled_draws, workers)
+    assert len({*first, *second}) == 4
 
 
 @pytest.mark.parametrize("held", [multiprocessing.Queue, multiprocessing.Lock, random.SystemRandom])

@@ -6,7 +6,7 @@ different ones. A script says which by its seeds, but ``seed + rank`` is the sam
 | the generator, once the loader is made | its seed |
 |---|---|
 | The stream seeds it by shard. | the stream's |
-| It differs between the data-parallel ranks. | one for each shard, unless shards would then repeat rows |
+| It differs between the data-parallel ranks. | one for each shard, unless shards might then repeat rows |
 | It is equal at these ranks. | one for all shards |
 | A replica has only one such rank. | one for each shard, if that changes only what all shards had alike |
 """
@@ -148,13 +148,13 @@ class ShardSeeds:
         own = Library(sum(library for library, shared in zip(Library, is_shared, strict=True) if not shared))
         if not largest(bool(apart)):  # also in a dry run in which only one share has a process
             return NONE
-        if self._read(0).batches == self._read(0, own).batches:
+        if not self._moves_rows(own):
             return own
+        is_split = self._read(0).batches != self._read(1).batches
         moving = NONE
-        for library in own:
-            if self._read(0, library).batches == self._read(0).batches or any(self._kept_fields(library)):
-                continue
-            if self._repeats_rows(library):
+        for library in filter(self._moves_rows, own):
+            # Shards whose shuffles give them the same large file may reach it long after the sampled batches.
+            if (is_split and not self._drawn_later(library)) or self._repeats_rows(library):
                 own &= ~library
                 self._warn_of_shared(library)
             else:
@@ -182,12 +182,23 @@ class ShardSeeds:
             self._warn_of_shared(~first.apart(second), of_workers=False)
         return own
 
-    def _warn_of_shared(self, shared: Library, of_workers: bool = True) -> None:
-        """Warn if later batches draw from the ``shared`` generators, which a shuffle of files does not."""
+    def _moves_rows(self, libraries: Library) -> bool:
+        """Return whether some seed of ``libraries`` gives a shard other rows, and not only other noise."""
+        return any(
+            self._read_with(0, Seeding(seed, libraries)).batches != self._read(0).batches
+            and not any(self._kept_fields(libraries, seed))
+            for seed in range(_SEEDS if libraries else 0)
+        )
+
+    def _drawn_later(self, shared: Library, of_workers: bool = True) -> Library:
+        """Return the ``shared`` generators from which later batches draw, as a shuffle of files does not."""
         alike = self._read(0)
         if of_workers and alike.workers:  # torch's generator seeds all of theirs
             shared = alike.apart(self._read(0, shared))
-        if drawn := shared & alike._replace(trace=alike.trace[1:]).drawn:
+        return shared & alike._replace(trace=alike.trace[1:]).drawn
+
+    def _warn_of_shared(self, shared: Library, of_workers: bool = True) -> None:
+        if drawn := self._drawn_later(shared, of_workers):
             self.warning = (
                 f"draws the same numbers from {_named(drawn)} in all shards, which is right only for a "
                 "shuffle before the split: seed all other draws by the shard, in the function of Sharded"

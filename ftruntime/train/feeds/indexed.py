@@ -46,6 +46,7 @@ class IndexedFeed(Feed):
 
     state: FeedState
     repeats = 1
+    _may_differ = False  # between replicas, so that no samples are compared
     _is_repeatable = True  # whether the global generators decide all that a sample draws
 
     def __init__(self, loader: DataLoader[Any], batch: int, epochs: int | None, max_damaged: int) -> None:
@@ -197,9 +198,9 @@ class IndexedFeed(Feed):
             )
 
     def _worker_seed(self, config: JobConfig) -> int:
-        """Return another seed for each share if the dataset has its own generator, which it may seed from
+        """Return another seed for each share if the dataset may have its own generator, seeded from
         ``get_worker_info()``. Otherwise return 0, so that any replica reads the same samples alike."""
-        if not self._loader.num_workers or of_first_rank(self._is_repeatable):
+        if of_first_rank(self._is_repeatable and not self._may_differ):  # also at ranks without workers
             return 0
         return random_bits(self._order.seed, config.origin.step, *self._share)
 
@@ -293,6 +294,10 @@ class IndexedFeed(Feed):
             reader.close()
         self._is_repeatable = bool(found)
         return found
+
+    def skip_sample(self) -> None:
+        """Note that the job accepts any data, so ``sample`` will not find out how the dataset draws."""
+        self._may_differ = True
 
     def probe(self) -> dict[str, str]:
         """Hash samples at even distances in the first epoch, or all samples of a small dataset."""
