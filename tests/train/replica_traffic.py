@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from functools import cache
 from unittest.mock import patch
 
 import torch
@@ -54,6 +55,40 @@ def gradients_that_cross_ranks_have_the_weight_of_their_loss():
         assert_close(weight.sum(), WEIGHTS @ torch.tensor([1.0, 1, 5, 5, 9, 9]) / WEIGHTS.sum())
 
 
+def an_exchange_is_found_in_the_last_microbatch_and_in_a_new_group():
+    model, group = nn.Linear(1, 1, bias=False), cache(dist.new_group)
+
+    def body(step, at):
+        loss = at * model.weight.sum()
+        step.backward(all_reduce(loss, group=group()) if at >= 4 else loss, WEIGHTS[at])
+
+    for (weight,) in trained("last", model, body, accumulation=3, warm_up=False):
+        assert_close(weight.sum(), WEIGHTS @ torch.tensor([0.0, 1, 2, 3, 9, 9]) / WEIGHTS.sum())
+
+
+class Swap(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, own):
+        other, peer = torch.empty_like(own), 1 - dist.get_rank()
+        both = [dist.P2POp(dist.isend, own, peer), dist.P2POp(dist.irecv, other, peer)]
+        for handle in dist.batch_isend_irecv(both):
+            handle.wait()
+        return other
+
+    backward = forward
+
+
+def an_exchange_is_found_in_messages_that_torch_does_not_count():
+    model = nn.Linear(1, 1, bias=False)
+
+    def body(step, at):
+        step.backward(Swap.apply(at * model.weight.sum()), WEIGHTS[at])
+
+    with patch.object(dist.ProcessGroup, "_get_sequence_number_for_group", return_value=0):  # as with NCCL
+        for (weight,) in trained("messages", model, body, accumulation=3, warm_up=False):
+            assert_close(weight.sum(), WEIGHTS @ torch.tensor([1.0, 0, 3, 2, 5, 4]) / WEIGHTS.sum())
+
+
 def each_gradient_travels_in_its_own_type():
     for name in (None, "named"):
         kinds = [torch.bfloat16, torch.float32, torch.bfloat16]
@@ -82,5 +117,7 @@ if __name__ == "__main__":
     gc.freeze()  # each Trainer searches the heap
     accumulating_ranks_do_not_meet_and_an_attached_loss_keeps_its_weight()
     gradients_that_cross_ranks_have_the_weight_of_their_loss()
+    an_exchange_is_found_in_the_last_microbatch_and_in_a_new_group()
+    an_exchange_is_found_in_messages_that_torch_does_not_count()
     each_gradient_travels_in_its_own_type()
     a_compiled_model_is_cut_where_ddp_cuts_it()

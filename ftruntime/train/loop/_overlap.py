@@ -212,7 +212,8 @@ class OverlappedGradients(Gradients):
         return self._queue.is_full(bucket)
 
     def _take_early(self, bucket: int) -> None:
-        self._copy(bucket, self._to_final, self._final_unit)
+        with self._own_collectives():
+            self._copy(bucket, self._to_final, self._final_unit)
         self._early.add(bucket)
         self._note_checksums(piece.param for piece in self._groups[bucket].pieces)
 

@@ -165,7 +165,8 @@ class OverlappedOnDevice(OverlappedGradients):
         uses = self._queue.uses
         self._awaited.update(self._queue.bucket_of[use] for use in set(uses) - {CUSTOM})
         digest = zlib.crc32(repr(uses).encode()) if self._planned else None
-        self._comparison = _Comparison(digest, self._device)
+        with self._own_collectives():
+            self._comparison = _Comparison(digest, self._device)
 
     def arrived(self, param: Tensor) -> None:
         """Count a gradient of the graph itself, or note by which tick a nested pass has added one."""

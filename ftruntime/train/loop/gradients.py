@@ -193,6 +193,9 @@ class Gradients(SubmittedGradients):
             return
         if self._is_apart is None:
             self._is_apart = self._choose_apart(accumulation > 1 or not (last and self._last))
+        elif first and self._is_apart and not self._choose_apart(has_microbatches=True):
+            self._is_apart = False  # only a later microbatch has a collective
+            self._weight = mean_weight(self._weight, self._layout, self._device)
         if self._layout.stages > 1:  # the other stages run their passes without knowing the weight
             self._change_unit(1.0)
         elif first or self._sharded or self._is_apart or self._layout.data_ranks == 1:
@@ -201,7 +204,7 @@ class Gradients(SubmittedGradients):
             self._change_unit(mean if accumulation == 1 else mean * accumulation)
             has_weight = isinstance(self._weight, Tensor) or self._weight
             self._weight = self._weight + mean if has_weight else mean
-        watched = self._collectives if self._is_accumulating and not (last and self._last) else None
+        watched = self._collectives if self._is_accumulating else None
         with watched.watching() if watched else nullcontext():
             self._run(loss, weight, retain_graph)
         if last and self._layout.stages == 1:
@@ -213,6 +216,9 @@ class Gradients(SubmittedGradients):
             return False
         self._is_accumulating = True
         return not (self._first_step and self._collectives.are_likely())
+
+    def _own_collectives(self) -> AbstractContextManager[None]:
+        return self._collectives.ignoring() if self._collectives and self._is_accumulating else nullcontext()
 
     def _run(self, loss: Tensor, weight: Number, retain_graph: bool) -> None:
         self.in_backward = True
