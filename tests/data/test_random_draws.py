@@ -326,11 +326,11 @@ def test_a_loader_that_cannot_be_copied_gets_one_line_whose_remedy_works(held):
     assert sorted(FedJob(lambda: Sharded(make, BATCH)).run(4).values(0)) == list(range(ROWS))
 
 
-def test_the_legacy_loop_has_other_dropout_for_the_samples_of_another_replica():
+def test_the_legacy_loop_keeps_the_seeds_of_its_stored_jobs():
     def mask(stream):
         attempt = Mock(config=JobConfig(2, 1), batches=[Batch([b""], 1)])
         attempt.work = Mock(base="a" * 16, step=0, ranges=(SampleRange(stream, 0, 1),))
         SourceForm(Mock(seed_offset=0), None, torch.device("cpu"), ()).begin(attempt)
         return torch.dropout(torch.ones(64), 0.5, train=True).tolist()
 
-    assert mask(0) == mask(0) != mask(1)
+    assert mask(0) == mask(1) and torch.initial_seed() == int("a" * 15, 16)

@@ -162,7 +162,7 @@ class SourceForm:
         self._device = device
 
     def begin(self, attempt: Attempt) -> Step:
-        """Seed torch once for the step, from the lineage of the state and the samples."""
+        """Seed torch once for the step, from the lineage of the state."""
         work = attempt.work
         (batch,) = attempt.batches
         if batch.damaged or not batch.samples:
@@ -170,9 +170,8 @@ class SourceForm:
                 f"step {work.step} is short of samples, which needs weights: give the source as data=, and "
                 "write step.backward(loss)"
             )
-        # Other replicas, and samples that are added after a failure, must not get the same numbers again.
-        is_shared = attempt.config.batch == "constant" or attempt.config.replicas > 1
-        part = zlib.crc32(repr(work.ranges).encode()) if is_shared else 0
+        # Samples that are added to a step after a failure must not get the same numbers again.
+        part = zlib.crc32(repr(work.ranges).encode()) if attempt.config.batch == "constant" else 0
         seed_torch(self._device, int(work.base[:15], 16) ^ part ^ self._layout.seed_offset)
         return Step(work.step, batch.content, attempt.gradients.set_last, attempt.warm_up)
 
