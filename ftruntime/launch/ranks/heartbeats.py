@@ -118,8 +118,11 @@ class Heartbeats:
     def _scan(self) -> Iterator[tuple[tuple[int, str], _Counter]]:
         ranks = {rank.pid for rank in self._ranks.values()}
         found = descendants.find(descendants.marks_of(min(ranks)), ranks)
-        for pid, counters in traffic.moved_bytes(found).items():
-            moved = sum(counters.values())
+        by_process = traffic.moved_bytes(found)
+        # A forked worker also holds its rank's connections, over which the save for a hang communicates.
+        inherited = {name for pid in ranks for name in by_process.get(pid, ()) if name != "files"}
+        for pid, counters in by_process.items():
+            moved = sum(count for name, count in counters.items() if pid in ranks or name not in inherited)
             if pid in ranks:
                 yield from self._scan_rank(pid, moved)
             elif _of_main_thread(pid, "comm").strip() == LOADER_WORKER:
