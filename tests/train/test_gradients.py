@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.multiprocessing.reductions import StorageWeakRef
+from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from ftruntime.driver import Work
 from ftruntime.driver.compute_memory import OnHost
@@ -42,7 +43,7 @@ class Model(nn.Module):
 class Rank:
     """A model with its ``Gradients``, beside a plain copy."""
 
-    def __init__(self, sharded=True, frozen=(), **options):
+    def __init__(self, sharded=True, frozen=(), tie=None, **options):
         self.model = model = Model()
         for name, param in model.named_parameters():
             param.requires_grad_(not name.startswith(frozen))
@@ -50,6 +51,9 @@ class Rank:
         mesh = replica_mesh()
         for part in (model.first, model.second, [model.norm, model.output], model) if sharded else ():
             fully_shard(part, mesh=mesh, **options)
+        if tie:
+            tie(model)
+            tie(self.plain)
         self.groups = groups_of(model)
         self.gradients = Gradients(model, self.groups, OnHost(), ReplicaLayout(model, None, 0, 1))
 
@@ -106,6 +110,34 @@ def chunked_loss(model):
 def test_buckets_are_sent_during_backward_once_it_is_known_when_they_are_full(body, early):
     rank = Rank()
     assert [rank.step(body), rank.step(body)] == [0, early]
+
+
+@pytest.mark.parametrize("kept", [0, 1])
+def test_a_weight_that_is_tied_after_sharding_gets_the_gradients_of_both_uses(kept):
+    def tie(model):
+        model.experts[1 - kept].weight = model.experts[kept].weight
+
+    rank = Rank(tie=tie)
+    rank.step(lambda model: [model(X, expert=expert).backward() for expert in (0, 1)])
+    rank.step(once)
+
+
+def test_a_weight_that_is_tied_across_fsdp_groups_is_refused():
+    with pytest.raises(ConfigError, match=r"first\.weight was tied after fully_shard and is in several"):
+        Rank(tie=lambda model: setattr(model.second, "weight", model.first.weight))
+
+
+def test_a_weight_that_is_tied_after_sharding_needs_even_shards():
+    def tied(rows):
+        model = nn.Sequential(nn.Embedding(rows, 4), nn.Linear(4, rows, bias=False))
+        fully_shard(model, mesh=dist.init_device_mesh("cpu", (2,)))
+        model[0].weight = model[1].weight
+        return model
+
+    dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=2)
+    assert [group.elements for group in groups_of(tied(6))] == [12]
+    with pytest.raises(ConfigError, match="has uneven shards"):
+        groups_of(tied(5))
 
 
 def test_a_second_backward_pass_is_refused_unless_the_first_was_marked_as_not_last():

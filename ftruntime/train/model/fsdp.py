@@ -6,6 +6,8 @@ own), and does not say which parameters are in the flat gradient that it passes.
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from collections.abc import Callable
 from itertools import accumulate
 from typing import Any
@@ -26,7 +28,28 @@ def fsdp_groups(model: nn.Module) -> list[FsdpGroup]:
     modules: list[Any] = [module for module in model.modules() if isinstance(module, FSDPModule)]
     groups = [group for module in modules for group in module._get_fsdp_state()._fsdp_param_groups]
     # A group of several modules is complete when the backward pass has reached the first of them.
-    return [FsdpGroup(group) for group in reversed(dict.fromkeys(groups))]
+    found = [FsdpGroup(group) for group in reversed(dict.fromkeys(groups))]
+    _check_ties(model, found)
+    return found
+
+
+def _check_ties(model: nn.Module, groups: list[FsdpGroup]) -> None:
+    """Raise ConfigError for a weight that was tied after ``fully_shard`` and cannot be trained so."""
+    owners = Counter(param for group in groups for param in group.params)
+    tied = {param for group in groups for param in group.tied}
+    for name, param in model.named_parameters():
+        # FSDP pads a copy of an uneven shard for each use, and only one copy would get the updates.
+        if owners[param] > 1 or (param in tied and _is_uneven(param)):
+            reason = "is in several FSDP groups" if owners[param] > 1 else "has uneven shards"
+            raise ConfigError(
+                f"parameter {name} was tied after fully_shard and {reason}: tie it before, and give "
+                "its modules to one call of fully_shard"
+            )
+
+
+def _is_uneven(param: Any) -> bool:
+    pairs = zip(param.device_mesh.shape, param.placements, strict=True)
+    return bool(len(param) % math.prod(ranks for ranks, how in pairs if getattr(how, "dim", None) == 0))
 
 
 class FsdpGroup:
@@ -35,6 +58,7 @@ class FsdpGroup:
 
     mesh:    the ranks over which FSDP sums the group's gradients
     params:  the sharded parameters that require gradients
+    tied:    those that were tied after ``fully_shard``, for which FSDP reduces one gradient for each use
     starts:  each parameter's offset in the flat gradient, whose length with padding is ``elements``
     marked:  the parameters that get negative zeros where they have no gradient (``unused``)
     """
@@ -42,6 +66,10 @@ class FsdpGroup:
     def __init__(self, group: Any) -> None:
         self._group = group
         self.mesh: DeviceMesh = group.mesh_info.mesh
+        for param in group.fsdp_params if group.is_sharded else ():
+            # Weights that are tied again after ``to_empty`` are new to FSDP until its first forward pass.
+            if getattr(param._module_info.module, param._module_info.param_name) is not param.sharded_param:
+                param.reset_sharded_param()
         trained = [param for param in group.fsdp_params if param.sharded_param.requires_grad]
         for param in trained:  # torch 2.16 allows this, and pads such a gradient between its elements (!)
             if getattr(param, "needs_nonzero_dim_padding", False):
@@ -49,11 +77,14 @@ class FsdpGroup:
                     f"a parameter of shape {list(param.sharded_param.shape)} is sharded unevenly along a "
                     "later dimension: have shard_placement_fn choose the first, or one that the ranks divide"
                 )
-        self.params: list[nn.Parameter] = [param.sharded_param for param in trained]
-        *self.starts, self.elements = accumulate(map(_padded, trained), initial=0)
+        distinct = {param.sharded_param: param for param in trained}
+        self.params: list[nn.Parameter] = list(distinct)
+        self.tied = {param.sharded_param for param in trained if distinct[param.sharded_param] is not param}
+        *self.starts, self.elements = accumulate(map(_padded, distinct.values()), initial=0)
         self.before_reduce: Callable[[Tensor, Tensor, float], None] | None = None  # gets unsharded gradients
         self.marked: set[Tensor] = set()
-        self._start_of = dict(zip(trained, self.starts, strict=True))
+        starts = dict(zip(self.params, self.starts, strict=True))
+        self._start_of = {param: starts[param.sharded_param] for param in trained}
         self._by_module = [
             [param for param in trained if param._module_info.module in inside]
             for inside in (set(module.modules()) for module in group.modules)
@@ -80,8 +111,8 @@ class FsdpGroup:
     def use_as_gradient(self, total: Tensor) -> None:
         """Make each ``param.grad`` a view of ``total``, so that FSDP keeps no gradients of its own. Call it
         from the all-reduce hook that adds the flat gradient to ``total``. Does nothing if any parameter has
-        another dtype than ``total``."""
-        if all(param.dtype == total.dtype for param in self.params):
+        another dtype than ``total``, or is in ``tied``."""
+        if not self.tied and all(param.dtype == total.dtype for param in self.params):
             self._total = total
 
     def reshard(self) -> None:
@@ -137,7 +168,7 @@ class FsdpGroup:
         return -0.0 if param.sharded_param in self.marked else 0.0
 
     def _reduced(self, flat: Tensor) -> None:
-        whole = self._reducing == list(self._start_of)
+        whole = not self.tied and self._reducing == list(self._start_of)
         divisor = self._hook(flat if whole else self._with_zeros(flat))
         total = self._total
         self._total = None
@@ -158,7 +189,7 @@ class FsdpGroup:
         for param, part in zip(self._reducing, flat.split(list(map(_padded, self._reducing))), strict=True):
             if param not in self._start_of:
                 raise changed_requires_grad(param._param_fqn, "thawed")
-            whole.narrow(0, self._start_of[param], len(part)).copy_(part)
+            whole.narrow(0, self._start_of[param], len(part)).add_(part)  # tied weights share a place
         self._being_read = flat  # see ``Gradients._reduced``
         return whole
 
