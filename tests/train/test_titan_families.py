@@ -28,5 +28,6 @@ def test_a_debug_recipe_trains_as_its_stock_run(name, replicas, tmp_path):
         assert "QK-clip" in found and "use one replica" in found
         return
     balances_alone = replicas > 1 and name in ("gpt_oss", "qwen3_moe")
-    assert isinstance(found, Distance) and max(found) < (1e-2 if balances_alone else 1e-3), found
+    rounding = 2**-8 if name == "muse_spark" else 1e-3  # only that family computes in bfloat16
+    assert isinstance(found, Distance) and max(found) < (1e-2 if balances_alone else rounding), found
     assert ("batch of each replica" in (tmp_path / "ours/output").read_text()) == balances_alone
