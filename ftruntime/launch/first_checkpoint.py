@@ -18,6 +18,7 @@ from ftruntime.checkpoints.unlisted import seal_unlisted
 from ftruntime.log.noted_config import has_config
 from ftruntime.observe import inform, say
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.stores.durable import LOG
 
 # These describe the processes of the job that a store has known.
 OF_THE_STORE: Final = ("lives", "journals", "store")
@@ -113,10 +114,11 @@ def has_run(folder: Path) -> bool:
 
 
 def forget_lost_store(folder: Path, checkpoints: Path, empty: str = "") -> None:
-    """If the store's folder is gone, or ``empty`` names an external store without the job, move aside the
+    """If the store's log is gone, or ``empty`` names an external store without the job, move aside the
     job's journals, counts of lives and choice of first checkpoint. The job then continues from its
     checkpoints instead of waiting for the store's content. Raises OSError and ConfigError."""
-    if not has_run(folder) or ((folder / "store").exists() and not empty):
+    log = folder / "store" / LOG
+    if not has_run(folder) or (log.exists() and not empty):
         return
     if not any(checkpoints.glob("*/*")):  # a job stores at least its initial state
         raise ConfigError(
@@ -129,7 +131,7 @@ def forget_lost_store(folder: Path, checkpoints: Path, empty: str = "") -> None:
     for name in OF_THE_STORE:
         if (folder / name).exists():
             (folder / name).rename(aside / name)
-    loss = f"the store at {empty} is empty" if empty else f"{folder / 'store'} is missing"
+    loss = f"the store at {empty} is empty" if empty else f"{log} is missing"
     say(f"{loss}, so only checkpoints are left of the job; its journals are in {aside}")
 
 

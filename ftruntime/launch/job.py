@@ -247,8 +247,7 @@ class LaunchedJob:
                 forget_lost_store(folder, self._checkpoints, self._options.store)
             return
         self._is_refilled = is_empty(external) and has_run(folder) if external else has_lost_store(folder)
-        is_gone = self._is_refilled and (external is not None or not (folder / "store").exists())
-        if is_gone and not (has_token and self._roll_call().finds_ranks()):
+        if self._is_refilled and not (has_token and self._roll_call().finds_ranks()):
             forget_lost_store(folder, self._checkpoints, self._options.store)
             self._adopts = self._is_refilled = False
 

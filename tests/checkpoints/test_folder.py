@@ -137,6 +137,16 @@ def test_a_job_without_store_and_checkpoints_does_not_begin_anew(tmp_path):
     assert (tmp_path / "journals").exists()
 
 
+@pytest.mark.parametrize(("left", "is_lost"), [("store.wal", False), ("store.wal.damaged", True)])
+def test_a_store_whose_log_was_moved_away_is_lost(tmp_path, left, is_lost):
+    saved = saved_in(tmp_path / "checkpoints", tmp_path, 4)
+    has_run(tmp_path)
+    durable(tmp_path / "store" / left)
+    forget_lost_store(tmp_path, tmp_path / "checkpoints")
+    assert (tmp_path / "lost-store-0/store" / left).exists() == is_lost
+    assert first_checkpoint(tmp_path, tmp_path / "checkpoints", None) == (saved if is_lost else "")
+
+
 @pytest.mark.parametrize("repeats_the_option", [False, True])
 def test_a_copy_may_not_share_the_checkpoints_of_its_original(tmp_path, repeats_the_option):
     place = choose_checkpoints(tmp_path / "run", str(tmp_path / "volume"))
