@@ -23,13 +23,18 @@ class GlobalBatch(msgspec.Struct, frozen=True):
     data_ranks: int  # of one replica
     replicas: int
     ramps: bool
+    first_shape: tuple[int, ...] = ()  # of a stream's first batch
 
     def __str__(self) -> str:
-        return (
+        line = (
             f"the global batch {'ramps up to' if self.ramps else 'is'} {self.samples} = batch size "
             f"{self.batch_size} x accumulation {self.accumulation} x data-parallel ranks {self.data_ranks} "
             f"x replicas {self.replicas}"
         )
+        if self.batch_size > 1 or 1 in self.first_shape[:1]:
+            return line
+        shape = f", such as one of shape {list(self.first_shape)}," if self.first_shape else ""
+        return f"{line}; a batch that the data makes itself{shape} counts as one sample"
 
     def added_to(self, description: bytes) -> bytes:
         """Return a replica's ``description`` with this batch, which is how the status learns it."""

@@ -185,7 +185,8 @@ class StartUp:
         if isinstance(self._feed, SourceFeed):  # it gives one batch for a step
             size = samples // ranks
         ramps = self._script.ramp is not None
-        return GlobalBatch(samples * replicas, size, samples // (size * ranks), ranks, replicas, ramps)
+        shape = self._feed.first_shape() if size == 1 else ()
+        return GlobalBatch(samples * replicas, size, samples // (size * ranks), ranks, replicas, ramps, shape)
 
     def _find_stored(self, shelf: TorchShelf) -> bool:
         """Return whether a checkpoint holds the initial state. One with frozen weights is written now,

@@ -99,7 +99,8 @@ def test_ranks_have_as_many_different_rows_and_draws_as_the_plain_loop(workers, 
 @pytest.mark.slow
 def test_workers_of_replicas_with_one_rank_draw_different_numbers(tmp_path, capfd):
     assert distinct(fed(Stream("script", workers="new").data, tmp_path)) == ALL_DIFFERENT
-    assert "draws" not in capfd.readouterr().err
+    said = capfd.readouterr().err
+    assert "same numbers" not in said and said.count("another seed of torch") == 1
 
 
 SHUFFLES = {
@@ -156,11 +157,34 @@ def test_seeds_that_differ_only_within_a_replica_repeat_neither_rows_nor_draws(m
     assert distinct(first + second) == [(ROWS, draws)] * EPOCHS
 
 
-def _first_files(library, files):
+def _draws_in_blocks(rank, ranks):
+    def noisy_rows(shard, shards):
+        noise = torch.rand(ROWS // shards, dtype=torch.float64)
+        yield from zip(
+            (torch.arange(shard, ROWS, shards) + noise).split(BATCH), noise.split(BATCH), strict=True
+        )
+
+    torch.manual_seed(1337 + rank)
+    return Sharded(noisy_rows, BATCH)
+
+
+@pytest.mark.slow
+def test_a_stream_that_draws_only_at_its_start_keeps_the_ranks_apart(tmp_path):
+    first, second = at_two_ranks(tmp_path, fed, _draws_in_blocks, tmp_path)
+    assert distinct(first + second) == ALL_DIFFERENT
+
+
+@pytest.mark.slow
+def test_ranks_whose_seeds_are_equal_at_the_trainer_are_told_of_their_shared_draws(tmp_path, capfd):
+    at_two_ranks(tmp_path, fed, Stream("after the Trainer").data, tmp_path)
+    assert capfd.readouterr().err.count("same numbers from np.random") == 1
+
+
+def _first_files(library, files, augments):
     def rows(shard, shards):
         for file in sorted(range(files), key=lambda _: DRAW[library]())[shard::shards]:
             for ids in torch.arange(1000 * file, 1000 * (file + 1)).split(BATCH):
-                yield ids, ids
+                yield ids, ids + (DRAW[library]() if augments else 0)
 
     def make(rank, ranks):
         Stream("script", library).run_script(rank)
@@ -171,8 +195,9 @@ def _first_files(library, files):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("library", DRAW)
-def test_large_files_that_are_shuffled_and_then_split_go_to_one_shard_each(library, tmp_path):
-    first, second = at_two_ranks(tmp_path, _first_files, library, 4)
+@pytest.mark.parametrize("augments", [False, True])
+def test_large_files_that_are_shuffled_and_then_split_go_to_one_shard_each(library, augments, tmp_path):
+    first, second = at_two_ranks(tmp_path, _first_files, library, 4, augments)
     assert sorted(first + second) == [0, 1, 2, 3]
 
 
@@ -293,6 +318,18 @@ def test_map_style_data_has_different_draws_at_all_ranks_and_replicas(draws, cap
         feed.close()
     assert len(found) == 16
     assert ("use a global generator" in capfd.readouterr().err) == (draws not in DRAW)
+
+
+@pytest.mark.slow
+def test_a_collator_with_its_own_generator_draws_differently_at_all_ranks_and_replicas():
+    found, noise = set(), Augmented("its own")
+    for replica, part in np.ndindex(2, 2):
+        feed = feed_of(DataLoader(range(64), 2, num_workers=1, collate_fn=noise.__getitem__))
+        assert feed.sample(0)
+        feed.open(feed.configure(JobConfig(2, 2, samples_per_step=4), 2), Share(replica, part, 2))
+        found.update(batch.content for batch in feed.reread([SampleRange(replica, 0, 8)]))
+        feed.close()
+    assert len(found) == 8
 
 
 def _unsampled_draws(workers):

@@ -18,7 +18,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from fthsdp import Trainer, job_size
+from fthsdp import Sharded, Trainer, job_size
 from tests.forked_jobs import TIMEOUTS, run_job
 
 from .running import ROOT
@@ -123,6 +123,17 @@ def test_the_job_keeps_its_batch_and_has_one_folder_and_one_run_with_every_step(
         [sys.executable, "-m", "fthsdp", "status", folder / "run"], capture_output=True, text=True
     )
     assert line in (folder / "run/output").read_text() and line in " ".join(status.stdout.split())
+
+
+@pytest.mark.parametrize("rows", [1, 6])
+def test_the_global_batch_of_a_stream_that_makes_its_own_batches_gives_their_shape(rows, capfd):
+    model, optimizer = network()
+    data = Sharded(lambda shard, shards: iter(torch.ones(4, rows, 4)), 1)
+    for step in Trainer(model, optimizer, data).steps(until=1):
+        for x in step:
+            step.backward(model(x).mean())
+    said = capfd.readouterr().err
+    assert "global batch is 1" in said and (f"shape [{rows}, 4]" in said) == (rows > 1)
 
 
 @pytest.mark.parametrize("whole", [False, True])

@@ -6,7 +6,7 @@ different ones. A script says which by its seeds, but ``seed + rank`` is the sam
 | the generator, once the loader is made | its seed |
 |---|---|
 | The stream seeds it by shard. | the stream's |
-| It differs between the data-parallel ranks. | one for each shard, unless shards might then repeat rows |
+| It differs between the data-parallel ranks. | one for each shard, unless that is seen to repeat rows |
 | It is equal at these ranks. | one for all shards |
 | A replica has only one such rank. | one for each shard, if that changes only what all shards had alike |
 """
@@ -51,6 +51,7 @@ from .workers import inner_loader
 _BATCHES: Final = 3
 _SAMPLED_BATCHES: Final = 32  # in which repeated rows are searched
 _MAX_COMMON: Final = 0.05  # of those rows; windows that are sampled with replacement meet by chance
+_SWAPPED_ROWS: Final = 12  # so many different values are not equal in two shards by chance
 _MAX_FIELDS: Final = 8  # of a row, which may be a long list of tokens; the rest count as one
 _WINDOW: Final = 1 << 15  # draws
 _SEEDS: Final = 8  # every second seed leaves two shuffled files in their places
@@ -109,12 +110,11 @@ class ShardSeeds:
     make:       builds the loader of shard 0 or 1, or this rank's share if the stream splits itself
     of_script:  the states of the generators when the script made its Trainer
     part:       this rank's data-parallel index, or None if there is no other
-    warning:    what the user must check, after ``choose``
+    warnings:   what the user must check, after ``choose``
     """
 
-    warning = ""
-
     def __init__(self, make: Callable[[int], Any], batch: int, of_script: States, part: int | None) -> None:
+        self.warnings: list[str] = []
         self._make = make
         self._batch = batch
         self._of_script = of_script
@@ -123,6 +123,8 @@ class ShardSeeds:
 
     def choose(self) -> Seeding:
         own = self._harmless() if self._part is None else self._as_the_ranks()
+        if self._part is None or largest(self._part):  # a dry run may have no process for a second share
+            self._warn_of_shared(own)
         return Seeding(0, own, self._seeded_in_the_pass() & ~own)
 
     def were_shared(self) -> bool:
@@ -150,20 +152,13 @@ class ShardSeeds:
             return NONE
         if not self._moves_rows(own):
             return own
-        is_split = self._read(0).batches != self._read(1).batches
         moving = NONE
         for library in filter(self._moves_rows, own):
-            # Shards whose shuffles give them the same large file may reach it long after the sampled batches.
-            if (is_split and not self._drawn_later(library)) or self._repeats_rows(library):
+            if self._repeats_rows(library) or self._swaps_rows(library):
                 own &= ~library
-                self._warn_of_shared(library)
             else:
                 moving |= library
-        if moving:
-            self.warning = self.warning or (
-                f"draws from {_named(moving)}, whose seed differs between ranks, so each shard gets its own: "
-                "if it shuffles before it splits, use one seed for that, or rows will be repeated"
-            )
+        self._warn_of_own(moving)
         return own
 
     def _harmless(self) -> Library:
@@ -172,14 +167,10 @@ class ShardSeeds:
         own = NONE
         if apart.draws_otherwise(alike):
             for library in differing(alike.made, apart.made):  # ``make`` has seeded the others
-                if self._read(0, library).draws_otherwise(alike):
-                    if all(set(self._kept_fields(library, seed)) == {True} for seed in range(_SEEDS)):
-                        own |= library
-                    else:
-                        self._warn_of_shared(library)
-        first, second = self._read(0, own), self._read(1, own)
-        if not self.warning:  # as after ``seed + rank`` in ``make`` or in a worker
-            self._warn_of_shared(~first.apart(second), of_workers=False)
+                keeps_rows = (set(self._kept_fields(library, seed)) == {True} for seed in range(_SEEDS))
+                if self._read(0, library).draws_otherwise(alike) and all(keeps_rows):
+                    own |= library
+        self._warn_of_own(own)  # the first shuffle may come only after a pass over the files
         return own
 
     def _moves_rows(self, libraries: Library) -> bool:
@@ -190,16 +181,19 @@ class ShardSeeds:
             for seed in range(_SEEDS if libraries else 0)
         )
 
-    def _drawn_later(self, shared: Library, of_workers: bool = True) -> Library:
-        """Return the ``shared`` generators from which later batches draw, as a shuffle of files does not."""
-        alike = self._read(0)
-        if of_workers and alike.workers:  # torch's generator seeds all of theirs
-            shared = alike.apart(self._read(0, shared))
-        return shared & alike._replace(trace=alike.trace[1:]).drawn
+    def _warn_of_own(self, own: Library) -> None:
+        if own:
+            self.warnings.append(
+                f"gets another seed of {_named(own)} in each shard: if it shuffles before it splits, "
+                "give that shuffle a generator with a fixed seed, or rows will be repeated"
+            )
 
-    def _warn_of_shared(self, shared: Library, of_workers: bool = True) -> None:
-        if drawn := self._drawn_later(shared, of_workers):
-            self.warning = (
+    def _warn_of_shared(self, own: Library) -> None:
+        """Warn if later batches draw from a generator that the shards share, as a shuffle of files does not.
+        The script may seed it by the rank where that cannot be seen: in a worker, or after the Trainer."""
+        first, second = self._read(0, own), self._read(1, own)
+        if drawn := first._replace(trace=first.trace[1:]).drawn & ~first.apart(second):
+            self.warnings.append(
                 f"draws the same numbers from {_named(drawn)} in all shards, which is right only for a "
                 "shuffle before the split: seed all other draws by the shard, in the function of Sharded"
             )
@@ -228,6 +222,24 @@ class ShardSeeds:
         for first, second, own_first, own_second in zip(*(one.fields for one in readings), strict=False):
             is_unique = len({*first, *second}) == len(first) + len(second)
             if is_unique and len(set(own_first) & set(own_second)) > _MAX_COMMON * len(own_first):
+                return True
+        return False
+
+    def _swaps_rows(self, library: Library) -> bool:
+        """Return whether the two shards begin with the same rows under two different seeds. That shows a
+        shuffle of large files, in which they would meet only long after the sampled batches."""
+        batches = max(_BATCHES, -(-_SWAPPED_ROWS // self._batch))
+        of_first: set[tuple[str, ...]] = set()
+        of_second: set[tuple[str, ...]] = set()
+        for seed in range(_SEEDS):
+            first, second = (self._read_with(shard, Seeding(seed, library), batches) for shard in (0, 1))
+            if first.batches == second.batches:  # it samples, and has no split
+                return False
+            for one, other in zip(first.fields, second.fields, strict=False):
+                if len({*one, *other}) == len(one) + len(other):
+                    of_first.add(tuple(one))
+                    of_second.add(tuple(other))
+            if of_first & of_second:
                 return True
         return False
 

@@ -109,6 +109,10 @@ class Feed(ABC):
             )
         return replace(config, microbatch=math.lcm(config.microbatch, self.batch * ranks))
 
+    def first_shape(self) -> tuple[int, ...]:
+        """Return the shape of the first batch's largest array, if ``configure`` has read that batch."""
+        return ()
+
     def open(self, config: JobConfig, share: Share, checkpoints: Path | None = None) -> None:
         """Start the workers and do other slow preparation, before other replicas depend on this one."""
         self._share = share

@@ -198,8 +198,8 @@ class IndexedFeed(Feed):
             )
 
     def _worker_seed(self, config: JobConfig) -> int:
-        """Return another seed for each share if the dataset may have its own generator, seeded from
-        ``get_worker_info()``. Otherwise return 0, so that any replica reads the same samples alike."""
+        """Return another seed for each share if the dataset or the collator may have its own generator,
+        seeded from ``get_worker_info()``. Otherwise return 0, so that any replica reads samples alike."""
         if of_first_rank(self._is_repeatable and not self._may_differ):  # also at ranks without workers
             return 0
         return random_bits(self._order.seed, config.origin.step, *self._share)
@@ -287,12 +287,16 @@ class IndexedFeed(Feed):
             return {}
         loader = copy.copy(self._loader)
         loader.num_workers = min(loader.num_workers, 1)
-        reader = Prefetcher(_Sampler(loader.dataset, self._order), loader, 1)
-        try:
-            found: dict[str, str] = reader.get([()], iter(()))[0]
+        batches = _Reader(loader, self._order, self.batch, 0, self._total, shared=False)
+        first = tuple(range(min(self.batch, self._order.size)))
+        reader = Prefetcher(_Sampler(loader.dataset, self._order, batches), loader, 1)
+        found: dict[str, str]
+        try:  # only in a worker, since the script's own collator must not advance its generator
+            found, *collated = reader.get([(), first] if loader.num_workers else [()], iter(()))
         finally:
             reader.close()
         self._is_repeatable = bool(found)
+        self._may_differ |= not all(collated)
         return found
 
     def skip_sample(self) -> None:
@@ -326,13 +330,17 @@ class IndexedFeed(Feed):
 
 
 class _Sampler(Dataset[Any]):
-    """A dataset with one item, the hashes for ``IndexedFeed.sample``, so that a worker can compute them."""
+    """A dataset whose items are the hashes for ``IndexedFeed.sample``, so that a worker can compute them."""
 
-    def __init__(self, dataset: Any, order: Order | ReplayedOrder) -> None:
+    def __init__(self, dataset: Any, order: Order | ReplayedOrder, batches: _Reader) -> None:
         self._dataset = dataset
         self._order = order
+        self._batches = batches
 
-    def __getitem__(self, unused: object) -> dict[str, str]:
+    def __getitem__(self, numbers: Numbers) -> dict[str, str]:
+        """Hash the collated batch of ``numbers``, or without any, samples from all over the epoch."""
+        if numbers:
+            return sampled(lambda name: self._batches[numbers][0], ["the batch"])
         if isinstance(self._dataset, Mixture):  # by part, so that the hashes outlast a change of weights
             parts = self._dataset.datasets
             shares = [at * _GOLDEN % 1 for at in range(-(-_SAMPLED // len(parts)))]

@@ -40,7 +40,7 @@ from ._rank_split import declared_parts, for_rank, is_split, reads_first_share, 
 from ._shard_seeds import ShardSeeds
 from .background_reader import BackgroundReader
 from .bookmarks import Bookmarks
-from .content import fingerprint, rows, seeded
+from .content import fingerprint, leaves, rows, seeded
 from .feed import Batch, Feed, FeedState, Share, with_identity
 from .shard_lengths import ShardLengths
 from .shard_reader import IDLE, ShardReader
@@ -68,7 +68,7 @@ class IteratedFeed(Feed):
     ) -> None:
         self._loader = loader
         self._of_script = present_states()
-        self._seed_warning = ""
+        self._seed_warnings: list[str] = []
         self._shares = 1  # into how many the loader splits itself: 1, or one for each data-parallel rank
         self._name = name
         self._data = data
@@ -117,6 +117,10 @@ class IteratedFeed(Feed):
                 self._check_repeats(shard)
         return with_identity(config, f"first batch {self._identity}")
 
+    def first_shape(self) -> tuple[int, ...]:
+        shapes = (tuple(getattr(leaf, "shape", ())) for leaf in leaves(self._first))
+        return max(shapes, key=math.prod, default=())
+
     def _read_first(self, ranks: int) -> None:
         """Read the first batch, and find out whether the loader splits itself among the ``ranks``."""
         loader = self._loader
@@ -141,7 +145,7 @@ class IteratedFeed(Feed):
         if self._is_new and (seeds := self._shard_seeds(ranks)) is not None:
             _, own, later = seeds.choose()
             self.state.values.update(own_seeds=int(own), later_seeds=int(later))
-            self._seed_warning = seeds.warning
+            self._seed_warnings = seeds.warnings
         if self.state.values.get("own_seeds") and (self._is_new or self._is_whole):
             self._first, _ = self._open_shard(0, Bookmarks(None, 1)).get(0)
         self._identity = fingerprint(self._first)
@@ -208,7 +212,7 @@ class IteratedFeed(Feed):
         is_first_rank = not (dist.get_rank() if dist.is_initialized() else self._share.part)
         is_due = is_first_rank and (not self._folder or self._markers.create(self._folder / "seeds-checked"))
         if of_first_rank(is_due) and seeds.were_shared():
-            self._seed_warning = (
+            self._seed_warnings.append(
                 "draws the same random numbers in all shards, since the job keeps the order of the release "
                 "with which it began: for different ones, export the model and begin a new job with it"
             )
@@ -446,8 +450,9 @@ class IteratedFeed(Feed):
             )
 
     def _warn(self, config: JobConfig) -> None:
-        if self._seed_warning and not (dist.is_initialized() and dist.get_rank()):
-            say(f"{self._name} {self._seed_warning}")
+        if not (dist.is_initialized() and dist.get_rank()):
+            for warning in self._seed_warnings:
+                say(f"{self._name} {warning}")
         if not self._carries and reads_first_share(self._loader):
             say(
                 f"litdata gives this job only the first rank's share of {self._name}, and the job keeps the "
