@@ -76,6 +76,7 @@ class ScheduleRuns(Generic[Result]):
         elif (job, faults) not in self._results:
             if faults in self._failed_jobs:  # a replay may have another command, as with a temporary folder
                 job = self._failed_jobs[faults]
+                hypothesis.note("The job has failed under another command or environment: see its report.")
             else:
                 hypothesis.assume(self._runs_left > 0)
                 self._runs_left -= 1
