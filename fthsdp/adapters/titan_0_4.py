@@ -5,14 +5,12 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterator
-from datetime import timedelta
 from itertools import islice
 from typing import Any, Final
 
 import torch
 from torch.distributed import config as distributed_config
 from torchtitan.config import ConfigLoader
-from torchtitan.distributed.utils import set_pg_timeouts
 from torchtitan.observability.logging import init_logger
 from torchtitan.trainer import Trainer as TitanTrainer
 
@@ -101,7 +99,7 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
         """Train until the last step, and export the model if torchtitan has a checkpointer."""
         engine = self.engine
         engine.start_profiler()
-        for index, step in enumerate(self.job.steps(until=self.config.training.steps)):
+        for step in self.job.steps(until=self.config.training.steps):
             engine.num_completed_steps = step.number
             if step.first_attempt and step.main_replica and self._validates(step.number):
                 with self.job.pause():
@@ -109,9 +107,6 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
             self.train_step(step)
             if step.first_attempt:
                 engine.step_profiler()
-            if index == 0:  # the first step may compile, so torchtitan shortens its timeouts only now
-                timeout = timedelta(seconds=self.config.comm.train_timeout_seconds)
-                set_pg_timeouts(timeout, engine.parallelism_context)
         engine.close_profiler()
         if self.config.checkpointer is not None:
             common.export(self.job, engine.checkpointer, self.output_folder)

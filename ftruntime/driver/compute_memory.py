@@ -85,6 +85,9 @@ class DeviceQueue(Protocol):
     def abort_collectives(self) -> None:
         """Begin to abort the replica's process groups on the device. They cannot be used again."""
 
+    def extend_timeouts(self, seconds: float) -> None:
+        """Let the collectives of those groups wait for at least ``seconds``, which may be infinite."""
+
 
 def host_pieces(memory: ComputeMemory, block: Any, after: Any) -> Iterator[Bytes]:
     """Yield ``block`` piece by piece in host memory, once the event ``after`` is over. Pieces from a GPU

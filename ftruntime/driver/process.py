@@ -314,6 +314,10 @@ class Driver:
         self.watchdog.start()
         if self.watchdog.is_watched and self.rank.leader is not None:
             self.rank.leader.rely_on_launcher(self.watchdog.limit_s)
+        if self.watchdog.is_watched and self.device.state.queue is not None:
+            # At NCCL's timeout, torch kills the ranks that wait, unsaved. The full limit and the last save,
+            # which may take as long again, must come first.
+            self.device.state.queue.extend_timeouts(3 * self.watchdog.limit_s)
         self._thread.start()
 
     def stop(self, seconds: float = 5.0) -> None:
@@ -506,8 +510,8 @@ class Driver:
         if is_first:
             self._waits.report_stall()
             RankThread(target=_flush_output, name="ft-flush", daemon=True).start()
-        if self.rank.leader is not None and not self._waits.holdups.has_silent_rank:  # a save needs all
-            self.handle(e.Stalled())
+        if self.rank.leader is not None:
+            self.handle(e.Stalled(is_cut=self._waits.holdups.has_silent_rank))
 
     def _hung(self, reason: str, stack: str) -> None:
         """End the rank because one of its threads hangs. This runs on a thread of its own and cannot rely

@@ -151,8 +151,7 @@ class Watchdog:
         return self._slot is not None
 
     def start(self) -> None:
-        if self._limit_s < math.inf:
-            self._slot = Slot.claim()
+        self._slot = Slot.claim()
         self._tick()
         RankThread(target=self._run, name="ft-watchdog", daemon=True).start()
 

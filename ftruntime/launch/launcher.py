@@ -26,6 +26,7 @@ from ftruntime.observe import Report, inform, reworded, say, say_error
 from ftruntime.observe.holdup import Activity
 from ftruntime.observe.report import HOSTS, JOB, PLAIN, STOPPED, fitted, short, spares_report
 from ftruntime.protocol import store as s
+from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId, Position, Replica, Step
 from ftruntime.protocol.leaving import GROWS
@@ -182,7 +183,7 @@ class Launcher:
         loop.after(REPORT_S, self._refresh_reports)
         if self.supervisor.look_s < math.inf:
             loop.after(self.supervisor.look_s, self._end_hung_lives)
-            loop.after(POLL_S, self._end_stuck_lives)
+        loop.after(POLL_S, self._end_stuck_lives)
         if gpu_loss is not None:
             loop.after(GROW_S, partial(self._grow, gpu_loss))
 
@@ -770,6 +771,8 @@ class Launcher:
             if replica.state is not ProcessState.RUNNING:
                 continue
             vitals = self._vitals(number)
+            if self.supervisor.needs_lease(number, vitals):
+                self._ask(s.Renew(MemberId(number, self.incarnation(number)), Timeouts().lease))
             if (stuck := self.supervisor.poll(number, vitals, self._client.up)) is None:
                 continue
             end = LifeEnd(stuck.reason, Ended.HUNG, culprit=stuck.culprit, code=stuck.code, limit=stuck.limit)

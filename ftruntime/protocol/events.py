@@ -258,6 +258,8 @@ class Stalled(Event, frozen=True, array_like=True, tag=True, gc=False):
     """The launcher finds that this replica seems to hang, and will end it once its state is safe. The event
     is repeated while that lasts."""
 
+    is_cut: bool = False  # a rank is silent, although the launcher sees none that holds the GIL
+
 
 class CheckpointsFound(Event, frozen=True, array_like=True, tag=True):
     checkpoints: tuple[Written, ...]

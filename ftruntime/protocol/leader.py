@@ -184,8 +184,11 @@ class Leader(Orders):
             out.append(SetTimer("alone", 0, 2 * self._config.timeouts.store))
             self.pause(True, out)
 
-    def stalled(self, out: list[Effect]) -> None:
+    def stalled(self, is_cut: bool, out: list[Effect]) -> None:
         """Have the newest state saved, if this replica holds it. Its round goes on, as the wait may end."""
+        self._is_cut = is_cut
+        if is_cut:  # a save needs all ranks
+            return
         self._stalled_on = self.held.lineage
         self._stall_reports += 1
         out.append(SetTimer("stalled", self._stall_reports, STALLED_S))
@@ -353,6 +356,7 @@ class Leader(Orders):
     def done(self, number: int, failure: str, out: list[Effect], stalled: bool = False) -> None:
         """Handle the ranks' reply to command ``number``: all completed it, or a checkpoint write failed."""
         self._deferred = ()
+        self._is_cut = False
         is_save = self.saving.done(number, failure, self._standing(), out) or bool(failure)
         if not is_save and number == self._roll:
             self._roll_answered(stalled, out)

@@ -70,6 +70,7 @@ class Orders:
         "_lagging",
         "_last_resort_s",
         "_deferred",
+        "_is_cut",
         "_replay_lag",
         "_next_order",
         "_order",
@@ -109,6 +110,7 @@ class Orders:
         self._carried: tuple[Round, ErrorReport] | None = None  # an accusation for the next round
         self._last_resort_s = 0.0
         self._deferred: tuple[str, ...] = ()  # a timer's name for each extension since the ranks' last reply
+        self._is_cut = False  # as the event ``Stalled`` has said since then
         self.down: list[m.Message] = []
         self._begun: Round = 0  # the newest plan that was passed on to the ranks
         self._refused: Round = 0  # the newest plan refused because this replica lacks its base
@@ -159,17 +161,21 @@ class Orders:
             out.append(exit)
 
     def _extension_s(self) -> float:
-        """Return how much longer an overdue rank is awaited under a launcher. If other replicas cannot get
-        this one's state and wait to roll back, it holds them up no longer than an absent replica would."""
-        head, me = self.session.client.head, self.session.me
+        """Return how much longer an overdue rank is awaited under a launcher. One that is cut off holds up a
+        rollback no longer than an absent replica would. One that holds the GIL may only wait for its data."""
         grace_s = self._config.timeouts.rollback_grace
+        if self._is_cut and self._holds_up_rollback():
+            return grace_s
+        return max(grace_s, self._last_resort_s, self._round_s)
+
+    def _holds_up_rollback(self) -> bool:
+        """Whether other replicas cannot get this one's state, and wait to roll back."""
+        head, me = self.session.client.head, self.session.me
         if head is not None and head.plan.contributors in ((), (me,)):
             others = (one for one in self.session.client.members.live_records(head) if one.member != me)
             if any(record.accuses and head.plan.catcher(record.member) for record in others):
-                return grace_s
-        if head is not None and head.status is Status.RECOVERING:
-            return grace_s
-        return max(grace_s, self._last_resort_s, self._round_s)
+                return True
+        return head is not None and head.status is Status.RECOVERING
 
     @property
     def heeds_a_yes(self) -> bool:

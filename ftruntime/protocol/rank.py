@@ -257,7 +257,7 @@ class Rank:
 
     def _stalled(self, event: e.Stalled, now: float, out: list[Effect]) -> None:
         assert self.leader is not None, "only leaders decide on saves"
-        self.leader.stalled(out)
+        self.leader.stalled(event.is_cut, out)
 
     def _checkpoints_found(self, event: e.CheckpointsFound, now: float, out: list[Effect]) -> None:
         assert self.leader is not None, "only leaders look for checkpoints"

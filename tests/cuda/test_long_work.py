@@ -40,3 +40,29 @@ def test_an_evaluation_on_the_gpu_is_spared_and_a_kernel_that_hangs_is_not(stand
         assert job.statuses() == [0], job.output
     before, _ = job.output.split("seems to hang")
     assert "evaluated" in before and "rolls back" not in job.output, job.output
+
+
+WAITING_SCRIPT = """
+import datetime, time, torch, torch.distributed as dist
+from fthsdp import Trainer, local_device
+
+model = torch.nn.PReLU(8, device=local_device())
+dist.init_process_group("cpu:gloo,cuda:nccl")
+groups = [dist.new_group(backend="nccl", timeout=datetime.timedelta(seconds=s)) for s in (8, 7200)]
+data = torch.utils.data.DataLoader(torch.ones(64, 8))
+for step in Trainer(model, torch.optim.SGD(model.parameters(), 0.1), data).steps(until=3):
+    if step.number:
+        time.sleep(12 * dist.get_rank() * (step.number == 2))
+        dist.all_reduce(torch.ones(1, device=local_device()), group=groups[0])
+    for x in step:
+        step.backward(model(x.to(local_device())).mean())
+print([group._get_backend(local_device()).options._timeout.seconds for group in groups])
+"""
+
+
+@pytest.mark.real_time
+def test_a_wait_that_outlasts_the_scripts_nccl_timeout_kills_no_rank(gpus, tmp_path):
+    (tmp_path / "train.py").write_text(WAITING_SCRIPT)
+    with Processes(tmp_path, **gpus) as job:
+        job.fthsdp("launch", "--replicas=1", "--ranks=2", "--max-restarts=0", "--", "train.py")
+        assert job.statuses() == [0] and "[1800, 7200]" in job.output, job.output

@@ -44,6 +44,14 @@ def test_long_work_completes_and_restarts_only_if_it_shows_no_advance_and_is_sav
 
 
 @pytest.mark.real_time
+def test_the_only_replica_outlasts_its_waits_if_the_limit_for_hangs_is_off(tmp_path):
+    with Processes(tmp_path, FTHSDP_HANG_SECONDS="0") as job:
+        kinds = "slow_hook", "slow_writes"
+        job.fthsdp("launch", "--replicas", 1, "--", long_work.__file__, *kinds)
+        assert job.statuses() == [0] and "restart 1" not in job.output, job.output
+
+
+@pytest.mark.real_time
 def test_a_replica_that_works_while_the_other_trains_on_is_not_restarted(tmp_path):
     with Processes(tmp_path) as job:
         job.fthsdp("launch", "--replicas", 2, "--", long_work.__file__, "evaluation_at_one_replica")

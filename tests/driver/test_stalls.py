@@ -76,6 +76,7 @@ class OnlyReplica:
         ({"steps": 0}, 600),
         ({"step_s": 20, "round_s": 30.0}, 30),
         ({"hang_s": 1500}, 1500),
+        ({"hang_s": float("inf")}, None),
         ({"hang_s": 20}, 20),
     ],
     ids=str,
@@ -170,6 +171,14 @@ def test_a_note_of_format_2_keeps_its_start_and_slows_no_hang(tmp_path):
     replica = OnlyReplica()
     StallNote(tmp_path, replica.supervisor.stalls)
     assert (replica.supervisor.stalls.sound.start_s, replica.ended_after_s()) == (45, 60)
+
+
+def test_a_slow_first_step_of_an_earlier_launch_slows_no_hang(tmp_path):
+    write_note(tmp_path / FILE, {"start_s": 340.0}, 3)
+    replica = OnlyReplica(steps=0)
+    StallNote(tmp_path, replica.supervisor.stalls)
+    replica.train(1)
+    assert replica.ended_after_s() == 60
 
 
 def test_a_wait_that_moves_to_another_step_cannot_restart_a_job_for_ever():

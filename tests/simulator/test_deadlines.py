@@ -30,6 +30,13 @@ def test_a_cut_within_a_replica_is_left_to_its_leader_only_if_steps_would_be_los
     assert times_of(outcome, line) and limit_s < first_exit_s(outcome) - 20 < limit_s + 30, story(outcome)
 
 
+def test_a_cut_within_the_only_holder_ends_sooner_if_another_replica_waits_to_roll_back():
+    crash = fault("crash", rank=[1, 0], point="compute.launch", step=1)
+    with closing(CutHosts()) as simulator:
+        outcome = simulator.run(job(crash, way="nodes", replicas=2, ranks=2, hosts=2, step_s=3, start_s=10))
+    assert 120 < first_exit_s(outcome) - 20 < 330, story(outcome)
+
+
 def test_the_watchdog_saves_and_ends_a_hang_while_the_launcher_is_down(simulator):
     faults = fault("hang", rank=[0, 0]), fault("launcher_down", follows=True, at=0.0, replica=0, duration=650)
     outcome = check(simulator, job(*faults, until=4))

@@ -51,6 +51,18 @@ def test_a_job_without_a_launcher_loses_no_step_in_a_wait(simulator, trait):
     assert len(times_of(outcome, "reaches step")) == 5
 
 
+@pytest.mark.parametrize(("trait", "rank"), [("gil", (0, 0)), ("gil", (0, 1)), ("hook", (0, 0))], ids=str)
+def test_a_restarted_replica_does_not_roll_back_while_the_only_holder_waits(simulator, trait, rank):
+    faults = fault("crash", rank=[1, 0], point="compute.launch", step=2), wait(400, trait, step=4, rank=rank)
+    assert not times_of(check(simulator, job(*faults, replicas=2, ranks=2, start_s=20)), ROLLBACK)
+
+
+def test_a_rollback_waits_for_a_holder_that_hangs_with_the_gil_only_until_the_full_limit(simulator):
+    faults = fault("crash", rank=[1, 0], point="compute.launch", step=2), hang("gil", step=4)
+    outcome = check(simulator, job(*faults, replicas=2, start_s=20))
+    assert 600 < times_of(outcome, ROLLBACK)[0] - times_of(outcome, " fault ")[-1] < 640
+
+
 def test_replicas_that_all_wait_are_restarted_after_one_save(simulator):
     outcome = check(simulator, job(wait(100, "server"), replicas=3))
     assert restarted(outcome) == {0, 1, 2} and not times_of(outcome, ROLLBACK)

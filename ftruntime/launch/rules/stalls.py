@@ -67,7 +67,7 @@ class Stuck(NamedTuple):
 class SoundStalls:
     """What a job has learned about its healthy stalls. It keeps that from launch to launch.
 
-    start_s:  the longest one up to a life's first commit
+    start_s:  the longest one up to a life's first commit, in the latest launch that has trained
     """
 
     start_s: float = 0.0
@@ -170,8 +170,10 @@ class Stalls:
             retry = self._retries.get(replica)
             if life.has_trained:
                 usual.append(life.longest_s / _samples(before))
-            elif retry is None or not self._is_start_measured:  # a retry may repeat a wait, which is no start
+            elif not self._is_start_measured:  # anew, or one slow start would slow hangs in all launches
                 self._is_start_measured = True
+                self.sound.start_s = life.longest_s
+            elif retry is None:  # a retry may repeat a wait, which is no start
                 self.sound.start_s = max(self.sound.start_s, life.longest_s)
             if life.long_site is not None:
                 self.sound.sites.passed(life.long_site, head.end.step, is_retry=retry is not None)

@@ -355,6 +355,17 @@ class Supervisor:
         timed = vitals if has_store and self._is_timed(life, vitals) else Vitals()
         return self.stalls.poll(number, timed, lambda: self._is_expendable(number))
 
+    def needs_lease(self, number: Replica, vitals: Vitals) -> bool:
+        """Whether the launcher must renew the replica's lease. Its leader cannot while a call holds the GIL,
+        and a rollback would then give up the newest state long before the full limit."""
+        head, life = self._head, self[number].life
+        if head is None or head.status is not Status.RECOVERING or vitals.condition is not Condition.SILENT:
+            return False
+        holds = (
+            MemberId(number, life.incarnation) in head.end.contributors or life.lineage == head.end.lineage
+        )
+        return holds and not (self.is_ending or self._is_expendable(number))
+
     def _is_expendable(self, number: Replica) -> bool:
         """Whether the replica's end would lose no step. A holder that stalls too, as in an outage of their
         file server, or that is about to leave, is no backup."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from datetime import timedelta
 from typing import Any, Final
 
 import torch
@@ -16,6 +17,7 @@ from ftruntime.threads import RankThread
 from ftruntime.train.torch_internals import has_static_launches
 
 FLAGS: Final = 4096  # more than a stream can have pending
+MAX_TIMEOUT_S: Final = 2e6  # its milliseconds fit into 32 bits
 
 
 class CudaQueue:
@@ -47,11 +49,23 @@ class CudaQueue:
     def abort_collectives(self) -> None:
         """Abort each group on its own thread, because one abort waits for kernels that wait for another."""
         os.environ["TORCH_NCCL_EXTRA_DUMP_ON_EXEC"] = "0"  # the dump would query events before the abort
+        for backend in self._nccl_backends():  # the save itself needs gloo
+            with contextlib.suppress(RuntimeError):  # Python is exiting
+                RankThread(target=_abort, args=(backend,), name="ft-abort", daemon=True).start()
+
+    def extend_timeouts(self, seconds: float) -> None:
+        timeout = timedelta(seconds=min(seconds, MAX_TIMEOUT_S))
+        for backend in self._nccl_backends():
+            if backend.options._timeout < timeout:
+                setter = getattr(backend, "set_timeout", None) or backend._set_default_timeout  # before 2.14
+                setter(timeout)
+
+    def _nccl_backends(self) -> list[Any]:
+        backends: list[Any] = []
         for group in list(dist.distributed_c10d._world.pg_map):
-            with contextlib.suppress(RuntimeError):  # it has no back end for GPUs, or Python is exiting
-                backend: Any = group._get_backend(self._device)
-                if "nccl" in backend.name():  # the save itself needs gloo
-                    RankThread(target=_abort, args=(backend,), name="ft-abort", daemon=True).start()
+            with contextlib.suppress(RuntimeError):  # it has no back end for GPUs
+                backends.append(group._get_backend(self._device))
+        return [backend for backend in backends if "nccl" in backend.name()]
 
 
 def _abort(backend: Any) -> None:
