@@ -88,8 +88,8 @@ class ComparedInParts(Protocol):
 class StateSample(NamedTuple):
     """Some bytes of a state, in one ``block``. ``places`` says where they lie in a copy of the whole state,
     for each tensor by name. ``find_write`` looks for changes that the sample can miss, and returns the name
-    of one or ""; it may wait for the device. ``is_written`` says whether the host alone can see a write, and
-    never calls the device."""
+    of one or ""; it may wait for the device. ``is_written`` says whether the host knows of a write, in this
+    step or an earlier one, and never calls the device."""
 
     block: Any
     places: Sequence[tuple[str, slice]]
@@ -208,6 +208,7 @@ class Work:
         self.withdraw: Callable[[], object] | None = None
         self.note_wait: Callable[[], object] = lambda: None
         self._why_late = ""  # why its buckets have not left during the backward pass, if the loop knows
+        self._ready_after: dict[int, Any] = {}  # the events that ``ready`` has got, by bucket
         self._report = ready
 
     @property
@@ -229,6 +230,7 @@ class Work:
         ``event``."""
         if self.before_ready is not None:
             event = self.before_ready(bucket, event)
+        self._ready_after[bucket] = event
         self._report(self, bucket, event)
 
 

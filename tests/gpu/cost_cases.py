@@ -50,19 +50,21 @@ def costs_of_a_step(model, **more):
     return found
 
 
-def case_a_sharded_step_waits_only_for_the_norm():
+def case_the_only_replica_waits_for_nothing_but_its_last_bucket():
     *waits, launches = costs_of_a_step(network(50), accumulation=2)
-    assert waits == [0, 1] and 0 < launches < 50, (waits, launches)
+    assert waits == [0, 0] and 0 < launches < 50, (waits, launches)
 
 
-def case_a_step_with_an_all_reduce_waits_no_more_often():
+def case_a_step_with_an_all_reduce_also_waits_for_the_norm():
     sum_as_several_replicas_do()
-    case_a_sharded_step_waits_only_for_the_norm()
+    for sharded in (True, False):
+        *waits, launches = costs_of_a_step(network(50, sharded), accumulation=2)
+        assert waits == [0, 1] and 0 < launches < 50, (waits, launches)
 
 
 def case_a_step_without_fsdp_launches_for_each_bucket_too():
     *waits, launches = costs_of_a_step(network(50, sharded=False))
-    assert waits == [0, 1] and 0 < launches < 50, (waits, launches)
+    assert waits == [0, 0] and 0 < launches < 50, (waits, launches)
 
 
 def case_a_gradient_that_a_checked_step_changes_through_data_is_refused_before_its_commit():

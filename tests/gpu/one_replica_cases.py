@@ -5,7 +5,10 @@ from __future__ import annotations
 import gc
 import os
 import tempfile
+from functools import partial
+from itertools import product
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -15,6 +18,7 @@ from torch.testing import assert_close
 from emulator.gpu import install
 from emulator.gpu.streams import Streams
 from fthsdp import Trainer, replica_mesh
+from ftruntime.train.loop.body import Body
 from ftruntime.train.model.bucket_groups import local
 from ftruntime.train.model.copy_lanes import copy_queue_of
 from ftruntime.train.state.offload import Offload
@@ -22,7 +26,7 @@ from tests.checkpoints.frozen import FrozenJob, adapted, disk_bytes
 from tests.train import scripts
 from tests.train.alone import await_storage
 
-from .cases import run_cases
+from .cases import run_cases, sum_as_several_replicas_do
 
 STEPS = 4
 MAX_NORM = 0.5
@@ -50,14 +54,14 @@ def plain_loop(accumulation, max_norm):
     return list(model.parameters()), norms
 
 
-def train(sharded, accumulation, max_norm, fails_in=None, dtype=torch.float32, **settings):
+def train(sharded, accumulation, max_norm, fails_in=None, dtype=torch.float32, in_place=True, **settings):
     """Return the weights and the gradient norms. ``sharded`` picks the modules for FSDP."""
     mesh, model, norms = replica_mesh(), scripts.network().to("cuda", dtype), []
     for module in sharded(model):
         fully_shard(module, mesh=mesh)
     settings |= {"after_update": lambda update: norms.append(update.grad_norm), "max_norm": max_norm}
     job = Trainer(model, sgd(model), data=scripts.loader(), accumulation=accumulation, **settings)
-    assert job.driver.device.gradients.in_place
+    assert job.driver.device.gradients.in_place == in_place
     for step in job.steps(STEPS):
         for index, (x, y) in enumerate(step):
             weight = torch.tensor(weight_of(step.number, index), device="cuda")
@@ -86,6 +90,55 @@ def case_fsdp_trains_like_the_plain_loop():
 
 def case_a_model_without_fsdp_trains_like_the_plain_loop():
     compare(lambda model: ())
+
+
+def case_an_update_from_an_all_reduce_trains_like_the_plain_loop():
+    sum_as_several_replicas_do()
+    os.environ["FTHSDP_SUMS"] = "nccl"
+    compare(lambda model: (), in_place=False)
+
+
+def case_a_prepared_update_has_the_bits_of_one_that_a_recovering_replica_makes():
+    os.environ["FTHSDP_SUMS"] = "nccl"
+    for in_place, dtype in product((True, False), (torch.float32, torch.bfloat16)):
+        if not in_place:
+            sum_as_several_replicas_do()
+        run = partial(train, lambda model: (), 2, MAX_NORM, dtype=dtype, in_place=in_place)
+        with mock.patch.object(Body, "_buckets_for_update", lambda body, work: []):
+            unprepared = run()
+        assert_close(run(), unprepared, rtol=0, atol=0)
+
+
+def case_only_the_step_with_an_infinite_gradient_is_skipped():
+    model, updates = scripts.network().cuda(), []
+    for step in Trainer(model, sgd(model), scripts.loader(), after_update=updates.append).steps(6):
+        for x, y in step:
+            step.backward(scripts.loss_of(model, x.cuda(), y.cuda()) * (torch.inf if step.number == 4 else 1))
+    assert [update.step for update in updates if update.skipped] == [5]
+    assert all(param.isfinite().all() for param in model.parameters())
+
+
+def case_a_backward_pass_on_perturbed_weights_rules_out_an_abort_on_suspicion():
+    def negate_in_place(weight):
+        weight.data.neg_()
+
+    def negate_in_a_copy(weight):
+        weight.data = -weight.data
+
+    for negate in (negate_in_place, negate_in_a_copy):
+        model, known = scripts.network().cuda(), []
+        job = Trainer(model, sgd(model), scripts.loader())
+        job.trainee.place.queue = mock.Mock(copies=0)  # only ranks with peers on a real driver have one
+        job.driver.device.state.sample_commits()  # as in a job with checkpoints
+        for step in job.steps(7):
+            perturb = negate if step.number == 4 else lambda weight: None
+            if job.driver.device.state.would_abort_spoil():
+                known.append(step.number)
+            for x, y in step:
+                perturb(model[0].weight)
+                step.backward(scripts.loss_of(model, x.cuda(), y.cuda()))
+                perturb(model[0].weight)
+        assert known == [5, 6], known
 
 
 def case_bfloat16_weights_train_like_the_plain_loop_but_for_rounding():

@@ -101,7 +101,7 @@ class RankState:
 
     def would_abort_spoil(self) -> bool:
         """Whether the step is known to write to the state, so that no copy after an abort could be trusted.
-        A write through ``.data`` has no version, and shows only by having spoilt an earlier copy."""
+        A write through ``.data`` has no version, and is known only from an earlier step or copy."""
         sample = self._sample
         if sample is None or getattr(self.trainee, "is_frozen", False):
             return False

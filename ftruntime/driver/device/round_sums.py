@@ -96,7 +96,7 @@ class RoundSums:
         held_in = self._threads.tap(self._host_blocks) if zeros and not memory.on_cpu else None
         # The device runs behind the host, so an update may still read the memory that the sums will get. The
         # event is recorded on another thread, because a CUDA call may block, and this one sends heartbeats.
-        reader = self._measuring if memory.on_cpu else self._threads.norm(self._mark)
+        reader = self._measuring if memory.on_cpu or gradients.in_place else self._threads.norm(self._mark)
         opened = ExternalRound(
             memory,
             geometry,

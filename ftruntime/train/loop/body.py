@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
+import torch
 from torch import Tensor, nn
 
 from ftruntime.driver import Work
@@ -55,6 +56,7 @@ class Body:
     def begin(self, work: Work, config: JobConfig) -> Step:
         """Read the samples of ``work`` and return its step. Raises SampleError or ConfigError."""
         self._config = config
+        self._trainee._release_buckets()
         self.gradients.begin(work)
         self._time_waits(work, config)
         batches = self._read(work)
@@ -80,6 +82,8 @@ class Body:
             main = work.plan.main_member()
             step.main_replica = main is not None and main.replica == self._trainee.address[0]
             self._attempted = work.step
+            if getattr(self._trainee.place, "queue", None) is not None:  # its last save may need an abort
+                step._look_for_writes = self._trainee._sampler.look_for_writes
         return step
 
     def _time_waits(self, work: Work, config: JobConfig) -> None:
@@ -163,11 +167,26 @@ class Body:
         totals = range(self.gradients.buckets, len(work.grads))
         shared = self.shared.for_attempt(work, self._config)
         self._form.write_totals(step, [place.tensor(work.grads[bucket]) for bucket in totals], shared)
+        own = self._buckets_for_update(work) if totals else []
         if self._trainee.in_place and not work.discarded:
             scale = next(iter((work.scales or {}).values()), 1.0)
             # The totals' event follows this copy, so the update need not wait for it.
             self._trainee.scale = scale.to("cpu", non_blocking=True) if isinstance(scale, Tensor) else scale
+            # The totals of a step that is computed in several parts get the earlier ones only below.
+            if own and work.plan is not None and work.ranges in work.plan.ranges:
+                stream = torch.accelerator.current_stream(self._trainee.device)
+                for event in work._ready_after.values():  # other streams may have filled the buckets
+                    stream.wait_event(event)
+                self._trainee._queue_reads(own)
         self.gradients.run_checks()
         for bucket in totals:
             work.ready(bucket, place.mark())
         self._trainee.gradients_are_there()
+        self._trainee._prepare_update(own)
+
+    def _buckets_for_update(self, work: Work) -> list[Tensor]:
+        """Return the buckets of ``work`` if they lie on a GPU and the update may use them, or else none."""
+        is_direct = self.groups is self._trainee.groups and self._trainee.losses is None
+        if is_direct and work.purpose is Purpose.STEP and work.scales is not None:
+            return list(work.grads)
+        return []

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import os
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -153,12 +153,7 @@ class OnDevice:
 
     def norm(self, blocks: Sequence[Any], dtype: str) -> float:
         """Return the squared norm of ``blocks``. The host waits for the device only once."""
-        norms = [
-            torch.linalg.vector_norm(_aligned(piece), dtype=torch.float32)
-            for block in blocks
-            for piece in self.tensor(block).view(getattr(torch, dtype)).split(NORM_ELEMENTS)
-        ]
-        return sum(norm * norm for norm in torch.stack(norms).tolist()) if norms else 0.0
+        return sum_of_squares(norms_of(map(self.tensor, blocks), dtype)) if blocks else 0.0
 
     def finite(self, block: Any, dtype: str) -> bool:
         return bool(torch.isfinite(self.tensor(block).view(getattr(torch, dtype))).all())
@@ -203,6 +198,20 @@ class OnDevice:
         torch.accelerator.set_stream(torch.Stream(self._device, priority=-1))
         ignore_graph_captures()
         return make()
+
+
+def norms_of(blocks: Iterable[Tensor], dtype: str) -> Tensor:
+    """Return the norms of the pieces of ``blocks``, without waiting for the device."""
+    norms = []
+    for block in blocks:
+        values = block.view(getattr(torch, dtype))
+        for piece in values.split(NORM_ELEMENTS) if values.numel() > NORM_ELEMENTS else [values]:
+            norms.append(torch.linalg.vector_norm(_aligned(piece), dtype=torch.float32))
+    return torch.stack(norms)
+
+
+def sum_of_squares(norms: Tensor) -> float:
+    return float(sum(norm * norm for norm in norms.tolist()))
 
 
 def _aligned(values: Tensor) -> Tensor:

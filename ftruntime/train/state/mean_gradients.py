@@ -6,34 +6,62 @@ therefore add to every step.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from ftruntime.train.model.bucket_groups import Group, local
+from ftruntime.train.model.bucket_groups import Group, floats_of, local
 from ftruntime.train.torch_internals import views_like
 
 
-def set_gradients(group: Group, sums: Tensor, divisor: float, clip: float, in_place: bool = False) -> None:
-    """Set each parameter's gradient to its slice of ``sums``, divided by ``divisor`` and then multiplied by
-    ``clip``. This order makes the result bitwise equal to that of torch's own HSDP. With ``in_place``, the
-    gradients may be views of ``sums``."""
-    if sums.dtype == torch.bfloat16:  # in which each pass would round
-        divisor, clip = divisor / clip, 1.0
+class MeanGradients:
+    """Gives the parameters of the bucket ``group`` their gradients in one update.
 
-    def mean(into: Tensor) -> Tensor:
-        if not (in_place and divisor == 1 and into.data_ptr() == sums.data_ptr()):
-            torch.div(sums[: len(into)], divisor, out=into)
-        return into if clip == 1.0 else into.mul_(clip)
+    The constructor needs no value from the device, so it can run while the device computes.
 
-    if (block := _block_of_gradients(group)) is not None:
-        mean(block)
-        return
-    params: list[Tensor] = [piece.param for piece in group.pieces]
-    if in_place and all(map(_can_view, params)):
-        for param, view in zip(params, views_like(mean(sums), params), strict=True):
-            param.grad = view if param.dtype == sums.dtype else _narrowed(view, param.dtype)
-        return
+    own:       a GPU's block with this rank's own gradients. They are not needed after the commit, so the
+               mean gradients become views of it where they can
+    in_place:  whether ``own`` also serves as the sums
+    """
+
+    def __init__(self, group: Group, own: Tensor | None, in_place: bool) -> None:
+        self._group = group
+        self._params: list[Tensor] = [piece.param for piece in group.pieces]
+        self._target = _block_of_gradients(group)
+        self._views: Sequence[Tensor] = ()
+        self._sums = None
+        if own is None:
+            return
+        floats = floats_of(own, group)
+        has_their_type = all(param.dtype == floats.dtype for param in self._params)
+        if self._target is None and (in_place or has_their_type) and all(map(_can_view, self._params)):
+            self._target = floats
+            self._views = views_like(floats, self._params)
+        if in_place:
+            self._sums = floats
+
+    def set(self, block: Tensor, divisor: float, clip: float) -> None:
+        """Set each gradient to its slice of the summed ``block``, divided by ``divisor`` and then multiplied
+        by ``clip``. This order makes the result bitwise equal to that of torch's own HSDP."""
+        sums, target = self._sums, self._target
+        if sums is None or sums.data_ptr() != block.data_ptr():
+            sums = floats_of(block, self._group)
+        if sums.dtype == torch.bfloat16:  # in which each pass would round
+            divisor, clip = divisor / clip, 1.0
+        if target is None:
+            _copy_means(self._group, sums, divisor, clip)
+            return
+        if divisor != 1 or target.data_ptr() != sums.data_ptr():
+            torch.div(sums if self._views else sums[: target.numel()], divisor, out=target)
+        if clip != 1.0:
+            target.mul_(clip)
+        for param, view in zip(self._params, self._views, strict=False):
+            param.grad = view if param.dtype == view.dtype else _narrowed(view, param.dtype)
+
+
+def _copy_means(group: Group, sums: Tensor, divisor: float, clip: float) -> None:
     if sums.is_cpu:  # where a pass over the memory costs more than a call
         converted = sums.new_tensor(divisor)  # once, and not by each call
         for param, start, numel in group.pieces:
@@ -44,8 +72,16 @@ def set_gradients(group: Group, sums: Tensor, divisor: float, clip: float, in_pl
                 shard.mul_(clip)
         return
     for dtype in dict.fromkeys(piece.param.dtype for piece in group.pieces):
-        means = mean(torch.empty_like(sums, dtype=dtype))
+        means = torch.div(sums, divisor, out=torch.empty_like(sums, dtype=dtype))
+        if clip != 1.0:
+            means.mul_(clip)
         pieces = [piece for piece in group.pieces if piece.param.dtype == dtype]
+        params: list[Tensor] = [piece.param for piece in pieces]
+        # A recovering replica needs the alignment of the others, on which an optimizer's norms depend (!).
+        if len(pieces) == len(group.pieces) and all(map(_can_view, params)):
+            for param, view in zip(params, views_like(means, params), strict=True):
+                param.grad = view
+            return
         shards = [local(_gradient_of(piece.param)) for piece in pieces]
         parts = [means[start : start + numel] for _, start, numel in pieces]
         torch._foreach_copy_(shards, list(map(Tensor.view_as, parts, shards)))

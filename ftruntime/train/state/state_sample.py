@@ -36,19 +36,40 @@ class StateSampler:
         self._addresses: list[int] = []
         self._views: list[Tensor] = []
         self._places: list[tuple[str, slice]] = []
+        self._committed: Tensor | None = None
+        self._has_moved = False
+        self._differs: Tensor | None = None  # in any step so far; on the device
+        self._host_copy = torch.zeros((), dtype=torch.bool, device="cpu")  # of ``_differs``
 
     def take(self) -> StateSample | None:
         """Return a sample of the present state. It takes one operation, and does not wait for the device."""
-        parts = self._state.script_parts
-        addresses = [getattr(part.tensor, "_local_tensor", part.tensor).data_ptr() for part in parts]
-        if addresses != self._addresses:
+        if (addresses := self._present_addresses()) != self._addresses:
             self._addresses = addresses
-            self._locate(parts)
+            self._locate(self._state.script_parts)
         if not self._views:
             return None
-        return StateSample(
-            torch.cat(self._views), self._places, self._state.find_write, self._state.is_written
-        )
+        self._committed = torch.cat(self._views)
+        return StateSample(self._committed, self._places, self._state.find_write, self._is_written)
+
+    def look_for_writes(self) -> None:
+        """Note whether the weights differ from the last sample, without waiting for the device. Call it after
+        a backward pass, before a script that perturbs its weights can put them back."""
+        self._has_moved |= bool(self._addresses) and self._present_addresses() != self._addresses
+        if self._committed is None or self._has_moved:
+            return
+        differs = torch.cat(self._views).ne(self._committed).any()
+        if self._differs is None:
+            self._differs = differs
+            if not differs.is_cpu:
+                self._host_copy = self._host_copy.pin_memory()
+        self._host_copy.copy_(self._differs.logical_or_(differs), non_blocking=True)
+
+    def _is_written(self) -> bool:
+        return self._has_moved or bool(self._host_copy) or self._state.is_written()
+
+    def _present_addresses(self) -> list[int]:
+        tensors = (part.tensor for part in self._state.script_parts)
+        return [getattr(tensor, "_local_tensor", tensor).data_ptr() for tensor in tensors]
 
     def _locate(self, parts: Sequence[Part]) -> None:
         sampled = set(map(id, parts))

@@ -6,7 +6,7 @@ import math
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 from torch.profiler import record_function
@@ -17,7 +17,7 @@ from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.accelerator import as_tensor, place_of
-from ftruntime.train.model.bucket_groups import Group, device_of, floats_of, groups_of, local
+from ftruntime.train.model.bucket_groups import Group, device_of, groups_of, local
 from ftruntime.train.model.copy_lanes import copy_queue_of
 from ftruntime.train.model.shards import stored_groups
 from ftruntime.train.model.unused import UnusedParameters
@@ -26,8 +26,9 @@ from ftruntime.train.update import Update, UpdateHooks, loaded_update, stored_up
 from .frozen_state import FrozenState
 from .frozen_weights import FrozenWeights, PartialCopy
 from .hook_values import HookValues
-from .mean_gradients import set_gradients
+from .mean_gradients import MeanGradients
 from .named_losses import NamedLosses, TrainedBy
+from .norms import SquareNorm
 from .objects import Stateful
 from .offload import Offload
 from .optimizers import (
@@ -46,6 +47,15 @@ from .totals import Totals, TotalsFormat
 from .training_state import State
 
 ALL_VIEWS = -1  # has no turn, so it is free when the whole copy is made
+
+
+class _QueuedReads(NamedTuple):
+    """What the host will know of the buckets that end with ``last``, once the device has finished them."""
+
+    last: Tensor
+    totals: Tensor | None
+    firsts: Tensor
+    square_norm: Callable[[], float]
 
 
 class TorchTrainee:
@@ -69,6 +79,8 @@ class TorchTrainee:
     scale: Tensor | float = 1.0
     _narrow_buckets: frozenset[int] = frozenset()  # see ``GradientBlocks``
     _is_plain_step = True
+    _means: Sequence[MeanGradients] = ()
+    _queued: _QueuedReads | None = None
 
     def __init__(
         self,
@@ -112,7 +124,8 @@ class TorchTrainee:
         self._offload = self._offloaded() if offload else None
         self._order_views()
         self.frozen_weights = FrozenWeights(self.content, self.place)  # a ``TorchShelf`` replaces it
-        self.sample_state = StateSampler(self.content, self.device).take
+        self._sampler = StateSampler(self.content, self.device)
+        self.sample_state = self._sampler.take
         self.address = (0, 0)
         self.fixed_replicas = 0
         self.samples_per_step = 1
@@ -208,11 +221,30 @@ class TorchTrainee:
 
     def square_norm(self, sums: Sequence[Any]) -> float:
         """Return this rank's share of the squared norm of the gradient in ``sums``."""
+        if (queued := self._queued) is not None and queued.last.data_ptr() == sums[-1].data_ptr():
+            self._ahead = (weakref.ref(sums[-1]), queued.totals, queued.firsts)
+            return queued.square_norm() * float(self.scale) ** 2
         if self.params and self.losses is None and not as_tensor(sums[0]).is_cpu:
-            self._begin_to_read(list(map(self.place.tensor, sums)))  # which selects this thread's device
+            blocks = list(map(self.place.tensor, sums))  # which selects this thread's device
+            self._ahead = (weakref.ref(blocks[-1]), *self._begin_to_read(blocks))
         return self.norm_of_buckets(self._combined(sums)) * float(self.scale) ** 2
 
-    def _begin_to_read(self, sums: Sequence[Tensor]) -> None:
+    def _queue_reads(self, own: Sequence[Tensor]) -> None:
+        """Queue the norm of the only replica's buckets, and the copies that its update reads, behind the
+        backward pass. The wait for the last bucket then covers them."""
+        if self.params and isinstance(self.norm_of_buckets, SquareNorm):
+            self._queued = _QueuedReads(own[-1], *self._begin_to_read(own), self.norm_of_buckets.queued(own))
+
+    def _prepare_update(self, own: Sequence[Tensor]) -> None:
+        """Make the views for the next update while the device still computes this rank's buckets ``own``."""
+        self._means = [MeanGradients(*pair, self.in_place) for pair in zip(self.groups, own, strict=False)]
+
+    def _release_buckets(self) -> None:
+        """Drop what ``_queue_reads`` and ``_prepare_update`` have made, which keeps the buckets alive."""
+        self._queued = None
+        self._means = ()
+
+    def _begin_to_read(self, sums: Sequence[Tensor]) -> tuple[Tensor | None, Tensor]:
         """Start copying to the host the numbers in ``sums`` that the update needs.
 
         The gradient norm is read next, and that read waits for the same stream. The copies are then complete,
@@ -221,8 +253,7 @@ class TorchTrainee:
         head = None
         if self._totals is not None:
             head = self._totals.head_of(sums[-len(self._totals.bucket_bytes)]).to("cpu", non_blocking=True)
-        firsts = self._unused.firsts(sums).to("cpu", non_blocking=True)
-        self._ahead = (weakref.ref(sums[-1]), head, firsts)
+        return head, self._unused.firsts(sums).to("cpu", non_blocking=True)
 
     def _read_ahead(self, sums: Sequence[Any]) -> tuple[Tensor | None, Tensor | None]:
         """Return the prefetched host copies of the loss totals and of each gradient's first element. Both are
@@ -257,6 +288,7 @@ class TorchTrainee:
         overwritten."""
         if self._offload is not None:
             self._offload.forget()
+        self._release_buckets()
         self.content.installed()
         stored = self.content.last_update
         self.last_update = None if stored is None else loaded_update(stored)
@@ -348,6 +380,7 @@ class TorchTrainee:
             scheduler.step()
         for tensor in (*self.params, *self.outside):
             tensor.grad = None
+        self._release_buckets()
         self.last_update = update
         self.content.last_update = stored_update(update)
         if self._hooks.after is not None:
@@ -410,9 +443,12 @@ class TorchTrainee:
         """Give each parameter that any replica has used its mean gradient."""
         blocks = [as_tensor(block) for block in sums[: len(self.groups)]]
         unused = self._unused.find(blocks, self._read_ahead(sums)[1])
-        for group, block in zip(self.groups, blocks, strict=True):
-            flat = floats_of(block.to(self.device), group)  # held sums reach a GPU one at a time
-            set_gradients(group, flat, divisor, clip, self.in_place)
+        means = self._means or (
+            MeanGradients(group, block if self.in_place else None, self.in_place)
+            for group, block in zip(self.groups, blocks, strict=True)
+        )
+        for mean, block in zip(means, blocks, strict=True):
+            mean.set(block.to(self.device), divisor, clip)  # held sums reach a GPU one at a time
         for param in unused:
             param.grad = None
 
