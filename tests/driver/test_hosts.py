@@ -148,11 +148,11 @@ def test_only_a_minority_that_is_cut_off_takes_spares_and_each_seat_at_most_two_
     chance = random.Random(0)
     for _ in range(200):
         rule, count = CutOffHosts(), chance.randint(2, 8)
-        for _outage in range(2):
+        for now_s in (0, 100):
             cut = set(chance.sample(range(count), chance.randint(1, count)))
             spares, moved = chance.randint(0, 5), []
             for replica in chance.sample([*cut] * 3, 3 * len(cut)):
-                remedy = rule.judge(replica, 0, set(range(count)) - cut, count, spares - len(moved))
+                remedy = rule.judge(replica, 0, set(range(count)) - cut, count, spares - len(moved), now_s)
                 assert (remedy is Remedy.ACQUIT) == (moved.count(replica) == 2)
                 moved += [replica] * (remedy is Remedy.REPLACE)
             assert len(moved) == (min(2 * len(cut), spares) if len(cut) <= count // 2 else 0)

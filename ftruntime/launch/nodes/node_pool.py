@@ -823,7 +823,7 @@ class NodePool:
         for part in [part for part in cut_off if part.action == "run"]:
             replica, seat = part.assignment.replica, part.assignment.first
             acquittals = self._acquittals.setdefault(replica, {}).setdefault(seat, [])
-            remedy = self._cut_off.judge(replica, seat, training, len(running), spares)
+            remedy = self._cut_off.judge(replica, seat, training, len(running), spares, self._loop.now())
             if remedy is Remedy.REPLACE:
                 spares -= 1
                 acquittals.append(self._leave_cut_off(part))

@@ -15,6 +15,7 @@ from typing import Final
 from ftruntime.protocol.ids import Position, Replica
 
 MAX_SPARES: Final = 2  # for a seat in one outage: the first may be bad too, or go to another replica
+STALE_S: Final = 12.0  # a host reports a failed trial for so long, also if the outage ends meanwhile
 SUSPECT_S: Final = 3600.0  # the outage may have passed, so the host then counts as a spare again
 
 
@@ -29,19 +30,28 @@ class CutOffHosts:
 
     def __init__(self) -> None:
         self._replaced: dict[Replica, Counter[Position]] = {}
+        self._stale_until_s = 0.0  # reports may date from an outage of most replicas
 
     def trained(self, replica: Replica) -> None:
         self._replaced.pop(replica, None)
 
     def judge(
-        self, replica: Replica, seat: Position, training: Set[Replica], running: int, spares: int
+        self,
+        replica: Replica,
+        seat: Position,
+        training: Set[Replica],
+        running: int,
+        spares: int,
+        now_s: float,
     ) -> Remedy:
         """Decide on the cut-off host whose first rank is ``seat``. Of the ``running`` replicas, those in
         ``training`` have the job's state and are not cut off. ``spares`` counts the good ones."""
         replaced = self._replaced.setdefault(replica, Counter())
         if replaced[seat] >= MAX_SPARES:
             return Remedy.ACQUIT
-        if spares < 1 or 2 * len(training) < running:
+        if 2 * len(training) < running:
+            self._stale_until_s = now_s + STALE_S
+        if spares < 1 or now_s < self._stale_until_s:
             return Remedy.WAIT
         replaced[seat] += 1
         return Remedy.REPLACE
