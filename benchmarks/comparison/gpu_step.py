@@ -2,6 +2,7 @@
 
     .venv-cuda/bin/python -m benchmarks.comparison.gpu_step [--rows 0 2] [--write]
     .venv-cuda/bin/python -m benchmarks.comparison.gpu_step --launchers
+    .venv-cuda/bin/python -m benchmarks.comparison.gpu_step --comparison
 
 It needs the environment of .ci/cuda and two idle cores. On a busy machine only CPU times and counts hold.
 """
@@ -21,11 +22,12 @@ from pathlib import Path
 from statistics import median, quantiles
 
 from benchmarks.pages import machine, markdown, write_measured
+from ftruntime.train.configure import COMPARE_EVERY
 from tests.cuda.stand_in import build
 from tests.forked_jobs import Forked, run_job
 from tests.processes import free_port
 
-from .gpu_step_rank import WARM_STEPS, Cost, Row, Training, run_rank
+from .gpu_step_rank import MEMORY_BPS, WARM_STEPS, Cost, Row, Training, comparison_cost, run_rank
 
 ROWS = {
     "DDP, 288 tensors": Row("DDP", 32),
@@ -37,6 +39,7 @@ ROWS = {
 }
 HEADINGS = ("job", "plain, ms", "fthsdp, ms", "ratio", "plain CPU, ms", "CPU, ms", "ratio", "waits")
 RANKS = 2
+SHORT_STEP_S = 0.3
 
 
 def _run_plain(main: Callable[[], None]) -> None:
@@ -90,11 +93,23 @@ def _launchers(steps: int) -> str:
     )
 
 
+def _comparison() -> str:
+    state_bytes, host_s = comparison_cost()
+    device_s = 2 * state_bytes / MEMORY_BPS
+    share = (host_s + device_s) / (COMPARE_EVERY * SHORT_STEP_S)
+    return (
+        f"The checksums of {state_bytes / 1e9:.1f} GB take {1e3 * host_s:.0f} ms of CPU time. The GPU reads "
+        f"the state twice, which at an H100's rate takes {1e3 * device_s:.0f} ms. If none of this overlapped "
+        f"with training, it would be {100 * share:.2f} % of {COMPARE_EVERY} steps of {SHORT_STEP_S} s."
+    )
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--rows", type=int, nargs="+", choices=range(len(ROWS)), default=range(len(ROWS)))
     parser.add_argument("--steps", type=int, default=11)
     parser.add_argument("--launchers", action="store_true", help="compare the launchers of compiled kernels")
+    parser.add_argument("--comparison", action="store_true", help="time the checksums of a state")
     parser.add_argument("--write", action="store_true", help="put the result into gpu_step.md")
     given = parser.parse_args()
     if "libcuda.so.1" not in os.environ.get("LD_PRELOAD", ""):
@@ -105,14 +120,15 @@ def main() -> None:
     import_module("torch._dynamo")  # once, for all forks
     setting = f"{machine()}. Load average at the start: {os.getloadavg()[0]:.1f}."
     if given.launchers:
-        result = _launchers(given.steps)
+        section, result = "launchers", _launchers(given.steps)
+    elif given.comparison:
+        section, result = "comparison", _comparison()
     else:
+        section = "measured"
         result = markdown(HEADINGS, [_line(list(ROWS)[number], given.steps) for number in given.rows])
     print(text := f"{setting}\n\n{result}")
     if given.write:
-        write_measured(
-            Path(__file__).with_suffix(".md"), text, "launchers" if given.launchers else "measured"
-        )
+        write_measured(Path(__file__).with_suffix(".md"), text, section)
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ from functools import partial
 from importlib import import_module
 from itertools import islice, pairwise
 from pathlib import Path
+from statistics import median
 from typing import Any, NamedTuple
 from unittest import mock
 
@@ -23,6 +24,8 @@ from torch.utils.data import DataLoader, TensorDataset
 from fthsdp import Trainer, replica_mesh
 from ftruntime.driver import Driver
 from ftruntime.train.model import bucket_groups
+from ftruntime.train.model.accelerator import OnDevice
+from ftruntime.train.model.tensor_memory import bytes_of
 from ftruntime.train.state.totals import TotalsFormat
 from ftruntime.train.state.trainee import TorchTrainee
 
@@ -31,7 +34,8 @@ SCALE = 64  # each parameter stands for so many, in buckets, collectives and the
 LAYER_S = 0.4 / 32
 KERNEL_S = 3e-6
 LINK_BPS = 400e9
-OPTIMIZER_S = 28 / 2.7e12  # for each parameter: the bytes that AdamW moves, at an H100's rate
+MEMORY_BPS = 2.7e12  # of an H100
+OPTIMIZER_S = 28 / MEMORY_BPS  # for each parameter: the bytes that AdamW moves
 WARM_STEPS = 17  # DDP times its first ten steps, and replicas compare their states after 16
 
 
@@ -187,6 +191,20 @@ def _delay_store(driver: Driver, seconds: float) -> None:
 
 def _later(driver: Driver, seconds: float, handler: Callable[[Any], None], effect: object) -> None:
     driver.loop.after(seconds, partial(handler, effect))
+
+
+def comparison_cost() -> tuple[int, float]:
+    """Return the bytes of a Llama's state with AdamW, and the host's CPU seconds for its checksums."""
+    width, hidden, layers = 1600, 4400, 32
+    elements = [width] * 2 + [width * width] * 4 + [width * hidden] * 3
+    place = OnDevice(torch.device("cuda", 0))
+    parts = [place.take(4 * size) for one in elements * layers for size in (one, one, one, 1)]
+    times_s = []
+    for _ in range(7):
+        began_s = time.thread_time()
+        place.checksums(list(map(bytes_of, parts)), place.mark())
+        times_s.append(time.thread_time() - began_s)
+    return sum(map(len, parts)), median(times_s)
 
 
 def run_rank(loop: Callable[[Training], None], row: Row, steps: int, results: Path) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing
 
-from .waiting import as_they_come
+from .waiting import DOZE_S, as_they_come, check_given_up, is_there
 
 
 class SingleReplica:
@@ -18,6 +18,11 @@ class SingleReplica:
         raise AssertionError("a single replica has no peers")
 
     def all_reduce(self, wanted: Summing) -> None:
+        # The driver also sets ``news`` when the device has finished the last bucket.
+        while wanted.news is not None and not is_there(wanted, len(wanted.sums) - 1):
+            check_given_up(wanted.given_up)
+            wanted.news.wait(DOZE_S)
+            wanted.news.clear()
         for _ in as_they_come(wanted):
             pass
 

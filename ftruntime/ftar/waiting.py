@@ -17,6 +17,7 @@ __all__ = ["Failure", "as_they_come", "check_given_up", "failure", "first_line",
 BACKOFF_S: Final = (0.0,) * 30 + (20e-6,) * 30 + (100e-6,) * 30  # between the first idle polls
 IDLE_S: Final = 1e-3  # between later ones
 DOZE_S: Final = 0.1  # between looks at the neighbours and the device, while this rank computes
+URGENT_BUCKETS: Final = 2  # the last gradients, and the totals of the loss
 MESSAGE_CHARACTERS: Final = 600
 
 
@@ -89,8 +90,11 @@ def await_gradient(wanted: Summing, bucket: int, idle: int, most_s: float = DOZE
     Completion on the device does not set that event, but noticing it late costs nothing while the backward
     pass runs.
     """
-    if wanted.news is None or wanted.ready == len(wanted.sums):
+    if wanted.news is None:
         return rest(idle)
+    if wanted.ready == len(wanted.sums):  # the host is far ahead, and only the last buckets are urgent
+        time.sleep(Pace.sleep_s(idle, BACKOFF_S if bucket >= wanted.ready - URGENT_BUCKETS else ()))
+        return idle + 1
     is_queued = bucket < wanted.ready
     sleep_s = min(IDLE_S * (1 + idle / 4), most_s) if is_queued else most_s
     wanted.news.wait(max(sleep_s, Pace.idle_s))

@@ -39,6 +39,10 @@ def test_two_ranks_reduce_a_bucket_during_their_backward_pass(gpus, tmp_path):
     assert early > 0
 
 
+def test_the_only_replica_waits_for_its_device_once_in_a_step(stand_in, tmp_path):
+    assert results(stand_in, tmp_path, "blocking_waits") == [[1, 1, 1]]
+
+
 def test_a_collective_of_the_stand_in_waits_for_the_kernels_of_its_peer(stand_in, tmp_path):
     (modelled_ms,) = results(stand_in, tmp_path, "timed_kernels")
     assert modelled_ms >= 500

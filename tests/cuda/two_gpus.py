@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 import traceback
+from itertools import pairwise
 
 import torch
 import torch.distributed as dist
@@ -124,6 +125,22 @@ def early_buckets(rank, store):
             rows.register_hook(lambda _: early.append(sum(size >= 2048**2 for size in sizes)))
             step.backward(model(rows).mean())
     return max(early)
+
+
+def blocking_waits(rank, store):
+    """Return how often any thread blocks for the device in each of the last three steps."""
+    init_group(rank, store)
+    usage = (ctypes.c_long * 3).in_dll(ctypes.CDLL("libcuda.so.1"), "stand_in_usage")
+    model = torch.nn.Sequential(*(torch.nn.Linear(2048, 2048, device="cuda") for _ in range(6)))
+    data = torch.utils.data.DataLoader(torch.ones(64, 2048))
+    untimed = {"stragglers": "ignore", "compare_every": 0}
+    job = Trainer(model, torch.optim.SGD(model.parameters(), 0.1), data, max_norm=1.0, config=untimed)
+    waits = []
+    for step in job.steps(until=9):
+        job.driver.device._threads.gradient_check(lambda: waits.append(usage[1])).result()  # after its wait
+        for x in step:
+            step.backward(model(x.cuda(non_blocking=True)).mean())
+    return [after - before for before, after in pairwise(waits[-4:])]
 
 
 def run_rank(name, rank):

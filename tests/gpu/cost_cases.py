@@ -16,6 +16,7 @@ from emulator.timing.recording import LAUNCH
 from fthsdp import ConfigError, RandomBatches, Trainer, replica_mesh
 from ftruntime.ftar import backends
 from ftruntime.train.loop import gradients
+from ftruntime.train.model._device_checksums import checksums_of
 from ftruntime.train.state.optimizers import fused_on_shards
 
 from .cases import run_cases, sum_as_several_replicas_do
@@ -65,6 +66,14 @@ def case_a_step_with_an_all_reduce_also_waits_for_the_norm():
 def case_a_step_without_fsdp_launches_for_each_bucket_too():
     *waits, launches = costs_of_a_step(network(50, sharded=False))
     assert waits == [0, 0] and 0 < launches < 50, (waits, launches)
+
+
+def case_the_checksums_of_many_tensors_take_one_wait_and_equal_those_on_the_host():
+    parts = [torch.randint(256, (size,), dtype=torch.uint8) for size in (4, 70_001, 9, 100, 1 << 17)]
+    mixed = [part if len(part) == 9 else part.cuda() for part in parts]
+    waits = []
+    machine._host_waits = lambda *given: waits.append(given)
+    assert checksums_of(mixed) == checksums_of(parts) and len(waits) == 1, waits
 
 
 def case_a_gradient_that_a_checked_step_changes_through_data_is_refused_before_its_commit():

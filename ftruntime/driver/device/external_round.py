@@ -79,7 +79,7 @@ class ExternalRound:
     def complete(self) -> None:
         """Move the all-reduce result to host memory, if this is a catcher on a GPU. Raises MemoryError."""
         if self._in_place:
-            self.sums = list(self.grads)  # only now, because looking a bucket up allocates it
+            self.sums = self.sums or list(self.grads)  # no sooner, because looking a bucket up allocates it
         elif self._held_in is not None:
             summed = self._memory.mark()
             held = list(in_order(self._held_in.result(), self._order))

@@ -8,11 +8,12 @@ import mmap
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import nullcontext
+from functools import partial
 from itertools import starmap
 from typing import Any, Final
 
 from ftruntime.driver.ring_bytes import ITEM, HeldBytes, RingBytes, adder
-from ftruntime.driver.worker import ComputesNorm
+from ftruntime.driver.worker import ComputesNorm, Work
 from ftruntime.ftar.device.cuda_driver import await_driver
 from ftruntime.memory import Bytes, Pool
 from ftruntime.protocol._bucket_order import order_of
@@ -53,6 +54,7 @@ class RoundSums:
         )
         self.rounds: dict[Round, RingBytes | HeldBytes | ExternalRound] = {}
         self._orders: dict[Round, list[int]] = {}  # of the buckets in ``rounds``, unless they go by number
+        self._prepared_norms: dict[Round, Future[Callable[[Sequence[Any]], float]]] = {}
         self.kept: dict[Round, list[Any]] = {}
         # A catch-up may hold a whole window of rounds, which is too much memory to pin.
         self._held_in = self._memory.pool if self._memory.on_cpu else Pool()
@@ -131,6 +133,7 @@ class RoundSums:
     def drop(self, round: Round) -> bool:
         """Free the all-reduce buffers of ``round``, and return whether it had any."""
         self._orders.pop(round, None)
+        self._prepared_norms.pop(round, None)
         return self.rounds.pop(round, None) is not None
 
     def finished(self, round: Round, index: int, done: Callable[[Bytes], object]) -> None:
@@ -163,15 +166,32 @@ class RoundSums:
         if isinstance(opened, RingBytes) and sum(map(len, opened.sums[:buckets])) > AHEAD_BYTES:
             self._threads.norm(lambda: opened.measure_ahead(buckets, self._state.trainee.dtype))
 
+    def prepare_vote(self, work: Work) -> None:
+        """Use the time in which a GPU still computes ``work``, all of whose buckets the host has queued."""
+        opened = self.rounds.get(work.round)
+        if self._memory.on_cpu or not isinstance(opened, ExternalRound):
+            return
+        if self._gradients.in_place:
+            opened.complete()
+            self._threads.gradient_check(partial(self._wake_after, work._ready_after[len(opened.grads) - 1]))
+        elif opened.sums and (prepare := getattr(self._state.trainee, "_prepare_norm", None)):
+            self._prepared_norms[work.round] = self._threads.norm(partial(prepare, self.sums_of(work.round)))
+
+    def _wake_after(self, event: Any) -> None:
+        """Wake ``SingleReplica``, which must not block in CUDA itself because its round can be given up."""
+        event.synchronize()
+        self._gradients.news.set()
+
     def measure(self, round: Round, done: Callable[[tuple[float, ...], bool], object]) -> None:
         """Compute the squared norm of the round's all-reduced gradients. ``done`` gets the norm, and whether
         this rank's own gradient contains an infinity or a NaN."""
         opened = self.rounds[round]
         sums = self.sums_of(round)
+        prepared = self._prepared_norms.get(round)
 
         def measured() -> Callable[[], object]:
             with opened.measuring() if isinstance(opened, RingBytes) else nullcontext():
-                norm = self._norm(sums)
+                norm = self._norm(sums) if prepared is None else prepared.result()(sums)
             own = [] if isinstance(opened, HeldBytes) else opened.grads
             are_finite = starmap(self._gradients.has_finite_values, enumerate(own))
             at_fault = not (math.isfinite(norm) or all(are_finite))

@@ -93,6 +93,7 @@ class Rounds:
                 self._parts.journal.computed(part)
             self._gradients.earlier_parts.clear()
             self._bulk_pause.computed()
+            self._sums.prepare_vote(work)
             self._propose_order()
             self._step_s = time.monotonic() - work.began_s if work.began_s else 0.0
         self._tell_ready(work.round, buckets)

@@ -244,6 +244,8 @@ class Collective:
             self._targets.append(target)
             if not alone:
                 works.append(self._sum(target.view(self._dtype), wanted.given_up))
+            if self._library.aborts and self._overlaps:
+                _drop_finished(works)
         return works
 
     def _join(self, wanted: Summing, timeout_s: float) -> None:
@@ -361,6 +363,16 @@ class Collective:
         self._end_group()
         self._rendezvous.close()
         self._calls.close()
+
+
+def _drop_finished(works: list[Any]) -> None:
+    """Check off the leading collectives that have ended, since the GPU would idle for that after the last
+    one. Raises Failure."""
+    try:
+        while len(works) > 1 and works[0].is_completed():
+            works.pop(0).wait()
+    except RuntimeError as error:
+        raise failure(ErrorClass.PEER_LOST, f"all-reduce: {one_line(error)}") from None
 
 
 def _set_timeout(group: Group, seconds: float) -> None:

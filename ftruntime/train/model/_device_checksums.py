@@ -29,8 +29,17 @@ def checksums_of(parts: Sequence[Tensor]) -> bytes:
     found = []
     for first in range(0, len(parts), BATCH):
         batch = list(map(_reduced, parts[first : first + BATCH]))
-        found += [range_check(sums.cpu().numpy()) for sums in batch]
+        found += [range_check(sums.numpy()) for sums in _on_host(batch)]
     return b"".join(found)
+
+
+def _on_host(batch: list[Tensor]) -> list[Tensor]:
+    """Return the tensors of ``batch`` in host memory, after one copy for all."""
+    on_device = [sums for sums in batch if not sums.is_cpu]
+    if not on_device:
+        return batch
+    copies = iter(torch.cat(on_device).cpu().split([sums.numel() for sums in on_device]))
+    return [sums if sums.is_cpu else next(copies) for sums in batch]
 
 
 def _reduced(part: Tensor) -> Tensor:

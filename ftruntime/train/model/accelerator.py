@@ -153,7 +153,7 @@ class OnDevice:
 
     def norm(self, blocks: Sequence[Any], dtype: str) -> float:
         """Return the squared norm of ``blocks``. The host waits for the device only once."""
-        return sum_of_squares(norms_of(map(self.tensor, blocks), dtype)) if blocks else 0.0
+        return sum_of_squares(norms_of(norm_pieces(map(self.tensor, blocks), dtype))) if blocks else 0.0
 
     def finite(self, block: Any, dtype: str) -> bool:
         return bool(torch.isfinite(self.tensor(block).view(getattr(torch, dtype))).all())
@@ -200,14 +200,15 @@ class OnDevice:
         return make()
 
 
-def norms_of(blocks: Iterable[Tensor], dtype: str) -> Tensor:
-    """Return the norms of the pieces of ``blocks``, without waiting for the device."""
-    norms = []
+def norm_pieces(blocks: Iterable[Tensor], dtype: str) -> Iterator[Tensor]:
     for block in blocks:
         values = block.view(getattr(torch, dtype))
-        for piece in values.split(NORM_ELEMENTS) if values.numel() > NORM_ELEMENTS else [values]:
-            norms.append(torch.linalg.vector_norm(_aligned(piece), dtype=torch.float32))
-    return torch.stack(norms)
+        yield from values.split(NORM_ELEMENTS) if values.numel() > NORM_ELEMENTS else [values]
+
+
+def norms_of(pieces: Iterable[Tensor]) -> Tensor:
+    """Return the norm of each of ``pieces``, without waiting for the device."""
+    return torch.stack([torch.linalg.vector_norm(_aligned(piece), dtype=torch.float32) for piece in pieces])
 
 
 def sum_of_squares(norms: Tensor) -> float:

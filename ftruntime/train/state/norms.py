@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import groupby
 from typing import Any, Protocol
 
 from torch import Tensor
 
 from ftruntime.driver.compute_memory import ComputeMemory
-from ftruntime.train.model.accelerator import norms_of, sum_of_squares
 from ftruntime.train.model.bucket_groups import Group, is_narrow
 
 
@@ -35,18 +34,10 @@ class SquareNorm:
 
     def __call__(self, sums: Sequence[Any]) -> float:
         """Return this rank's part of the squared gradient norm of the buckets ``sums``, deterministically."""
-        alike = self._alike(sums).items()
+        alike = self.spans_of(sums).items()
         return sum(self._place.norm(blocks, dtype) / copies for (copies, dtype), blocks in alike)
 
-    def queued(self, sums: Sequence[Tensor]) -> Callable[[], float]:
-        """Queue that norm on a GPU. The returned function gives the same bits once the GPU has got there."""
-        norms = [
-            (norms_of(blocks, dtype).to("cpu", non_blocking=True), copies)
-            for (copies, dtype), blocks in self._alike(sums).items()
-        ]
-        return lambda: sum(sum_of_squares(some) / copies for some, copies in norms)
-
-    def _alike(self, sums: Sequence[Any]) -> dict[tuple[float, str], list[Any]]:
+    def spans_of(self, sums: Sequence[Any]) -> dict[tuple[float, str], list[Any]]:
         """Return the spans of ``sums`` by their number of copies and their type."""
         alike: dict[tuple[float, str], list[Any]] = {}
         for copies, bucket, start, end in self._spans:

@@ -6,11 +6,12 @@ import math
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, NamedTuple
+from typing import Any
 
 from torch import Tensor, nn
 from torch.profiler import record_function
 
+from ftruntime.ftar.device.stream import synchronize_stream
 from ftruntime.memory import Bytes
 from ftruntime.observe import say
 from ftruntime.protocol.batch import sample_count
@@ -23,6 +24,7 @@ from ftruntime.train.model.shards import stored_groups
 from ftruntime.train.model.unused import UnusedParameters
 from ftruntime.train.update import Update, UpdateHooks, loaded_update, stored_update
 
+from ._sum_reads import SumReads
 from .frozen_state import FrozenState
 from .frozen_weights import FrozenWeights, PartialCopy
 from .hook_values import HookValues
@@ -49,15 +51,6 @@ from .training_state import State
 ALL_VIEWS = -1  # has no turn, so it is free when the whole copy is made
 
 
-class _QueuedReads(NamedTuple):
-    """What the host will know of the buckets that end with ``last``, once the device has finished them."""
-
-    last: Tensor
-    totals: Tensor | None
-    firsts: Tensor
-    square_norm: Callable[[], float]
-
-
 class TorchTrainee:
     """Updates ``model`` with ``optimizer`` from summed gradients. ``Trainer`` documents the arguments.
 
@@ -80,7 +73,7 @@ class TorchTrainee:
     _narrow_buckets: frozenset[int] = frozenset()  # see ``GradientBlocks``
     _is_plain_step = True
     _means: Sequence[MeanGradients] = ()
-    _queued: _QueuedReads | None = None
+    _queued: SumReads | None = None
 
     def __init__(
         self,
@@ -221,9 +214,8 @@ class TorchTrainee:
 
     def square_norm(self, sums: Sequence[Any]) -> float:
         """Return this rank's share of the squared norm of the gradient in ``sums``."""
-        if (queued := self._queued) is not None and queued.last.data_ptr() == sums[-1].data_ptr():
-            self._ahead = (weakref.ref(sums[-1]), queued.totals, queued.firsts)
-            return queued.square_norm() * float(self.scale) ** 2
+        if (queued := self._queued) is not None and queued.address == sums[-1].data_ptr():
+            return self._take_reads(queued, sums)
         if self.params and self.losses is None and not as_tensor(sums[0]).is_cpu:
             blocks = list(map(self.place.tensor, sums))  # which selects this thread's device
             self._ahead = (weakref.ref(blocks[-1]), *self._begin_to_read(blocks))
@@ -232,8 +224,34 @@ class TorchTrainee:
     def _queue_reads(self, own: Sequence[Tensor]) -> None:
         """Queue the norm of the only replica's buckets, and the copies that its update reads, behind the
         backward pass. The wait for the last bucket then covers them."""
-        if self.params and isinstance(self.norm_of_buckets, SquareNorm):
-            self._queued = _QueuedReads(own[-1], *self._begin_to_read(own), self.norm_of_buckets.queued(own))
+        if (reads := self._reads_of(own)) is not None:
+            reads.queue()
+            self._queued = reads
+
+    def _prepare_norm(self, sums: Sequence[Tensor]) -> Callable[[Sequence[Any]], float]:
+        """Return a quicker ``square_norm`` for the buckets ``sums``, which a GPU has yet to all-reduce."""
+        if (reads := self._reads_of(list(map(self.place.tensor, sums)))) is None:
+            return self.square_norm
+
+        def square_norm(summed: Sequence[Any]) -> float:
+            reads.queue()
+            synchronize_stream(self.device)
+            return self._take_reads(reads, summed)
+
+        return square_norm
+
+    def _reads_of(self, sums: Sequence[Tensor]) -> SumReads | None:
+        if (
+            self._totals is None
+            or self.losses is not None
+            or not isinstance(self.norm_of_buckets, SquareNorm)
+        ):
+            return None
+        return SumReads(sums, self.groups, self.norm_of_buckets, self._totals)
+
+    def _take_reads(self, reads: SumReads, sums: Sequence[Any]) -> float:
+        self._ahead = (weakref.ref(sums[-1]), reads.head, reads.firsts)
+        return reads.square_norm() * float(self.scale) ** 2
 
     def _prepare_update(self, own: Sequence[Tensor]) -> None:
         """Make the views for the next update while the device still computes this rank's buckets ``own``."""
@@ -448,7 +466,8 @@ class TorchTrainee:
             for group, block in zip(self.groups, blocks, strict=True)
         )
         for mean, block in zip(means, blocks, strict=True):
-            mean.set(block.to(self.device), divisor, clip)  # held sums reach a GPU one at a time
+            # Held sums reach a GPU one at a time.
+            mean.set(block.to(self.device) if block.is_cpu else block, divisor, clip)
         for param in unused:
             param.grad = None
 
