@@ -50,6 +50,7 @@ class Description(msgspec.Struct, frozen=True):
     may_repeat:  whether the script may make this Trainer several times, in a loop or through a library.
                  That alone casts no doubt on a job (``_is_doubted``)
     is_looped:   whether the script's own code shows that, by a loop or a callback, and not only a decorator
+    is_in_loop:  whether a loop leads to a restartable Trainer, also a library's. That casts no doubt either
     is_testable: whether a step can be repeated, to compare its gradient
     is_unread:   whether it is made in a loop that has no variable which could be read
     weights:     a digest of a seeded script's initial weights, by one of the libraries that have made them
@@ -65,6 +66,7 @@ class Description(msgspec.Struct, frozen=True):
     is_unread: bool = False
     weights: dict[str, str] = {}
     is_looped: bool = False
+    is_in_loop: bool = False
 
     def changes(self, other: Description) -> list[str]:
         loops = {f"{LOOP} {name}": text for name, text in other.command.items()}  # as 0.5 has stored them
@@ -97,13 +99,14 @@ class HookEffect(enum.IntEnum):
 
 
 class RecordedStep(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The gradient that a job has computed from one of its checkpoints (``admission/_repeated_step.py``).
-    In a note of format 3, the weights have a ``folder`` of their own instead."""
+    """A gradient that a job has computed (``admission/_repeated_step.py``). Its weights are in a
+    ``checkpoint`` or in a ``folder`` of their own, where the ranks share them if each file ``has_table``."""
 
     gradient: Result
     hooks: HookEffect
     checkpoint: str = ""
     folder: str = ""
+    has_table: bool = False
 
 
 class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -431,13 +434,13 @@ def _taken(own: Description, job: StoredJob) -> Choice:
     """Continue ``job``. A sweep whose second trial was never seen may come here too, so this warns."""
     names = own.changes(job.note.description)
     warning = ""
-    if names or job.is_finished or own.is_anonymous or own.is_unread:
+    is_in_librarys_loop = own.is_in_loop and not own.is_looped
+    if names or job.is_finished or own.is_anonymous or own.is_unread or is_in_librarys_loop:
         verb = "takes the finished" if job.is_finished else "continues the"
         although = f", although it differs in {some(names)}" if names else ""
         remedy = _naming_remedy(own)
         warning = f"this restart {verb} job of {_newest([job])}{although}; if that is another, {remedy}"
-    # A finished job records no further step, and its sweep may yet show itself.
-    step = _step_of(job, own) if job.is_finished else None
+    step = _step_of(job, own) if own.is_in_loop else None  # its sweep may yet show itself
     return _continued([job])._replace(message=warning, candidates=[job], step=step)
 
 
@@ -450,8 +453,8 @@ def _taken_in_sweep(here: JobNote, job: StoredJob, alike: Sequence[StoredJob]) -
     needs_proof = is_in_doubt and (
         bool(alike) or (job.is_finished and is_last) or (own.is_unread and job.note.left == "break")
     )
-    # An early step can miss a penalty that vanishes at the initial weights, or that is switched on later.
-    is_early = step is not None and 2 * (step.gradient.step + 1) < max(job.saved).step
+    # A warm-up can miss a penalty that vanishes at the initial weights, or that is switched on later.
+    is_early = step is not None and not step.folder and 2 * (step.gradient.step + 1) < max(job.saved).step
     if needs_proof and (step is None or (is_early and (alike or here.number != job.note.number))):
         return cannot_tell(ALIKE, [job])
     # The script may have ended it to be requeued, or as a trial that it now passes over.

@@ -30,9 +30,9 @@ from .notes import read_note, write_note
 from .phase_ends import earlier_ends
 from .runs import INITIAL, SKIPS, read_run, run_of
 
-# In 2, a description has its ``values`` among its ``settings``. In 3, a step has weights of its own.
-_FORMAT: Final = 4
-_PLAIN_FORMAT: Final = 3  # release 0.6 reads all notes of a place, and stops at one with a higher number
+# In 2, a description has its ``values`` among its ``settings``. Since 4, a step may begin from a checkpoint,
+# and since 5, the ranks may share its weights.
+_FORMAT: Final = 5
 
 
 def job_notes(place: Path) -> dict[str, JobNote]:
@@ -46,8 +46,16 @@ def job_note(place: Path, job_id: str) -> JobNote | None:
 
 
 def note_job(place: Path, job_id: str, note: JobNote) -> None:
-    is_plain = note.step is None or bool(note.step.folder)
-    write_note(place / f"job-{job_id}.json", note, _PLAIN_FORMAT if is_plain else _FORMAT)
+    write_note(place / f"job-{job_id}.json", note, _lowest_format(note))
+
+
+def _lowest_format(note: JobNote) -> int:
+    """Release 0.6 reads all notes of a place, and stops at one with a higher number than 3."""
+    if note.step is not None and note.step.has_table:
+        return 5
+    if note.step is not None and note.step.checkpoint:
+        return 4
+    return 3
 
 
 def stored_jobs(place: Path, notes: Mapping[str, JobNote], initial: bool = False) -> list[StoredJob]:

@@ -15,9 +15,10 @@ import msgspec
 from torch.profiler import record_function
 
 from ftruntime.checkpoints.catalogue import durable
-from ftruntime.checkpoints.choice import NAME_TRIALS, RecordedStep
+from ftruntime.checkpoints.choice import NAME_TRIALS
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.object_path import is_url
+from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.device.gradient_blocks import GradientBlocks, takes_scales
 from ftruntime.driver.process import FOR_GOOD
@@ -153,28 +154,23 @@ class RankProcess:
             test = StepTest(standalone, self.body, self.trainee, begun.step)
             yield from test.works(self.drivers[0].device.state, self._first_work)
             self._is_testing = False
-        if begun.records_step:
-            self._recorder = StepRecorder(self.trainee, self.config.checkpoint_every)
+        if begun.records_step and self.entry.shelf is not None:
+            origin = self.entry.restarted_from or self.entry.shelf.folder / INITIAL
+            self._recorder = StepRecorder(standalone, self.trainee, origin, until)
         for work in self._works(until):
-            is_step = work.purpose is Purpose.STEP
-            if is_step:
+            if work.purpose is Purpose.STEP:
                 standalone.trains_on()
-            yield from self._recorder.watching(work) if self._recorder and is_step else [work]
-        if (step := self._recorded_step()) is not None:
-            standalone.remember(step)
-
-    def _recorded_step(self) -> RecordedStep | None:
-        if self._recorder is None or self.head is None or self.entry.shelf is None:
-            return None
-        return self._recorder.latest(self.head, self.entry.shelf.folder, self.entry.restarted_from)
+            yield from self._recorder.watching(work) if self._recorder else [work]
+        if self._recorder is not None:
+            self._recorder.close(keeps_step=True)
 
     def note_left(self, is_break: bool) -> None:
         """Note for a restart without a launcher that the script has left its loop early."""
         if (standalone := self._script.standalone) is None:
             return
-        if is_break and (step := self._recorded_step()) is not None:
-            standalone.amend(left="break", step=step)
-        elif not self._is_testing:
+        if self._recorder is not None:
+            self._recorder.close(keeps_step=is_break)
+        if not self._is_testing:
             standalone.amend(left="break" if is_break else "error")
         elif is_break and not self._me.position:  # an exception cannot be raised at a break
             say_error(

@@ -242,13 +242,23 @@ def test_each_trial_of_a_sweep_goes_on_with_its_own_job(python, tmp_path, name, 
     assert second.printed("model") == calm.printed("model")
 
 
-def test_a_trial_that_has_ended_with_break_is_not_the_next_seeds(python, tmp_path):
-    around = "for seed in [654321] if Path('done').exists() else [123456]:\n{}"
+@pytest.mark.parametrize(
+    ("loop", "finished", "began"),
+    [
+        ("for seed in seeds:", [123456], "0"),
+        ("while seeds:\n    seed = seeds.pop() % 10", [123456], "4"),  # docs/limits.md
+        ("while seeds:\n    seed = seeds.pop() % 10", [123456, 123457], "0"),
+    ],
+    ids=["for", "while, between its first two", "while, later"],
+)
+def test_a_trial_that_has_ended_with_break_is_not_the_next_seeds(python, tmp_path, loop, finished, began):
+    around = f"seeds = [654321] if Path('done').exists() else {finished}\n" + loop + "\n{}"
     write(tmp_path, around, seed="torch.manual_seed(seed)", interruption="break")
     python(tmp_path, **slurm(0), SLURM_STEPS_LEFT="5")
     (tmp_path / "done").touch()
     second = python(tmp_path, **slurm(1))
-    assert (second.status, second.printed("began")) == (0, ["0"]), second.output
+    assert (second.status, second.printed("began")) == (0, [began]), second.output
+    assert began == "0" or re.search("WARNING.*step-4-.*the seed.*job=", second.output), second.output
 
 
 TENSORS = "for p in torch.tensor([1.0, 2.0]):\n{}"
@@ -366,14 +376,84 @@ def test_a_possible_trial_runs_no_further_body_and_continues_exactly(python, tmp
     assert ended.printed("model") == calm.printed("model")
 
 
-@pytest.mark.parametrize("save_every", ["3", "100"], ids=["damaged", "never saved"])
-def test_alike_trials_without_a_late_checkpoint_lose_nothing_by_the_remedy(python, tmp_path, save_every):
-    parts = {"around": TENSORS, "loss": "p * " + LOSS, "save_every": save_every}
+LAST_STEP = LOSS + " + p * (step.number == {}) * model.weight.sum()"
+ALIKE = {
+    "tensors": TENSORS,
+    "map": "def train(p):\n{}\nlist(map(train, torch.tensor([1.0, 2.0])))",
+    "Hydra": "sys.argv += ['-m', '+p=1,2']\n"
+    + HYDRA["around"].replace("{}", "    p = torch.tensor(cfg.p)\n{}"),
+}
+
+
+@pytest.mark.parametrize(
+    ("loop", "end", "save_every"),
+    [
+        ("tensors", "pass", "100"),
+        ("tensors", "pass", "3"),
+        ("tensors", "break", "100"),
+        ("tensors", "job.stop()", "3"),
+        ("map", "pass", "100"),
+        ("Hydra", "break", "3"),
+        ("Hydra", "pass", "100, job='all'"),
+    ],
+)
+def test_trials_that_differ_only_in_their_last_step_are_told_apart(python, tmp_path, loop, end, save_every):
+    steps = 8 if end == "pass" else 6
+    skip = "if p == 1 and Path('skips').exists(): " + ("continue" if loop == "tensors" else "return")
+    parts = {"loss": LAST_STEP.format(steps - 1), "body": f"if step.number == {5 + (end == 'break')}: {end}"}
+    first = python(write(tmp_path, ALIKE[loop], **parts, before=skip, save_every=save_every), **slurm(0))
+    second = python(tmp_path, **slurm(1))
+    assert (second.status, second.printed("began")) == (0, [str(steps)] * 2), second.output
+    assert second.printed("model")[0] == first.printed("model")[0] != first.printed("model")[1]
+    (tmp_path / "skips").touch()
+    refused = python(tmp_path, **slurm(2))
+    assert refused.status and "% apart" in refused.output and not refused.printed("model"), refused.output
+
+
+def test_alike_trials_continue_although_the_first_start_has_died_between_them(python, tmp_path):
+    dies = "if p == 2 and os.environ.get('SLURM_RESTART_COUNT') == '0': os._exit(1)"
+    parts = {"around": TENSORS, "before": dies, "loss": "p * " + LOSS, "save_every": "100"}
+    calm = python(write(tmp_path / "calm", **parts))
+    python(write(tmp_path, **parts), **slurm(0))
+    second = python(tmp_path, **slurm(1), SLURM_STEPS_LEFT="3")
+    third = python(tmp_path, **slurm(2))
+    assert third.printed("began") == ["8", saved_step(second)], third.output
+    assert third.printed("model") == calm.printed("model")
+
+
+def test_trials_with_a_process_each_continue_after_the_first_was_preempted(python, tmp_path):
+    write(tmp_path, MAINS["record"], lr="float(os.environ['RATE'])", save_every="1", body="time.sleep(0.1)")
+    python(tmp_path, **slurm(0), RATE="0.01", SLURM_STEPS_LEFT="1")
+    first, second = ([python(tmp_path, **slurm(n), RATE=rate) for rate in ("0.01", "0.02")] for n in (1, 2))
+    for trained, taken in zip(first, second, strict=True):
+        assert (taken.status, taken.printed("began")) == (0, ["8"]), taken.output
+        assert taken.printed("model") == trained.printed("model")
+
+
+@pytest.mark.parametrize("main", ["record", "click", "Hydra"])
+def test_one_trainer_under_a_decorator_copies_no_weights(python, tmp_path, main):
+    trap = "import ftruntime.train.admission._repeated_step as module; del module.copy_weights"
+    ended = python(write(tmp_path, MAINS[main], before=trap), **slurm(0))
+    assert ended.status == 0, ended.output
+
+
+@pytest.mark.parametrize("is_teacher", [False, True])
+def test_a_trial_stores_large_frozen_weights_only_if_they_change(python, tmp_path, is_teacher):
+    model = "nn.Sequential(nn.Linear(8, 400), nn.Linear(400, 400).requires_grad_(False))"
+    hook = "after_update=lambda update: model[1].weight.data.mul_(0.9)" * is_teacher
+    python(write(tmp_path, TENSORS, model=model, lr="float(p) / 99", more=hook, save_every="100"), **slurm(0))
+    assert [file.stat().st_size > 640_000 for file in tmp_path.glob("*/trial-*/*")] == [is_teacher] * 2
+    second = python(tmp_path, **slurm(1))
+    assert (second.status, second.printed("began")) == (0, ["8", "8"]), second.output
+    assert "has not tested" not in second.output
+
+
+def test_alike_trials_whose_recorded_step_is_damaged_lose_nothing_by_the_remedy(python, tmp_path):
+    parts = {"around": TENSORS, "loss": "p * " + LOSS}
     calm = python(write(tmp_path / "calm", **parts))
     first = python(write(tmp_path, **parts), **slurm(0), SLURM_STEPS_LEFT="10")
     (finished,) = tmp_path.glob("checkpoints-*/*/step-8-*")
-    for file in finished.parent.glob("step-[36]-*/*.distcp"):
-        os.truncate(file, 10)
+    os.truncate(*tmp_path.glob("*/trial-*/*"), 100)
     refused = python(tmp_path, **slurm(1))
     assert refused.status == 2 and re.search(f"{finished.name}.*BEGIN_WITH", refused.output), refused.output
     second = python(tmp_path, **slurm(0, 8), FTHSDP_BEGIN_WITH=str(finished))
@@ -393,7 +473,7 @@ def test_a_sweep_outside_slurm_can_follow_the_printed_remedy_twice(python, tmp_p
 
 
 @pytest.mark.parametrize(
-    ("model", "end"), [("fully_shard(nn.Linear(8, 4), mesh=mesh)", "8"), ("nn.Linear(8, 4)", "5")]
+    ("model", "end"), [("fully_shard(nn.Linear(8, 128), mesh=mesh)", "8"), ("nn.Linear(8, 128)", "5")]
 )
 def test_two_ranks_test_a_trial_together(python, tmp_path, model, end):
     ranks = """
@@ -419,6 +499,9 @@ if os.environ["RANK"] == "0":
     assert sorted(first.printed("model")) == sorted(second.printed("model"))
     (tmp_path / "passes-over").touch()
     assert "50% apart" in start(2).output
+    for position, has_weights in enumerate([True, "fully_shard" in model]):
+        sizes = [file.stat().st_size for file in tmp_path.glob(f"*/trial-*/rank-0000{position}.shard")]
+        assert [size > 2000 for size in sizes] == [has_weights] * 2, "the ranks store one copy together"
 
 
 def test_all_trials_begin_with_a_named_checkpoint_of_another_script(python, tmp_path):

@@ -17,6 +17,7 @@ from fthsdp.selftest.fuzz.replay import read_case
 from ftruntime.checkpoints.choice import HookEffect, JobNote, RecordedStep
 from ftruntime.checkpoints.jobs import job_notes, note_job
 from ftruntime.checkpoints.runs import read_run, write_run
+from ftruntime.protocol.proof import Result
 from tests.checkpoints.s3 import needs_s3
 from tests.released import store_4d971896 as added
 from tests.released import training_e153df53 as script
@@ -144,10 +145,15 @@ def test_job_notes_are_read_with_all_their_values_and_written_in_format_3(releas
         assert (then["format"], now["format"]) == (2 if release == "e153df53" else 3, 3)
 
 
-def test_only_a_note_whose_step_has_no_weights_of_its_own_gets_format_4(tmp_path):
-    for where, number in (("folder", 3), ("checkpoint", 4)):
-        note_job(tmp_path, "a", JobNote(step=RecordedStep(None, HookEffect.NONE, **{where: "path"})))
-        assert read_json(tmp_path / "job-a.json")["format"] == number
+@pytest.mark.parametrize(
+    ("weights", "number"),
+    [({"folder": "path"}, 3), ({"checkpoint": "path"}, 4), ({"folder": "path", "has_table": True}, 5)],
+)
+def test_a_note_gets_the_lowest_format_that_can_hold_its_step(tmp_path, weights, number):
+    gradient = Result(step=3, lineage="a", ranges=(), whole=True, loss=1.0, sketch=(), coarse=False)
+    note = JobNote(step=RecordedStep(gradient, HookEffect.NONE, **weights))
+    note_job(tmp_path, "a", note)
+    assert (read_json(tmp_path / "job-a.json")["format"], job_notes(tmp_path)) == (number, {"a": note})
 
 
 @pytest.mark.parametrize("release", ["e153df53"], indirect=True)

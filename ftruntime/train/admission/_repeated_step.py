@@ -1,80 +1,109 @@
 """Tests whether the restart of a sweep without a launcher computes the gradient of the job that it has taken.
 
 Two trials may differ only in their loss, which no Trainer is given, and a script may or may not skip its
-finished trials. So a job notes a sketch of the gradient that follows one of its checkpoints, and a restart
-that has seen a second Trainer repeats that step as a warm-up. The first trial must take its sketch before
-any second one is seen, so this copies and saves no weights.
+finished trials. So a job notes a sketch of one gradient, and a restart that has seen a second Trainer repeats
+that step as a warm-up.
+
+The step should be late: a penalty may vanish at the initial weights, or be switched on later. Nothing
+announces a ``break``, so a trial takes such a step at growing distances, and holds its weights in host
+memory. They are stored only once there is a second Trainer. Until then the note has the gradient of the
+warm-up, whose weights are in a checkpoint anyway.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-import numpy as np
 from msgspec.structs import replace
 from torch import Tensor
 
-from ftruntime.checkpoints.catalogue import BadCheckpoint, read_shard
+from ftruntime.checkpoints.catalogue import BadCheckpoint, write_shard
 from ftruntime.checkpoints.choice import HookEffect, RecordedStep
+from ftruntime.checkpoints.jobs import job_note
 from ftruntime.checkpoints.object_path import location
-from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.driver import Work
 from ftruntime.driver.device.rank_state import RankState
+from ftruntime.driver.worker import Purpose
 from ftruntime.memory import Bytes
 from ftruntime.observe import say
 from ftruntime.protocol.description import Differences
-from ftruntime.protocol.head import Head
 from ftruntime.protocol.proof import Result
 from ftruntime.train.checkpoints.restore import copy_of, load_state
 from ftruntime.train.loop.body import Body
 from ftruntime.train.membership.environment import environment
 from ftruntime.train.membership.standalone import Standalone
-from ftruntime.train.model.bucket_groups import local, sampled_elements
+from ftruntime.train.model.bucket_groups import sampled_elements
 from ftruntime.train.model.replica_collectives import largest
 from ftruntime.train.state.optimizers import options
 from ftruntime.train.state.trainee import TorchTrainee
 
+from ._step_weights import copy_weights, file_of, load_weights, weight_views
 from .baselines import WarmUp
 
 # This selects the narrowest tolerance, since two trials may be close.
 MAYBE_EDITED: Final = Differences(edits=("another trial",))
-MAX_SKETCHES: Final = 256  # a slow storage skips saves, so the newest sketches may have no checkpoint
+GROWTH: Final = 0.25  # so the step lies in the last fifth of what a start has trained
+BYTES_PER_STEP: Final = 16 << 20  # at most so much is copied on average
 
 
 class StepRecorder:
-    """Sketches the first gradient of a start, and the one after each save. All ranks use it together."""
+    """Records a step of a start that begins from the checkpoint ``origin``, and ends at ``until`` or earlier.
+    All ranks use it together."""
 
-    def __init__(self, trainee: TorchTrainee, save_every: int) -> None:
+    def __init__(self, standalone: Standalone, trainee: TorchTrainee, origin: Path, until: int) -> None:
+        self._standalone = standalone
+        self._position = environment(standalone.variables).position
         self._trainee = trainee
-        self._save_every = save_every
+        self._origin = origin
+        self._until = until
+        self._steps = self._next = self._least_distance = 0
         self._is_due = False
-        self._first: Result | None = None
-        self._later = deque[Result](maxlen=MAX_SKETCHES)
+        self._warm_up: Result | None = None
+        self._late: tuple[Result, Bytes] | None = None
         self._hooks = HookEffect.NONE
-        trainee.around_hook = self._around_hook
+        if standalone.begun.copies_weights:
+            size = sum(map(len, weight_views(trainee, with_frozen=False).values()))
+            self._least_distance = largest(size) // BYTES_PER_STEP
+            trainee.around_hook = self._around_hook
 
     def watching(self, work: Work) -> Iterator[Work]:
-        """Yield the step ``work``, and sketch it if that is due."""
-        self._is_due = self._first is None or (self._save_every > 0 and work.step % self._save_every == 0)
+        """Yield ``work``, and record it if that is due."""
+        if work.purpose is Purpose.STEP and self._standalone.begun.copies_weights:
+            yield from self._watching_step(work)
+        elif work.purpose is Purpose.WARM_UP and self._warm_up is None:
+            self._warm_up = yield from _sketched(work)
+        else:
+            yield work
+
+    def _watching_step(self, work: Work) -> Iterator[Work]:
+        self._steps += 1
+        self._is_due = self._steps > self._next or work.step + 1 == self._until
         if not self._is_due:
             yield work
-        elif self._first is None:
-            self._first = yield from _sketched(work)
-        else:
-            self._later.append((yield from _sketched(work)))
+            return
+        self._next = self._steps + max(int(GROWTH * self._steps), self._least_distance)
+        weights = copy_weights(self._trainee, work.base, self._position)
+        gradient = yield from _sketched(work)
+        if _is_usable(gradient):
+            self._late = gradient, weights
 
-    def latest(self, head: Head, folder: Path, restarted_from: Path | None) -> RecordedStep | None:
-        """Return the latest sketched step that begins from a checkpoint which the job keeps."""
-        for gradient in filter(None, [*reversed(self._later), self._first]):
-            is_usable = any(map(any, gradient.sketch))  # it is finite, and has samples
-            if is_usable and (name := head.stored(gradient.lineage)):
-                path = restarted_from if restarted_from and name == INITIAL else folder / name
-                return RecordedStep(gradient, self._hooks, str(path))
-        return None
+    def close(self, keeps_step: bool) -> None:
+        """End the recording when the loop has ended. This needs no other rank."""
+        standalone = self._standalone
+        late, self._late = self._late, None
+        if not keeps_step:
+            return
+        if self._warm_up is not None and _is_usable(self._warm_up):
+            standalone.remember(RecordedStep(self._warm_up, self._hooks, checkpoint=str(self._origin)))
+        if late is not None:
+            gradient, weights = late
+            folder = f"{standalone.begun.place.rstrip('/')}/trial-{standalone.begun.job_id}"
+            step = RecordedStep(gradient, self._hooks, folder=folder, has_table=True)
+            standalone.at_second_trainer(partial(_store, standalone, step, weights, self._position))
 
     @contextlib.contextmanager
     def _around_hook(self) -> Iterator[None]:
@@ -113,6 +142,7 @@ class StepTest:
     def works(self, state: RankState, warm_up: Callable[[], Work]) -> Iterator[Work]:
         """Yield the step once or twice. Raises ConfigError if this script computes otherwise."""
         newest, newest_step = copy_of(self._trainee), state.step
+        self._body.gradients.reshard()
         try:
             if self._load_checkpoint() if self._step.checkpoint else self._load_own_weights():
                 state.step = self._step.gradient.step  # the loss may depend on ``job.step``
@@ -120,11 +150,12 @@ class StepTest:
             else:
                 self._cannot_test(f"{self._step.checkpoint or self._step.folder} is missing or damaged")
         finally:
-            self._install(self._trainee.state(), newest)
+            self._body.gradients.reshard()
+            self._trainee.place.load(self._trainee.state(), newest)
+            self._trainee.installed()
             state.step = newest_step
 
     def _load_checkpoint(self) -> bool:
-        self._body.gradients.reshard()
         path = location(self._step.checkpoint)
         try:
             load_state(self._trainee, path, self._me.position, self._me.ranks, all_buffers=True)
@@ -133,20 +164,14 @@ class StepTest:
         return True
 
     def _load_own_weights(self) -> bool:
-        """Load what release 0.6 has stored for the step: its lineage, followed by ``_own_weights``."""
-        lineage, views = self._step.gradient.lineage.encode(), _own_weights(self._trainee)
-        data = b""
+        is_loaded = False
         with contextlib.suppress(OSError, BadCheckpoint):
-            data = read_shard(location(self._step.folder) / f"rank-{self._me.position:05d}.shard")
-        if largest(not data.startswith(lineage) or len(data) != sum(map(len, [lineage, *views]))):
+            load_weights(self._trainee, self._step, self._me.position)
+            is_loaded = True
+        if largest(not is_loaded):
             return False
-        self._install(views, np.frombuffer(data, np.uint8, offset=len(lineage)).copy())
-        return True
-
-    def _install(self, views: Sequence[Any], data: Bytes) -> None:
-        self._body.gradients.reshard()
-        self._trainee.place.load(views, data)
         self._trainee.installed()
+        return True
 
     def _comparing(self, warm_up: Callable[[], Work]) -> Iterator[Work]:
         first = yield from self._repeating(warm_up())
@@ -184,10 +209,17 @@ def _sketched(work: Work) -> Generator[Work, None, Result]:
     return found[0]
 
 
-def _own_weights(trainee: TorchTrainee) -> list[Any]:
-    """Return the memory of the state without its frozen weights and the optimizer's tensors."""
-    content = trainee.content
-    left_out = content.frozen_paths | {part.path for part in content.optimizer.parts}
-    parts = [part for part in content.parts if local(part.tensor).numel()]
-    *tensors, values = trainee.state()
-    return [view for part, view in zip(parts, tensors, strict=True) if part.path not in left_out] + [values]
+def _is_usable(gradient: Result) -> bool:
+    """Whether ``gradient`` is finite, and has samples."""
+    return any(map(any, gradient.sketch))
+
+
+def _store(standalone: Standalone, step: RecordedStep, weights: Bytes, position: int) -> None:
+    begun = standalone.begun
+    try:
+        # Since the loop has ended, the script may have deleted the job or changed its working directory.
+        if job_note(location(begun.place), begun.job_id) is not None:
+            write_shard(file_of(step, position), weights.data)
+            standalone.amend(step=step)
+    except OSError as error:
+        say(f"{step.folder} cannot be written ({error}), so a restart may not recognise this job")

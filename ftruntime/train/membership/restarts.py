@@ -87,8 +87,14 @@ class Request(NamedTuple):
 
 
 class Begun(NamedTuple):
-    """The job that a start has become. ``until`` is the step at which its script has ended it, or 0.
-    ``records_step`` says that a restart may need a step, and ``step`` is one that this start must repeat."""
+    """The job that a start has become.
+
+    until:           the step at which its script has ended it, or 0
+    records_step:    whether a restart may need a step to repeat (``admission/_repeated_step.py``)
+    step:            one that this start must repeat
+    has_siblings:    whether its command has made another Trainer
+    copies_weights:  whether it has siblings or a loop may bring some, so that it records a late step
+    """
 
     place: str = ""
     job_id: str = ""
@@ -98,6 +104,8 @@ class Begun(NamedTuple):
     records_step: bool = False
     step: RecordedStep | None = None
     needs_proof: bool = False
+    has_siblings: bool = False
+    copies_weights: bool = False
 
 
 class _Process(NamedTuple):
@@ -172,7 +180,7 @@ class Restarts:
         own = _of_trainer(script, program, int(os.environ.get("WORLD_SIZE", "1")))
         own = replace(own, command=self._note.description.command, is_testable=is_testable)
         if saves or self._given:
-            own = _with_script(own, self._note.folder)
+            own = _with_script(own, self._note.folder, self._may_restart)
         number = sum(job.note.has_process_of(self._note) for job in self._jobs)
         self._note = replace(self._note, description=own, number=number, started_unix_s=time.time())
         self._choice = choice = choose(self._start(), self._jobs)
@@ -192,6 +200,7 @@ class Restarts:
         # As under the launcher, a stop is final only once the script has gone on to its next Trainer.
         taken = choice.candidates[0] if choice.candidates else job
         is_restarted = bool(choice.candidates) or self._note.restarts(job.note)
+        has_siblings = any(one.id != job.id and self._note.is_sibling_of(one.note) for one in self._jobs)
         self._begun = Begun(
             job.place,
             job.id,
@@ -201,6 +210,8 @@ class Restarts:
             records_step=bool(job.place) and self._may_restart and own.may_repeat and is_testable,
             step=choice.step if choice.is_doubted else None,
             needs_proof=choice.needs_proof,
+            has_siblings=has_siblings,
+            copies_weights=has_siblings or own.is_in_loop,
         )
         self._note_followed()
         if job.place and not self._place:
@@ -234,11 +245,14 @@ class Restarts:
     def trains_on(self) -> None:
         """Note that a job whose loop had ended has got another step."""
         if self._note.loop != "open" or self._note.left:
-            self.note(loop="open", left="")
+            self.note(loop="open", left="", step=None)
 
     def remember(self, step: RecordedStep) -> None:
-        """Add ``step`` to the note that the end of the loop stores, which saves a write."""
-        self._note = replace(self._note, step=step)
+        """Add a warm-up's ``step`` to the note that the end of the loop stores, which saves a write. A job
+        that had nothing left to train keeps its late step, and what its hooks were seen to do."""
+        earlier = self._note.step or step
+        if not earlier.folder:
+            self._note = replace(self._note, step=replace(step, hooks=earlier.hooks))
 
     def amend(self, **changes: Any) -> None:
         """Change the note of a possible trial, which a later Trainer may have changed too."""
@@ -246,7 +260,7 @@ class Restarts:
             self._note = replace(self._note, **changes)
             place, job_id = location(self._begun.place), self._begun.job_id
             if (note := job_note(place, job_id)) is not None:
-                note_job(place, job_id, replace(note, **changes))
+                note_job(place, job_id, replace(note, **changes | {"step": self._note.step}))
 
     def note(self, **changes: Any) -> None:
         """Store the job's note, with ``changes``."""
@@ -352,7 +366,7 @@ def _with_end(job: StoredJob) -> StoredJob:
     return job._replace(stopped_at=step or 0)
 
 
-def _with_script(own: Description, output_dir: str) -> Description:
+def _with_script(own: Description, output_dir: str, may_restart: bool) -> Description:
     """Add to what the Trainer is given what can be read of the script that calls it."""
     inputs = ScriptInputs()
     loops, whole_loops = inputs.loops()
@@ -376,6 +390,7 @@ def _with_script(own: Description, output_dir: str) -> Description:
         source=inputs.source(),
         may_repeat=inputs.may_repeat(),
         is_looped=inputs.is_looped(),
+        is_in_loop=may_restart and inputs.is_in_loop(),
         is_unread=inputs.has_unread_loop(),
     )
 
@@ -412,12 +427,14 @@ def _rotate(job: StoredJob, step: RecordedStep | None) -> None:
     listed = [Checkpoint(name, seal.step, seal.lineage, seal.ledger) for name, seal in seals.items()]
     kept = [checkpoint for checkpoint in listed if checkpoint.rotates][-run.config.checkpoints_kept :]
     kept += kept_candidates(listed, run.config.checkpoints_kept)
+    if step is not None:
+        kept += [one for one in listed if step.checkpoint.endswith(f"/{one.name}") and one not in kept]
     for folder in run_folders(location(job.place), job.id):
         settle(folder, kept if listed[-1] in kept else [*kept, listed[-1]], run.config.checkpoints_kept)
         if step is None or not step.checkpoint.endswith(f"{folder.name}/{INITIAL}"):
             delete(folder / INITIAL)
     if step is None or not step.folder:
-        delete(location(job.place) / f"trial-{job.id}")  # the weights that release 0.6 has stored for a step
+        delete(location(job.place) / f"trial-{job.id}")
 
 
 def _process() -> _Process:

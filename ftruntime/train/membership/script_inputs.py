@@ -48,6 +48,7 @@ FRACTION: Final = re.compile(r"-?\d{1,3}(\.\d+|(\.\d+)?e-\d+)")
 UNREAD: Final = re.compile(r"""(?<![^\s'"[])(?!-?\d{1,5}(\.\d+)?(e-\d+)?\b(?![-.:/]))([^\s\d]*\d){4}\S*""")
 SEEDING: Final = r"(?!initial)\w*seed\w*"
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
+_LOOPS: Final = (ast.For, ast.While, ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
 _UNKNOWN: Final = object()
 Name = tuple[str, ...]
 
@@ -57,7 +58,7 @@ class ScriptInputs:
 
     def __init__(self) -> None:
         self._frames: list[FrameType] = []
-        self._has_library_caller = False
+        self._library_frames: list[FrameType] = []
         frame = inspect.currentframe()
         # A forked process has the stack of its parent, whose loops are not the script's.
         while frame and (module := frame.f_globals.get("__name__", "")) not in (
@@ -67,7 +68,7 @@ class ScriptInputs:
             if is_own_module(module, frame.f_globals.get("__file__")):
                 self._frames.append(frame)
             elif module.partition(".")[0] not in PACKAGES:
-                self._has_library_caller = True
+                self._library_frames.append(frame)
             is_top = (module, frame.f_code.co_name) == ("__main__", "<module>")
             frame = None if is_top else frame.f_back
 
@@ -81,15 +82,19 @@ class ScriptInputs:
 
     def may_repeat(self) -> bool:
         """Whether the script may come here again. It cannot if only plain calls outside loops lead here."""
-        return self.is_looped() or self._has_library_caller or len(self._code.running) < len(self._frames)
+        return self.is_looped() or bool(self._library_frames) or len(self._code.running) < len(self._frames)
 
     def is_looped(self) -> bool:
         """Whether the script is in a loop, or in a function that it has handed to another."""
         code = self._code
-        around = (outer for call in code.running for outer in code.around(call))
-        is_in_loop = any(isinstance(one, ast.For | ast.While) or hasattr(one, "generators") for one in around)
         called = {"<module>", "__init__", *map(_callee, code.running)}
-        return is_in_loop or any(frame.f_code.co_name not in called for frame in self._frames)
+        return code.is_in_loop() or any(frame.f_code.co_name not in called for frame in self._frames)
+
+    def is_in_loop(self) -> bool:
+        """Whether a loop of the script or of a library leads here. That of ``map`` has no frame."""
+        if not self._library_frames:
+            return self.is_looped()
+        return self._code.is_in_loop() or any(map(_is_in_loop, self._library_frames))
 
     def has_unread_loop(self) -> bool:
         """Whether the script is in a loop whose turns ``loops`` cannot tell apart."""
@@ -205,11 +210,7 @@ class _Code:
     def _read(self, file: str, variables: dict[str, Any]) -> ast.AST:
         if file in self._trees:
             return self._trees[file]
-        try:  # only the cache has the cell of a notebook
-            text = Path(file).read_bytes() if os.path.exists(file) else "".join(linecache.getlines(file))
-            tree = ast.parse(text)
-        except (OSError, SyntaxError, ValueError):  # it is being edited
-            tree = ast.parse("")
+        tree = _parsed(file)
         parents = {child: node for node in ast.walk(tree) for child in ast.iter_child_nodes(node)}
         self._trees[file] = tree
         self.modules[tree] = variables
@@ -244,6 +245,9 @@ class _Code:
 
     def training(self) -> list[ast.Call]:
         return [*self.calls(TRAINING.pattern), *self.running]
+
+    def is_in_loop(self) -> bool:
+        return any(isinstance(outer, _LOOPS) for call in self.running for outer in self.around(call))
 
     def around(self, node: ast.AST) -> Iterator[ast.AST]:
         while node in self._parents:
@@ -378,6 +382,19 @@ class _Code:
 def is_setting(text: str) -> bool:
     """Whether ``text`` is no time, id or path, which may be new at each start of one job."""
     return not (UNREAD.search(text) or "/" in text or os.path.isdir(text))
+
+
+def _parsed(file: str) -> ast.AST:
+    try:  # only the cache has the cell of a notebook
+        text = Path(file).read_bytes() if os.path.exists(file) else "".join(linecache.getlines(file))
+        return ast.parse(text)
+    except (OSError, SyntaxError, ValueError):  # it is being edited
+        return ast.parse("")
+
+
+def _is_in_loop(frame: FrameType) -> bool:
+    loops = (node for node in ast.walk(_parsed(frame.f_code.co_filename)) if isinstance(node, _LOOPS))
+    return any(loop.lineno <= frame.f_lineno <= (loop.end_lineno or 0) for loop in loops)
 
 
 def _name(node: ast.AST) -> Name:

@@ -53,6 +53,7 @@ class Standalone:
         self._thread: threading.Thread | None = None
         self._job = job
         self._position = int(os.environ.get("RANK", "0"))
+        self._next_trainer = _announce_trainer()  # it may change a note that is read below
         self._restarts = Restarts(job, request)
         self.begun = Begun()
         host = _first_rank_address()
@@ -88,6 +89,13 @@ class Standalone:
 
     def remember(self, step: RecordedStep) -> None:
         self._restarts.remember(step)
+
+    def at_second_trainer(self, act: Callable[[], None]) -> None:
+        """Call ``act`` once the command is known to make several Trainers, which may be now or never."""
+        if self.begun.has_siblings or self._next_trainer.is_made:
+            act()
+        else:
+            self._next_trainer.waiting = act
 
     def amend(self, **changes: Any) -> None:
         with contextlib.suppress(OSError, BadCheckpoint):
@@ -131,6 +139,26 @@ class Standalone:
             self._thread.join()
             self._store.close()
             self._thread = None
+
+
+class _NextTrainer:
+    """Says whether the process has made a later Trainer, and holds the call that waits for one."""
+
+    is_made = False
+    waiting: Callable[[], None] | None = None
+
+
+def _announce_trainer() -> _NextTrainer:
+    """Make the call that has waited for this Trainer, and return the record of the next one. That hangs on
+    the main thread, since simulated processes share modules."""
+    by_pid: dict[int, _NextTrainer] = vars(threading.main_thread()).setdefault("_fthsdp_next_trainer", {})
+    this = by_pid.get(os.getpid(), _NextTrainer())
+    following = by_pid[os.getpid()] = _NextTrainer()
+    this.is_made = True
+    act, this.waiting = this.waiting, None
+    if act is not None:
+        act()
+    return following
 
 
 def _first_rank_address() -> str:
