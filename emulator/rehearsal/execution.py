@@ -39,6 +39,8 @@ from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.state.trainee import TorchTrainee
 
 from ..gpu.machine import Machine
+from ..timing._commit import commit_work
+from ..timing.recording import LAUNCH, SYNC_STREAM
 from ._shard_survey import survey
 from ._timed_all_reduce import TimedAllReduce
 from .fed_samples import StreamCheck, data_ranks
@@ -274,11 +276,22 @@ class RehearsedExecution(Execution):
             self._mark_busy(True)
             yield given
             self._mark_busy(False)
+            if work.purpose is Purpose.STEP and not self.trainee.place.on_cpu:
+                self._record_commit()
             if work.is_ordered:
                 self._driver.tell_light_ranks(self._pass._replace(corpus_digest=given.corpus_digest))
             if not self._measured:
                 self._measure((self.machine.flops - flops) / self.machine.model.peak_flops)
         self._mark_busy(True)
+
+    def _record_commit(self) -> None:
+        """Have the predicted step wait for its gradients, and then for the host to commit them."""
+        machine = self.machine
+        stream = machine.backend.current_stream(-1)
+        commit = commit_work(self.config.replicas, len(self.trainee.params))
+        with machine.lock:
+            machine.recorder.add(SYNC_STREAM, stream)
+            machine.recorder.add_work(LAUNCH, stream, commit)
 
     def _mark_busy(self, is_busy: bool) -> None:
         if self.rehearsal.replicas and self.me.position == 0:

@@ -17,6 +17,7 @@ import pytest
 from conformance.checker import check
 from conformance.journals.run_log import whole_log
 from emulator.config.settings import RunSettings
+from emulator.timing._commit import commit_seconds
 from emulator.timing.recording import STEP, SYNC_STREAM, read_recordings
 from faultinject import load
 from fthsdp.cli import main
@@ -174,6 +175,21 @@ def case_an_endless_program_is_stopped_and_its_step_is_predicted():
     step = json.loads(Path("out/rehearsal.json").read_text())["step"]
     assert step["mfu"] * step["seconds"] * 989e12 == pytest.approx(4 * (1 << 16) * 8192**2)
     assert 0.5 < step["mfu"] < 0.9 and sorted(os.listdir("out")) == ["operations.json.xz", "rehearsal.json"]
+
+
+def case_the_predicted_step_of_a_trainer_includes_its_commit():
+    Path(root, "commits.py").write_text(
+        "import torch, fthsdp\n"
+        "layer = torch.nn.Linear(8192, 8192, bias=False, device='cuda', dtype=torch.bfloat16)\n"
+        "data = torch.utils.data.DataLoader(range(9))\n"
+        "for step in fthsdp.Trainer(layer, torch.optim.SGD(layer.parameters()), data).steps(6):\n"
+        "    for _ in step:\n"
+        "        step.backward(layer(layer.weight.new_ones(1 << 16, 8192)).mean())\n"
+    )
+    rehearse(f"--ranks 1 --folder out -- {root}/commits.py", 0, "the Trainer's commit")
+    step = json.loads(Path("out/rehearsal.json").read_text())["step"]
+    kernels_s = step["busy_seconds"]["products"] + step["busy_seconds"]["memory"]
+    assert 1 <= (step["seconds"] - kernels_s) / commit_seconds(replicas=1, tensors=1) < 1.5, step
 
 
 def case_a_model_that_has_only_a_config_is_fine_tuned_and_the_answer_comes_first():

@@ -79,8 +79,8 @@ def _copy_means(group: Group, sums: Tensor, divisor: float, clip: float) -> None
         params: list[Tensor] = [piece.param for piece in pieces]
         # A recovering replica needs the alignment of the others, on which an optimizer's norms depend (!).
         if len(pieces) == len(group.pieces) and all(map(_can_view, params)):
-            for param, view in zip(params, views_like(means, params), strict=True):
-                param.grad = view
+            for piece, view in zip(pieces, views_like(means, params), strict=True):
+                piece.param.grad = view
             return
         shards = [local(_gradient_of(piece.param)) for piece in pieces]
         parts = [means[start : start + numel] for _, start, numel in pieces]

@@ -20,10 +20,12 @@ from fthsdp.validate.availability import (
     waiting_share,
 )
 from fthsdp.validate.capacity import capacity, spare_hosts, storage
+from fthsdp.validate.compare import OURS, SYNCHRONOUS, System
 from fthsdp.validate.emulated import faults_of, mtbf_seconds
 from fthsdp.validate.job import changed
 from fthsdp.validate.job_file import parse_job, read_job
 from fthsdp.validate.lanes import Lanes
+from fthsdp.validate.plan import _bill
 from fthsdp.validate.record import reading
 from fthsdp.validate.report import page
 from fthsdp.validate.seed import run_seed
@@ -124,6 +126,13 @@ def test_the_least_spare_hosts_still_cost_time_and_all_are_paid_for():
     assert enough.plan.bills[-1].cost == pytest.approx(
         30 / 0.95 * 24 * 2 * (98_304 + 8 * spares_held(PRICED))
     )
+
+
+def test_commits_cost_short_steps_gpu_hours_that_a_synchronous_job_saves():
+    job = changed(PRICED, "model.step_seconds", 0.4)
+    plain, ours = (_bill(job, System(name, 1.0, 0.0, 0.0)) for name in (SYNCHRONOUS, OURS))
+    assert ours.days == job.plan.days and 1.02 < ours.days / plain.days < 1.06
+    assert ours.gpu_hours_lost - plain.gpu_hours_lost == pytest.approx((ours.cost - plain.cost) / 2)
 
 
 @pytest.mark.slow
