@@ -90,7 +90,7 @@ def compared(habits: str, replicas: int, stock: list[float], own: list[float], u
 
 def measure_habits(given: argparse.Namespace) -> None:
     """Measure the time and the traffic of a step on CPUs."""
-    width = given.width or 896  # a layer then fills a bucket
+    width = given.width or 896  # three matrices then fill a bucket
     settings = {"layers": 8, "width": width, "rows": 1, "steps": given.steps, "step_s": given.step_seconds}
     parameters = settings["layers"] * 8 * width**2
     # The pretraining's all-reduce takes five sixths of its last backward pass. Both directions share a queue.

@@ -152,7 +152,8 @@ class WitnessedGradients(WitnessedTrainee):
         memory = copy.copy(place)
         if not place.on_cpu:
             vars(memory)["take"] = self._take
-        grads = GradientBlocks(memory, self._ftar.buckets, self._trainee._narrow_buckets).gradients()
+        blocks = partial(GradientBlocks, memory, self._ftar.buckets, self._trainee._narrow_buckets)
+        grads = blocks().gradients()
         if not work.is_ordered:
             work.grads = grads
             return work
@@ -160,7 +161,13 @@ class WitnessedGradients(WitnessedTrainee):
         full.grads = grads
         full.scales = None if place.on_cpu else {}
         full._report = partial(self._ready, work)
+        full._release = partial(self._renew, work, blocks)
         return full
+
+    def _renew(self, work: Work, blocks: Callable[[], GradientBlocks]) -> None:
+        assert self._full is not None
+        work._release()
+        self._full.grads = blocks().gradients()
 
     def _take(self, size: int) -> Tensor:
         """Allocate a bucket. Its first access says that it holds floats, which decides if it has values."""

@@ -407,6 +407,13 @@ class Job:
         return f"rank {self.me.replica}/{self.me.position} of {self.config.job}"
 
     def _attempt(self, work: Work, guards: StateGuards) -> Iterator[Step]:
+        yield from self._run_body(work, guards)
+        while self._body.gradients.must_repeat:  # at most three times (``_own_units``)
+            self._buffers.drop_changes()
+            work.began_s = time.monotonic()  # it has not computed slowly
+            yield from self._run_body(work, guards)
+
+    def _run_body(self, work: Work, guards: StateGuards) -> Iterator[Step]:
         loop_thread = threading.get_ident()
         self._failures.working(self._name, work)
         with record_function("fthsdp.warm-up" if work.plan is None else "fthsdp.compute"):
@@ -428,7 +435,9 @@ class Job:
                         raise
                     finally:
                         self._work = None
-                self._body.complete(work, step)
+                self._body.gradients.end_body(work)
+                if not self._body.gradients.must_repeat:
+                    self._body.complete(work, step)
 
     def _leave(self, how: Left, is_garbage: bool = False) -> None:
         """Stop training at this replica, once its state is held elsewhere or saved. One departure may be
@@ -497,7 +506,8 @@ class Job:
 
     @property
     def _in_warm_up(self) -> bool:
-        return self._work is not None and self._work.purpose is not Purpose.STEP
+        work = self._work
+        return work is not None and (work.purpose is not Purpose.STEP or self._body.gradients.is_testing)
 
     def share(self, **values: Tensor | float) -> None:
         """Give values that only this replica knows, such as a validation loss, to all replicas.

@@ -26,9 +26,11 @@ PIPELINES: Final = "torch.distributed.pipelining.schedules"  # checked only if t
 # The names of each module, or of a class after a colon. Of names with a bar between them, one must exist.
 NAMES: Final = {
     "torch": "_C _foreach_add_ _foreach_copy_ _foreach_mul_ _foreach_norm _fused_adam_ _fused_adamw_",
-    "torch:Tensor": "_values _version",
+    "torch:Tensor": "_backward_hooks _values _version",
     "torch:UntypedStorage": "_cdata",
-    "torch._C": "_current_graph_task_id _storage_Use_Count",
+    "torch._C": (
+        "_accelerator_getDeviceStats _accelerator_getStream _current_graph_task_id _storage_Use_Count"
+    ),
     f"{NODES}.AddBackward0": "_input_metadata _saved_alpha _sequence_nr",
     f"{NODES}.DivBackward0": "_saved_other",
     f"{NODES}.MeanBackward0": "_saved_self_sym_numel",

@@ -180,14 +180,15 @@ def train(habits, loader, accumulation, name, norms):
     )
     gradients = job._body.gradients
 
-    def near_the_end_of_backward(grad):
+    def near_the_end_of_backward(param):
         counts["early"] += bool(getattr(gradients, "_early", ()))
         if "--kill" in sys.argv and (job.me.replica, job.me.position) == (1, 0):
             if step.number == SURPRISE and is_last and not Path("killed").exists():
                 Path("killed").touch()
                 os.kill(os.getpid(), signal.SIGKILL)
 
-    model.layers[-1 if "reversed" in habits else 0].bias.register_hook(near_the_end_of_backward)
+    first = model.layers[-1 if "reversed" in habits else 0]
+    first.bias.register_post_accumulate_grad_hook(near_the_end_of_backward)
     for step in job.steps(STEPS):
         counts["bodies"] += not step.warm_up
         for index, sample in enumerate(step, 1):

@@ -2,6 +2,8 @@
 
 import gc
 import json
+import sys
+from itertools import pairwise
 
 import torch
 from torch import nn
@@ -12,34 +14,55 @@ from ftruntime.train.loop._pass_memory import RESERVE
 
 WIDTH = 4096
 BUCKET_BYTES = 4 * WIDTH**2
+NAMES = ["float32", "bfloat16", "mixed", "kept tensor", "longer batch", "far longer batch", "evaluation"]
+NAMES += ["sudden evaluation", "nearly full GPU", "full GPU"]
+
+
+def free_bytes():
+    return torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved() - torch.cuda.memory_allocated()
+
+
+@torch.no_grad()
+def evaluate(size):
+    torch.empty(size // 4, device="cuda")
 
 
 def train(name):
     dtype = torch.bfloat16 if name in ("bfloat16", "mixed") else torch.float32
-    model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, False, "cuda", dtype) for _ in range(6)))
+    widths = [WIDTH] * 6 + [WIDTH // 2 if name == "mixed" else WIDTH]
+    model = nn.Sequential(*(nn.Linear(*shape, False, "cuda", dtype) for shape in pairwise(widths)))
     for layer in model if name == "mixed" else ():
-        layer.scale = nn.Parameter(torch.ones(WIDTH, device="cuda"))
+        layer.scale = nn.Parameter(torch.ones(layer.out_features, device="cuda"))
         layer.register_forward_hook(lambda layer, inputs, x: x * layer.scale.to(dtype))
-    job = Trainer(model, torch.optim.SGD(model.parameters()), DataLoader(range(99)), job=name.split()[0])
+    options = {"batch": "constant"} if sys.argv[1:] else {"job": name.replace(" ", "-")}
+    job = Trainer(model, torch.optim.SGD(model.parameters()), DataLoader(range(99)), **options)
     model(torch.ones(8, WIDTH, device="cuda", dtype=dtype)).sum().backward()  # for cuBLAS's workspaces
     model.zero_grad()
     gc.collect()
     torch.cuda.empty_cache()
     torch.cuda.reset_peak_memory_stats()
-    before, early = torch.cuda.memory_allocated(), []
+    before, early, reasons, kept = torch.cuda.memory_allocated(), [], [], []
     if "full" in name:
-        usable = torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved()
         room = (2.5 if "nearly" in name else 0.5) * BUCKET_BYTES
-        torch.empty(int((1 - RESERVE) * usable - before - room) // 4, device="cuda")
+        evaluate(int((1 - RESERVE) * (free_bytes() + before) - before - room))
         torch.cuda.empty_cache()
-    for step in job.steps(3):
+    for step in job.steps(4 if "sudden" in name else 3):
+        differs = step.number and job.me.position == job.me.ranks - 1
+        if name == "kept tensor" and differs:
+            kept.append(torch.empty(WIDTH, WIDTH, device="cuda"))
         for _ in step:
-            rows = 512 if name == "longer batch" and step.number and job.me.position == 1 else 8
+            rows = {"longer batch": 32, "far longer batch": 4096}.get(name, 8) if differs else 8
             step.backward(model(torch.ones(rows, WIDTH, device="cuda", dtype=dtype)).mean())
+        gradients = job._body.gradients
         if name == "evaluation":
             step.due(2)
+        if name == "sudden evaluation" and differs and step.number % 2:
+            # It leaves less than one bucket free beside the rank's own gradients.
+            evaluate(free_bytes() + (len(gradients._early) - 1) * BUCKET_BYTES)
         if not step.warm_up:
-            early.append(len(job._body.gradients._early))
+            early.append(len(gradients._early))
+            reasons.append(gradients.why_late())
+    assert ["memory" in reason for reason in reasons] == [count < 6 for count in early], (name, reasons)
     copies = (torch.cuda.max_memory_allocated() - before) / sum(p.nbytes for p in model.parameters())
     return {"name": name, "early": early, "copies": copies}
 
@@ -47,6 +70,6 @@ def train(name):
 if __name__ == "__main__":
     replica_mesh()
     gc.freeze()  # each Trainer searches the heap
-    for name in ("float32", "bfloat16", "mixed", "longer batch", "evaluation", "nearly full GPU", "full GPU"):
+    for name in sys.argv[1:] or NAMES:
         with open("counts.jsonl", "a") as file:
             print(json.dumps(train(name)), file=file)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 from functools import cache
+from itertools import product
 from unittest.mock import patch
 
 import torch
@@ -11,12 +12,15 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.nn.functional import all_reduce
 from torch.testing import assert_close
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 from fthsdp import Trainer, replica_mesh
 from tests.train.early_stopping import Attach
 
 WEIGHTS = torch.tensor([0.0, 1, 90, 7, 3, 40])  # of three microbatches, each at two ranks
+MEANS = WEIGHTS.view(3, 2).mean(1).repeat_interleave(2)
+PLACES = torch.arange(6.0)
 
 
 def trained(name, model, body, steps=2, **options):
@@ -31,18 +35,121 @@ def trained(name, model, body, steps=2, **options):
     return found
 
 
-def accumulating_ranks_do_not_meet_and_an_attached_loss_keeps_its_weight():
+class Shifted(torch.autograd.Function):
+    """Adds ``shift`` to the gradient, as a penalty on activations does, and may sum it over the ranks."""
+
+    @staticmethod
+    def forward(ctx, x, shift=0.0, is_summed=False):
+        ctx.shift, ctx.is_summed = shift, is_summed
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, grad):
+        grad = grad + ctx.shift
+        if ctx.is_summed:
+            dist.all_reduce(grad)
+        return grad, None, None
+
+
+def unattached(loss, extra, factor):
+    return loss + 0 * extra
+
+
+def attached(loss, extra, factor):
+    return Attach.apply(loss, factor * extra.sum())
+
+
+def shifted(loss, extra, factor):
+    return loss + 0 * Shifted.apply(extra, factor)
+
+
+def hooked(loss, extra, factor):
+    extra.register_hook(lambda grad: grad + factor)
+    return loss + 0 * extra
+
+
+def nested(loss, extra, factor):
+    return checkpoint(shifted, loss[None], extra[None], factor, use_reentrant=True)
+
+
+def ranks_do_not_meet_if_that_changes_no_gradient():
+    cases = {
+        "operators": (unattached, WEIGHTS, 0.0, 1),
+        "function": (lambda loss, extra, factor: nested(loss, extra, 0.0), WEIGHTS, 0.0, 3),
+        "graph": (torch.compile(unattached, backend="aot_eager"), WEIGHTS, 0.0, 3),
+        "equal": (attached, MEANS, MEANS @ PLACES / MEANS.sum(), 1),
+    }
+    for name, (combine, weights, expected, warm_ups) in cases.items():
+        model, runs = nn.Linear(1, 1), []
+
+        def body(step, at, model=model, runs=runs, combine=combine, weights=weights):
+            runs.extend([step.warm_up] * (at < 2))
+            with patch.object(dist, "all_reduce", side_effect=AssertionError):
+                step.backward(combine(at * model.weight[0], model.bias[:], at / 3), weights[at])
+
+        for weight, bias in trained(name, model, body, accumulation=3):
+            assert_close(weight.sum(), weights @ PLACES / weights.sum())
+            assert_close(bias.sum(), torch.as_tensor(expected))
+        assert runs == [True] * warm_ups + [False] * 2, name
+
+
+def an_attached_loss_counts_alike_at_all_ranks():
+    """As in a DDP loop that multiplies each loss by its weight over the ranks' mean weight."""
+    compiled = torch.compile(attached, backend="aot_eager", fullgraph=True)
+    for number, (combine, first) in enumerate(product([attached, shifted, hooked, nested, compiled], [0, 1])):
+        model = nn.Linear(1, 1)
+
+        def body(step, at, model=model, combine=combine, first=first):
+            loss, extra = at * model.weight.sum(), model.bias.sum()
+            is_attached = step.number >= first and at % 2
+            step.backward(
+                combine(loss, extra, PLACES[at] / 3) if is_attached else loss + 0 * extra, WEIGHTS[at]
+            )
+
+        for weight, bias in trained(f"attached-{number}", model, body, 3, accumulation=3)[first:]:
+            assert_close(weight.sum(), WEIGHTS @ PLACES / WEIGHTS.sum())
+            assert_close(bias.sum(), MEANS[1::2] @ PLACES[1::2] / MEANS.sum())
+
+
+def an_attached_loss_may_begin_with_a_coefficient_of_zero():
+    class Ramped(Attach):
+        @staticmethod
+        def backward(ctx, grad):
+            return grad, torch.tensor(Ramped.coefficient)
+
     model = nn.Linear(1, 1)
 
     def body(step, at):
-        with patch.object(dist, "all_reduce", wraps=dist.all_reduce) as spy:
-            loss = Attach.apply(at * model.weight.sum(), model.bias.sum() / 3)
-            step.backward(loss, WEIGHTS[at])
-        assert step.warm_up or not spy.called
+        Ramped.coefficient = step.number / 3
+        step.backward(Ramped.apply(model.weight.sum(), at * model.bias.sum()), WEIGHTS[at])
 
-    for weight, bias in trained("apart", model, body, accumulation=3):
-        assert_close(weight.sum(), WEIGHTS @ torch.arange(6.0) / WEIGHTS.sum())
-        assert_close(bias, torch.ones(1))
+    for number, (_, bias) in enumerate(trained("ramp", model, body, accumulation=3)):
+        assert_close(bias.sum(), number * MEANS @ PLACES / MEANS.sum())
+
+
+def a_short_batch_repeats_no_step():
+    model, runs, found = nn.Linear(1, 1), [], []
+    optimizer, loader = torch.optim.SGD(model.parameters(), 0.0), DataLoader(range(15), 2)
+    hook = lambda update: found.append(model.bias.grad.item())  # noqa: E731
+    for step in Trainer(model, optimizer, loader, accumulation=2, epochs=1, before_update=hook).steps():
+        runs.append(step.number)
+        for _ in step:
+            step.backward(attached(model.weight.sum(), model.bias.sum(), dist.get_rank()))
+    assert runs == [0, 0, 1]
+    assert_close(found, [1.0, 1.0])
+
+
+def an_exchange_may_begin_in_any_step():
+    model = nn.Linear(1, 1, bias=False)
+    model.register_buffer("passes", torch.zeros(()))
+
+    def body(step, at):
+        model.passes += 1
+        step.backward(Shifted.apply(at * model.weight.sum(), 0.0, step.number > 0), WEIGHTS[at])
+
+    found = [weight.sum() for (weight,) in trained("late", model, body, 3, accumulation=3)]
+    assert_close(found, [weights @ PLACES / WEIGHTS.sum() for weights in (WEIGHTS, 2 * MEANS, 2 * MEANS)])
+    assert model.passes == 9
 
 
 def gradients_that_cross_ranks_have_the_weight_of_their_loss():
@@ -115,7 +222,11 @@ def a_compiled_model_is_cut_where_ddp_cuts_it():
 if __name__ == "__main__":
     replica_mesh()
     gc.freeze()  # each Trainer searches the heap
-    accumulating_ranks_do_not_meet_and_an_attached_loss_keeps_its_weight()
+    ranks_do_not_meet_if_that_changes_no_gradient()
+    an_attached_loss_counts_alike_at_all_ranks()
+    an_attached_loss_may_begin_with_a_coefficient_of_zero()
+    a_short_batch_repeats_no_step()
+    an_exchange_may_begin_in_any_step()
     gradients_that_cross_ranks_have_the_weight_of_their_loss()
     an_exchange_is_found_in_the_last_microbatch_and_in_a_new_group()
     an_exchange_is_found_in_messages_that_torch_does_not_count()

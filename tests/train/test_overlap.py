@@ -36,7 +36,8 @@ def test_overlap_changes_no_bit_and_only_a_surprise_repeats_an_all_reduce(tmp_pa
     ]
     surprises = [f"weights+{habit}" for habit in (*SURPRISES, "late_nan")]
     counts = counts_of(tmp_path, *TORCHRUN, SCRIPT, "--twice", *steady, *surprises, "write")
-    assert {row["bodies"] for row in counts.values()} == {STEPS}
+    for name, row in counts.items():  # under accumulation, a new hook repeats one body
+        assert STEPS <= row["bodies"] <= STEPS + name.endswith(("late_write", "late_nan")), name
     assert [(counts[name]["early"], counts[name]["withdrawals"]) for name in steady] == [(STEPS, 0)] * 4
     assert all(counts[name]["withdrawals"] for name in surprises)
     assert counts["write"]["early"] == counts["write"]["withdrawals"] == 0
@@ -80,8 +81,10 @@ def test_overlap_on_gpus_changes_no_bit_of_a_weight_or_of_a_ranks_own_gradient(t
 
 def test_a_late_collective_meets_no_bucket_of_a_gpu_with_other_branches(tmp_path):
     names = ["layer_drop+late_collective", "inner_branches+late_collective", "late_reentry+late_own_pass"]
-    names.append("idle_expert+collective")
-    assert all(row["early"] for row in counts_of(tmp_path, *MOCK, "--", SCRIPT, *names).values())
+    names += ["idle_expert+collective", "weights+late_collective"]
+    counts = counts_of(tmp_path, *MOCK, "--", SCRIPT, *names)
+    assert all(row["early"] for row in counts.values())
+    assert counts["weights+late_collective"]["bodies"] == STEPS + 1
 
 
 @pytest.mark.parametrize(
@@ -97,13 +100,22 @@ def test_early_buckets_take_free_memory_up_to_a_copy_of_the_gradients(tmp_path):
         "float32": [6, 6, 6],
         "bfloat16": [6, 6, 6],
         "mixed": [6, 6, 6],
-        "longer batch": [6, 0, 6],
+        "kept tensor": [6, 6, 6],
+        "longer batch": [6, 6, 6],
+        "far longer batch": [6, 0, 6],
+        "sudden evaluation": [6, 6, 0, 0],
         "evaluation": [0, 6, 6],
         "nearly full GPU": [2, 2, 2],
         "full GPU": [0, 0, 0],
     }
     assert counts["float32"]["copies"] < 2.02 > counts["bfloat16"]["copies"], counts
-    assert counts["mixed"]["copies"] < 2.02 + 1 / 6, counts  # one bucket at a time changes its type
+    assert counts["mixed"]["copies"] < 2.02 + 1 / 11, counts  # the smallest bucket changes its type last
+
+
+def test_replicas_free_their_early_buckets_for_an_unexpected_evaluation(tmp_path):
+    script, name = Path(SCRIPT).with_name("overlap_memory.py"), "sudden evaluation"
+    counts = counts_of(tmp_path, *MOCK, "--replicas=2", "--ranks=1", "--", script, name)
+    assert counts[name]["early"] == [6, 6, 0, 0]
 
 
 WIDE_MODEL = """

@@ -18,6 +18,8 @@ from ftruntime.protocol.config import JobConfig
 class BucketViews(Sequence[Any]):
     """A lazy sequence of ``count`` bucket buffers, in which looking up item ``i`` calls ``view(i)``."""
 
+    is_free: threading.Event | None = None  # of the gradients: set when nobody holds their blocks any more
+
     def __init__(self, count: int, view: Callable[[int], Any]) -> None:
         self._buckets = range(count)
         self._view = view
@@ -92,10 +94,16 @@ class GradientBlocks:
         self._sizes = [size // 2 if bucket in narrow else size for bucket, size in enumerate(sizes)]
         self._blocks: dict[int, Any] = {}
         self._lock = threading.Lock()
+        self._is_free = threading.Event()
+
+    def __del__(self) -> None:
+        self._blocks.clear()
+        self._is_free.set()
 
     def gradients(self) -> Sequence[Any]:
         """Return the buckets at their exact sizes, for ``Work.grads``. Host memory is allocated at once."""
-        views = BucketViews(len(self._sizes), lambda bucket: self._block(bucket)[: self._sizes[bucket]])
+        views = BucketViews(len(self._sizes), self._exact)
+        views.is_free = self._is_free
         return list(views) if self._memory.on_cpu else views
 
     def tensors(self) -> Sequence[Any]:
@@ -103,11 +111,15 @@ class GradientBlocks:
         views = BucketViews(len(self._sizes), lambda bucket: self._memory.tensor(self._block(bucket)))
         return list(views) if self._memory.on_cpu else views
 
+    def _exact(self, bucket: int) -> Any:
+        block, size = self._block(bucket), self._sizes[bucket]
+        return block if size == whole_units(size) else block[:size]
+
     def _block(self, bucket: int) -> Any:
         with self._lock:
             if bucket not in self._blocks:
                 size = self._sizes[bucket]
                 block = self._blocks[bucket] = self._memory.take(whole_units(size))
-                if size < len(block):
+                if size < whole_units(size):
                     block[size:] = 0  # the padding is summed too
             return self._blocks[bucket]

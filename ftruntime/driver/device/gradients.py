@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import takewhile
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from ftruntime.driver.ring_bytes import as_lists
 from ftruntime.driver.worker import Order, Work
@@ -23,10 +23,12 @@ from ftruntime.wire import Loop
 
 from .accumulation import Accumulation
 from .duplication import Duplication
-from .gradient_blocks import GradientBlocks, weighted
+from .gradient_blocks import BucketViews, GradientBlocks, weighted
 from .rank_state import RankState
 from .recomputation import Recomputation
 from .threads import DeviceThreads
+
+RELEASE_S: Final = 10.0  # for a withdrawn round to end; a store that is down can delay that
 
 
 class GradientCallbacks(NamedTuple):
@@ -139,6 +141,7 @@ class Gradients:
             self.work.withdraw = partial(
                 self._withdraw, weakref.ref(self.work), self._accumulation, buckets, callbacks.withdrawn
             )
+            self.work._release = partial(self.work.withdraw, frees=True)
         self._wait_times_s = []
         if self._memory.on_cpu or callbacks.timed is not None:
             self.work.note_wait = partial(self._note_time, self._wait_times_s)
@@ -175,15 +178,19 @@ class Gradients:
         accumulation: Accumulation,
         finished: set[int],
         withdrawn: Callable[[Work], object],
+        frees: bool = False,
     ) -> None:
-        """Take back the buckets that a work has reported. The training thread calls this."""
+        """Take back the buckets that a work has reported. The training thread calls this. If it ``frees``
+        them, it waits until the failed round has let go of their memory."""
         work = reference()
         assert work is not None and len(finished) < len(work.grads), "the round cannot have committed (!)"
         finished.clear()
         accumulation.forget()
+        is_free = work.grads.is_free if frees and isinstance(work.grads, BucketViews) else None
         # The ring sends from the buckets, with checksums. A GPU sends copies, and has no room for new ones.
-        blocks = GradientBlocks(self._memory, self.bucket_bytes) if self._memory.on_cpu else None
-        if blocks is not None:
+        blocks = None
+        if self._memory.on_cpu or frees:
+            blocks = GradientBlocks(self._memory, self.bucket_bytes, self.narrow)
             work.grads = blocks.gradients()
 
         def begin_again() -> None:
@@ -202,6 +209,8 @@ class Gradients:
             self._threads.gradient_check(after_reports)
         else:
             after_reports()
+        if is_free is not None:
+            is_free.wait(RELEASE_S)
 
     def recompute(self, plan: Plan, ranges: Ranges, done: Callable[[bytes], object]) -> None:
         """Queue an extra gradient computation for the samples ``ranges``, and pass ``done`` its checksums."""

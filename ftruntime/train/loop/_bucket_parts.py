@@ -73,3 +73,9 @@ class Reduction(NamedTuple):
         else:
             for (_, start, numel), packed in zip(part.pieces, part.packed, strict=True):
                 copy_scaled(bucket.narrow(0, start, numel), values.narrow(0, packed.start, numel), factor)
+
+
+def finish_all(reductions: list[Reduction]) -> None:
+    """Finish ``reductions`` and remove them, which frees their values."""
+    while reductions:
+        reductions.pop().finish()

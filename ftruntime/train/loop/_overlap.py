@@ -36,7 +36,7 @@ from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.replica_collectives import largest_each
 from ftruntime.train.torch_internals import graphs_cut_at, has_uncut_graphs
 
-from ._bucket_parts import Part, Reduction
+from ._bucket_parts import Part, Reduction, finish_all
 from ._bucket_queue import BucketQueue
 from .gradients import Gradients, elements_of
 from .loss_scale import Number, ratio
@@ -87,8 +87,11 @@ class OverlappedGradients(Gradients):
         return work.withdraw is not None
 
     def begin(self, work: Work) -> None:
+        was_withdrawn = self.must_repeat and self.is_stale
         super().begin(work)
-        self._overlaps = self._allows_overlap(work) and not self._is_off
+        self.is_stale = was_withdrawn
+        self._overlaps = self._allows_overlap(work) and not (self._is_off or self.must_repeat)
+        self._has_made_room = False  # on a GPU, by freeing the early buckets
         self._passes = 0
         self._early: set[int] = set()  # the buckets that were taken in a pass
         self._checksums: dict[Tensor, Tensor | None] = {}
@@ -97,6 +100,15 @@ class OverlappedGradients(Gradients):
     def set_last(self, last: bool) -> None:
         super().set_last(last)
         self._passes = 0
+
+    def end_body(self, work: Work) -> None:
+        super().end_body(work)
+        if self.must_repeat and self._overlaps and not self._first_step:
+            self._discard_buckets(work)
+
+    def _discard_buckets(self, work: Work) -> None:
+        self._take_after_body(self._queue.order[len(self._early) :])  # other ranks may have taken them
+        self._withdraw(work)
 
     def compiling(self) -> AbstractContextManager[None]:
         return graphs_cut_at(PLAIN_BYTES)
@@ -136,7 +148,8 @@ class OverlappedGradients(Gradients):
     @contextmanager
     def own_backward(self, root: Any) -> Iterator[None]:
         if self._in_pass:
-            yield
+            with super().own_backward(root):
+                yield
             return
         self._before_pass(last=True, first=False)
         with super().own_backward(root), self._pass(root, 1.0):
@@ -188,23 +201,30 @@ class OverlappedGradients(Gradients):
     def arrived(self, param: Tensor) -> None:
         """Take the buckets that this gradient completes, or note that it comes too late."""
         number = self._queue.numbers[id(param)]
-        is_late = self._queue.bucket_of[number] in self._early
+        bucket = self._queue.bucket_of[number]
+        is_late = bucket in self._early
         self.is_stale |= is_late
         if not self._is_watching:
             return
-        self._queue.arrived(number)
+        self._count(number, bucket)
         if is_late:
             self._checksums.pop(param, None)
         elif not self._is_taking:
             self._note_checksums([param])
         self._advance()
 
+    def _count(self, number: int, bucket: int) -> None:
+        self._queue.arrived(number)
+
     def _advance(self) -> None:
         if self._is_taking:
-            order = self._queue.order
-            while len(self._early) < len(order) and self._can_take(bucket := order[len(self._early)]):
-                self._take_early(bucket)
+            self._take_full()
             self._send_reduced(wait=False)
+
+    def _take_full(self) -> None:
+        order = self._queue.order
+        while len(self._early) < len(order) and self._can_take(bucket := order[len(self._early)]):
+            self._take_early(bucket)
 
     # -- buckets -------------------------------------------------------------------------------
 
@@ -245,9 +265,8 @@ class OverlappedGradients(Gradients):
             bucket, reductions = self._reducing[0]
             if not (wait or all(reduction.is_done() for reduction in reductions)):
                 return
-            for reduction in reductions:
-                reduction.finish()
             self._reducing.popleft()
+            finish_all(reductions)
             self._send(work, bucket)
 
     def _send_rest(self, work: Work) -> None:
@@ -261,10 +280,13 @@ class OverlappedGradients(Gradients):
             self._take_after_body(self._queue.order)
         self._send_reduced(wait=True)
 
-    def _withdraw(self, work: Work) -> None:
+    def _drop_reductions(self) -> None:
         while self._reducing:
             for reduction in self._reducing.popleft()[1]:
                 reduction.wait()
+
+    def _withdraw(self, work: Work) -> None:
+        self._drop_reductions()
         assert work.withdraw is not None
         self.is_stale = True
         work.withdraw()
@@ -278,12 +300,13 @@ class OverlappedGradients(Gradients):
         """Learn from this step with all ranks, and return whether any has taken a bucket too early."""
         is_written = any(map(bool, self._writes))
         is_stale = self.is_stale or (is_written and bool(self._early))
-        facts = [int(is_stale), int(is_written), int(self._has_grown), self._passes, *self._queue.finished_at]
-        stale, unsafe, grown, passes, *finished_at = largest_each(*facts)
+        flags = map(int, (is_stale, is_written, self._has_grown, self._has_made_room))
+        facts = largest_each(*flags, self._passes, *self._queue.finished_at)
+        stale, unsafe, grown, made_room, passes, *finished_at = facts
         self._has_grown = bool(grown)
         self._queue.reorder(finished_at)
         self._most_passes = max(self._most_passes, passes)
-        self._withdrawals += stale
+        self._withdrawals += stale and not made_room
         self._is_off = bool(unsafe) or self._withdrawals == MAX_WITHDRAWALS
         return bool(stale)
 

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 
 from ftruntime.driver import Work
 from ftruntime.driver.compute_memory import ComputeMemory
@@ -30,6 +30,7 @@ from ftruntime.train.model.bucket_groups import Group
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.replica_collectives import is_quick_on_host, largest_each
 
+from ._bucket_parts import finish_all
 from ._bucket_queue import CUSTOM
 from ._overlap import OverlappedGradients
 from ._pass_memory import PassMemory
@@ -37,14 +38,15 @@ from .gradients import CHECK_EVERY_STEPS, FIRST_CHECKED_STEPS
 
 NEVER: Final = 1 << 40  # a tick that no pass reaches
 MAX_PERIODS: Final = 16
+MAX_EVALUATIONS: Final = 4096
 
 
 class _Comparison:
-    """Compares the ranks' digests in the background. A digest of None differs from all."""
+    """Compares the ranks' digests in the background. A rank that takes no bucket gives None."""
 
     def __init__(self, digest: int | None, device: torch.device) -> None:
         place = torch.device("cpu") if is_quick_on_host() else device
-        extremes = torch.full((2,), 1 + (digest or 0), dtype=torch.int64, device=place)
+        extremes = torch.full((2,), NEVER if digest is None else digest, dtype=torch.int64, device=place)
         if digest is not None:
             extremes[1:].neg_()
         handle = dist.all_reduce(extremes, dist.ReduceOp.MAX, async_op=extremes.is_cpu)
@@ -54,14 +56,20 @@ class _Comparison:
         else:
             self._wait = torch.accelerator.current_stream(device).record_event().synchronize
 
-    def are_equal(self) -> bool:
-        """Wait until all ranks have begun the pass. The device has a bucket's kernels queued by then."""
+    def difference(self) -> str:
+        """Return why no bucket may leave, or "". It waits until all ranks have begun the pass, by when the
+        device has a bucket's kernels queued."""
         self._wait()
-        return not sum(self._extremes.tolist())
+        highest, lowest = self._extremes.tolist()
+        if highest == NEVER:
+            return "a rank's step has new operators, or may need more memory than any before"
+        return "" if highest == -lowest else "the ranks use different parameters"
 
 
 class OverlappedOnDevice(OverlappedGradients):
     """Takes buckets early on a GPU. ``param.grad`` and all results stay bitwise those of ``Gradients``."""
+
+    can_make_room = True
 
     def __init__(
         self, model: nn.Module, groups: Sequence[Group], place: ComputeMemory, layout: ReplicaLayout
@@ -70,13 +78,15 @@ class OverlappedOnDevice(OverlappedGradients):
         self._side = torch.Stream(self._device)
         self._memory = PassMemory(self._device)
         self._periods: dict[int, bool] = {}  # of work after the passes, and whether its memory is measured
+        self._evaluations: set[int] = set()  # the places of those whose memory is measured
+        self._planned_bytes = 0
         self._first_ticks: dict[int, int] = {}  # of the buckets that fit, in their order
         self._nested_ticks = [0] * len(groups)  # by which nested passes have finished each bucket
         self._depth = 0  # of nested passes
 
     @property
     def _current(self) -> torch.Stream:
-        return torch.accelerator.current_stream(self._device.index)
+        return torch._C._accelerator_getStream(self._device.index)  # for each gradient, so without checks
 
     def _group_for_buckets(self) -> Any:
         return None
@@ -87,7 +97,7 @@ class OverlappedOnDevice(OverlappedGradients):
     def begin(self, work: Work) -> None:
         super().begin(work)
         self._copied_bytes = 0
-        self._has_other_graph = False
+        self._obstacle = ""  # why this step's pass has taken none of the planned buckets
 
     def set_last(self, last: bool) -> None:
         super().set_last(last)
@@ -98,16 +108,35 @@ class OverlappedOnDevice(OverlappedGradients):
         if every in self._periods or len(self._periods) < MAX_PERIODS:
             self._periods[every] = is_due or self._periods.get(every, False)
 
+    def make_room(self, place: int) -> None:
+        """Free the early buckets unless this evaluation is measured. Other ranks learn of it later."""
+        if self._in_pass or place in self._evaluations or len(self._evaluations) == MAX_EVALUATIONS:
+            return
+        if self._must_agree:  # or else this step measures nothing
+            self._evaluations.add(place)
+        if self._copied_bytes:
+            assert self._work is not None
+            self._discard_buckets(self._work)
+            self._has_made_room = True
+
+    def _discard_buckets(self, work: Work) -> None:
+        if self._copied_bytes:
+            self._drop_reductions()
+            self.is_stale = True
+            work._release()
+            self._sent = set()
+            self._copied_bytes = 0
+
     def why_late(self) -> str:
         if reason := super().why_late():
             return reason
-        if not self._overlaps:
+        if self._work is not None and not self._allows_overlap(self._work):
             return "on a GPU, a source of bytes and an all-reduce plug-in wait for the backward pass"
         if self._layout.ranks > 1 and not self._is_last_pass():
             return "the last microbatch has several backward passes, or one that step.backward has not run"
         if len(self._first_ticks) < len(self._groups):
             return f"only {len(self._first_ticks)} of {len(self._groups)} buckets fit into the GPU's memory"
-        return "the ranks use different parameters" if self._has_other_graph else ""
+        return self._obstacle
 
     # -- backward passes -----------------------------------------------------------------------
 
@@ -139,8 +168,10 @@ class OverlappedOnDevice(OverlappedGradients):
         self._awaited = Counter[int]()  # the gradients of the graph itself, by bucket
         try:
             with super()._watched_pass(root, takes):
-                self._has_grown |= self._memory.begin_pass() or self._may_evaluate()
-                self._planned = self._first_ticks if self._is_taking and not self._has_grown else {}
+                if not self._memory.begin_pass(self._planned_bytes) or self._may_evaluate():
+                    self._obstacle = "the step may need more memory than any before"
+                elif self._is_taking:
+                    self._planned = self._first_ticks
                 if takes and self._first_ticks and self._layout.ranks > 1:
                     self._compare_graphs()
                 yield
@@ -148,7 +179,7 @@ class OverlappedOnDevice(OverlappedGradients):
             if self._layout.ranks > 1:  # the script may go on, with a collective
                 self._take_rest_early()
             raise
-        self._has_grown |= self._memory.note_peak(self._copied_bytes)  # before the script can reset it
+        self._memory.end_pass(self._copied_bytes)
         if self._sent:
             assert self._work is not None
             self._work.note_wait()
@@ -168,22 +199,20 @@ class OverlappedOnDevice(OverlappedGradients):
         with self._own_collectives():
             self._comparison = _Comparison(digest, self._device)
 
-    def arrived(self, param: Tensor) -> None:
+    def _count(self, number: int, bucket: int) -> None:
         """Count a gradient of the graph itself, or note by which tick a nested pass has added one."""
-        if self._is_watching:
-            self._is_on_one_stream &= self._current == self._stream
-            bucket = self._queue.bucket_of[self._queue.numbers[id(param)]]
-            if self._depth:
-                self._nested_ticks[bucket] = max(self._nested_ticks[bucket], self._tick + 1)
-            else:
-                self._awaited[bucket] -= 1
-        super().arrived(param)
+        self._queue.arrived(number)
+        self._is_on_one_stream &= self._current == self._stream
+        if self._depth:
+            self._nested_ticks[bucket] = max(self._nested_ticks[bucket], self._tick + 1)
+        else:
+            self._awaited[bucket] -= 1
 
     def _advance(self) -> None:
-        if self._depth:
-            return
-        self._tick += 1
-        super()._advance()
+        if not self._depth:
+            self._tick += 1
+            if self._planned:
+                self._take_full()
 
     # -- buckets -------------------------------------------------------------------------------
 
@@ -196,8 +225,8 @@ class OverlappedOnDevice(OverlappedGradients):
         return self._tick >= self._planned.get(bucket, NEVER) and self._are_graphs_equal()
 
     def _are_graphs_equal(self) -> bool:
-        if self._comparison is not None and not self._comparison.are_equal():
-            self._has_other_graph = True
+        if self._comparison is not None and (difference := self._comparison.difference()):
+            self._obstacle = self._obstacle or difference
             self._planned = {}
         self._comparison = None
         return bool(self._planned)
@@ -229,17 +258,31 @@ class OverlappedOnDevice(OverlappedGradients):
         self._compare_checksums()
         before = self._queue.order
         if must_agree := self._must_agree:
-            self._has_grown |= self._memory.note_peak(self._copied_bytes)
-            if self._agree():
+            self._memory.end_body(self._copied_bytes)
+            self._has_grown = self._memory.has_grown
+            if self._agree() and not self._has_made_room:
                 self._withdraw(work)
         for bucket in () if self.is_stale else self._early:
             self._free(self._groups[bucket])
-        super()._send_reduced(wait=True)
-        self._send_in_order(work, self._queue.order)
+        if self.has_one_scale:
+            self._finish_all(work)
+        else:
+            self._send_in_order(work, self._queue.order)
         is_due = self._steps < FIRST_CHECKED_STEPS or self._steps % CHECK_EVERY_STEPS == 0
         if must_agree and (is_due or self.is_stale or self._has_grown or self._queue.order != before):
             self._plan(work)
-        self._has_grown = False
+
+    def _finish_all(self, work: Work) -> None:
+        """Finish the buckets of the only replica, and report them together."""
+        early = dict(self._reducing)
+        self._reducing.clear()
+        # A bucket of two types becomes float32 now, and exists twice meanwhile. There is least room for the
+        # last, so that is the smallest.
+        for bucket in sorted(self._queue.order, key=lambda bucket: -self._groups[bucket].elements):
+            finish_all(early[bucket] if bucket in early else self._reduce_and_free(work, bucket))
+        event = self._place.mark()
+        for bucket in reversed(range(self.buckets)):  # the driver awaits bucket 0, and then takes all at once
+            work.ready(bucket, event)
 
     def _plan(self, work: Work) -> None:
         """Agree on the buckets that fit at all ranks, and on their first ticks."""
@@ -249,6 +292,7 @@ class OverlappedOnDevice(OverlappedGradients):
         held = zip(order, accumulate(self._bucket_bytes[bucket] for bucket in order), strict=True)
         ticks = largest_each(*(self._nested_ticks[at] if size <= room_bytes else NEVER for at, size in held))
         self._first_ticks = dict(zip(order, takewhile(lambda tick: tick < NEVER, ticks), strict=False))
+        self._planned_bytes = sum(self._bucket_bytes[bucket] for bucket in self._first_ticks)
 
     def _early_bytes(self, work: Work, bucket: int) -> int:
         """Return the memory that ``bucket`` takes during the pass: that of its gradients, as under DDP, and

@@ -1,8 +1,6 @@
-"""Finds out whether a script's backward passes exchange gradients between ranks, as SyncBatchNorm's do.
+"""Counts collectives, to show whether a backward pass exchanges gradients, as SyncBatchNorm's does.
 
-Such ranks need one unit (``loss_scale``), because each multiplies a part of the others' gradients by its own.
-They wait for each other in every pass anyway. Torch counts the collectives of each process group, but
-NCCL's count leaves out point-to-point messages, so this module counts those.
+Torch counts those of each process group, but NCCL's count leaves out point-to-point messages.
 """
 
 from __future__ import annotations
@@ -17,7 +15,6 @@ import torch.distributed as dist
 
 from ftruntime.observe.activity import CHECKPOINT_GROUP
 from ftruntime.train.model.layout import ReplicaLayout
-from ftruntime.train.model.replica_collectives import largest
 
 _SENDS: Final = Counter[int]()  # by the ``id`` of the process group
 
@@ -35,17 +32,14 @@ def _count_sends(group_class: Any) -> None:
 
 
 class PassCollectives:
-    """Watches all process groups but that of the checkpoints, which another thread uses at any time.
-
-    are_known:  whether a pass of any rank has had a collective, as of the last call of ``agree``
-    """
+    """Watches all process groups but that of the checkpoints, which another thread uses at any time."""
 
     def __init__(self, layout: ReplicaLayout) -> None:
         self._alike = set(layout.dim("tp").ranks)  # these ranks have the same weights
-        self.are_known = self._is_seen = False
-        self._before_forward = self._ignored = 0
+        self._ignored = 0
 
-    def _count(self) -> int:
+    def count(self) -> int | None:
+        """Return the number of the script's collectives so far, or None if a back end does not count."""
         groups: list[Any] = [
             group
             for group, ranks in list(dist.distributed_c10d._world.pg_group_ranks.items())
@@ -57,32 +51,13 @@ class PassCollectives:
             _count_sends(group.__class__)
         try:
             total: int = sum(group._get_sequence_number_for_group() + _SENDS[id(group)] for group in groups)
-        except RuntimeError:  # a back end that does not count
-            self._is_seen = True
-            return 0
+        except RuntimeError:
+            return None
         return total - self._ignored
-
-    def begin_microbatch(self) -> None:
-        self._before_forward = self._count()
-
-    def are_likely(self) -> bool:
-        """Return whether the forward pass has had a collective. All ranks must call it."""
-        return bool(largest(int(self._count() != self._before_forward or self._is_seen)))
-
-    @contextmanager
-    def watching(self) -> Iterator[None]:
-        """Wrap a backward pass."""
-        before = self._count()
-        yield
-        self._is_seen |= self._count() != before
 
     @contextmanager
     def ignoring(self) -> Iterator[None]:
         """Wrap the runtime's own collectives within a backward pass."""
-        before = self._count()
+        before = self.count() or 0
         yield
-        self._ignored += self._count() - before
-
-    def agree(self) -> None:
-        """Update ``are_known``. All ranks must call it."""
-        self.are_known = bool(largest(int(self._is_seen)))
+        self._ignored += (self.count() or 0) - before

@@ -64,12 +64,15 @@ class Body:
             runs = self._feed.fed(work.ranges, batches)
             fed = Fed(self._layout.batch_index, runs, isinstance(self._feed, IteratedFeed))
             work.fed = self.verify_fed(fed, batches)
+        # Other replicas compare the bits of a recomputation, and an early sketch cannot be taken back.
+        if not (work.purpose is Purpose.RECOMPUTATION or work.attests_early or isinstance(work, JointWork)):
+            self.gradients.allow_own_units(any(batch.samples < self._feed.batch for batch in batches))
         attempt = Attempt(
             work=work,
             config=config,
             batches=batches,
             gradients=self.gradients,
-            warm_up=work.purpose is not Purpose.STEP,
+            warm_up=work.purpose is not Purpose.STEP or self.gradients.is_testing,
             first=self._attempted < 0,
             seed_keys=self._seed_keys(work.ranges),
             accumulation=max(1, self._accumulation(work, config)),
@@ -134,7 +137,8 @@ class Body:
             step.after_first = partial(sketch.report_microbatch, self.gradients, ranges)
         with sketch.watching():
             yield
-        sketch.report()
+        if not self.gradients.must_repeat:
+            sketch.report()
 
     def _seed_keys(self, ranges: Ranges) -> list[tuple[int, int, int]]:
         """Return the key from which each of this rank's microbatches is seeded."""

@@ -34,14 +34,15 @@ from ftruntime.train.model.tensor_memory import bytes_of, parameter_tensors
 from ftruntime.train.model.unused import UNUSED, markable
 from ftruntime.train.state.named_losses import Loss, NamedLosses
 
-from ._bucket_parts import Part, Reduction, parts_of
-from ._pass_collectives import PassCollectives
+from ._bucket_parts import Part, Reduction, finish_all, parts_of
+from ._own_units import OwnUnits
 from .loss_scale import Number, add_scaled, copy_scaled, is_one, mean_weight, multiply, not_zero, ratio
 from .submitted import SubmittedGradients
 
 HEAP_BYTES: Final = 32 << 20  # glibc gives a larger block a mapping of its own
 FIRST_CHECKED_STEPS: Final = 3  # with the warm-up
 CHECK_EVERY_STEPS: Final = 101  # a prime, so that it meets all phases of a script's own periods
+CHEAP_ELEMENTS: Final = 1 << 22  # a CPU checks so many gradients in about 10 ms
 
 
 class Gradients(SubmittedGradients):
@@ -50,9 +51,11 @@ class Gradients(SubmittedGradients):
     The constructor checks ``model`` against ``layout`` (ConfigError), and broadcasts replicated parameters.
     With several named ``losses``, gradients are collected after each pass, inside ``around_named_pass``.
 
-    is_checked:  whether this step reads all gradients to find writes through ``.data``. On a GPU few do,
-                 because the host must then wait for the device
+    is_checked:  whether this step reads all gradients to find writes through ``.data``. Few do, unless
+                 the model is small and on a CPU. A GPU's host must then wait for the device
     """
+
+    can_make_room = False  # whether ``make_room`` does anything
 
     def __init__(
         self,
@@ -77,12 +80,13 @@ class Gradients(SubmittedGradients):
         self._weight: Number = 0.0  # the sum of the mean weights of the step's passes
         self.around_named_pass: Callable[[], AbstractContextManager[object]] = nullcontext
         self._parts = [parts_of(group, layout) for group in groups]
-        can_be_apart = not self._sharded and _can_be_apart(model, layout)
-        self._collectives = PassCollectives(layout) if can_be_apart else None
-        self._is_apart: bool | None = None  # whether each rank has its own unit; None before the first pass
-        self._is_accumulating = False  # on ranks that could be apart
+        can_be_apart = not (self._sharded or losses) and _can_be_apart(model, layout)
+        self._units = OwnUnits(self._plain, layout) if can_be_apart else None
+        self._may_be_apart = False
+        self._apart: OwnUnits | None = None  # ``_units``, in a step in which each rank has its own unit
         self._steps = 0
         self.is_checked = True
+        self._are_checks_cheap = place.on_cpu and sum(group.elements for group in groups) <= CHEAP_ELEMENTS
         # Whether a pass needs no other rank, so that ranks may have different named losses.
         self._is_local = not any(isinstance(param, DTensor) for param in model.parameters())
         self._loss: Loss | None = None  # the named loss whose pass is running
@@ -143,16 +147,25 @@ class Gradients(SubmittedGradients):
         self._changes = []
         self._unit = 1.0
         self._weight = 0.0
-        self._is_apart = None
-        self._is_accumulating = False
-        self.is_checked = (
-            self._place.on_cpu or self._steps < FIRST_CHECKED_STEPS or self._steps % CHECK_EVERY_STEPS == 0
-        )
+        self._may_be_apart = False
+        self._apart = None
+        is_due = self._steps < FIRST_CHECKED_STEPS or self._steps % CHECK_EVERY_STEPS == 0
+        self.is_checked = is_due or self._are_checks_cheap
         for _, param, _ in self._params:
             param.grad = None
         for bucket in range(self.buckets if self.losses else 0):
             self._clear(self._groups[bucket % len(self._groups)], self._floats(work, bucket))
         self.reshard()
+
+    def allow_own_units(self, is_short: bool) -> None:
+        self._may_be_apart = self._units is not None and self._units.begin(is_short)
+
+    @property
+    def is_testing(self) -> bool:
+        return self._units is not None and self._units.is_testing
+
+    def end_body(self, work: Work) -> None:
+        self.must_repeat = self._apart is not None and not self._apart.agree()
 
     def reshard(self) -> None:
         """Free FSDP's gathered parameters, which would be stale after a change of the shards."""
@@ -167,8 +180,8 @@ class Gradients(SubmittedGradients):
     def set_last(self, last: bool) -> None:
         """Say whether the next backward pass is the step's last, which sends each bucket when it is full."""
         self._last = last
-        if self._first_step and self._collectives is not None:
-            self._collectives.begin_microbatch()
+        if self._may_be_apart and self._units is not None:
+            self._units.begin_microbatch()
 
     def backward(
         self,
@@ -191,34 +204,24 @@ class Gradients(SubmittedGradients):
         if self._loss is not None:
             self._named_pass(self._loss, loss, weight, accumulation, retain_graph)
             return
-        if self._is_apart is None:
-            self._is_apart = self._choose_apart(accumulation > 1 or not (last and self._last))
-        elif first and self._is_apart and not self._choose_apart(has_microbatches=True):
-            self._is_apart = False  # only a later microbatch has a collective
-            self._weight = mean_weight(self._weight, self._layout, self._device)
+        if self._may_be_apart and (accumulation > 1 or not (last and self._last)):
+            self._apart = self._units
+        self._may_be_apart = False  # the first pass decides for the step
         if self._layout.stages > 1:  # the other stages run their passes without knowing the weight
             self._change_unit(1.0)
-        elif first or self._sharded or self._is_apart or self._layout.data_ranks == 1:
-            mean = not_zero(weight) if self._is_apart else mean_weight(weight, self._layout, self._device)
+        elif first or self._sharded or self._apart or self._layout.data_ranks == 1:
+            mean = not_zero(weight) if self._apart else mean_weight(weight, self._layout, self._device)
             # With one microbatch both are the same tensor, which spares a rescaling (``ratio``).
             self._change_unit(mean if accumulation == 1 else mean * accumulation)
             has_weight = isinstance(self._weight, Tensor) or self._weight
             self._weight = self._weight + mean if has_weight else mean
-        watched = self._collectives if self._is_accumulating else None
-        with watched.watching() if watched else nullcontext():
-            self._run(loss, weight, retain_graph)
+        with self._apart.watching(weight, first) if self._apart else nullcontext():
+            self._run(loss, 0.0 if self.is_testing else weight, retain_graph)
         if last and self._layout.stages == 1:
             self._change_unit(self._weight)
 
-    def _choose_apart(self, has_microbatches: bool) -> bool:
-        """Return whether the ranks keep their own units in this step, and so do not wait for each other."""
-        if self._collectives is None or self._collectives.are_known or not has_microbatches:
-            return False
-        self._is_accumulating = True
-        return not (self._first_step and self._collectives.are_likely())
-
     def _own_collectives(self) -> AbstractContextManager[None]:
-        return self._collectives.ignoring() if self._collectives and self._is_accumulating else nullcontext()
+        return self._apart.collectives.ignoring() if self._apart else nullcontext()
 
     def _run(self, loss: Tensor, weight: Number, retain_graph: bool) -> None:
         self.in_backward = True
@@ -261,6 +264,8 @@ class Gradients(SubmittedGradients):
     def own_backward(self, root: Any) -> AbstractContextManager[None]:
         """Return the context for any call of ``torch.autograd.backward`` in the loop's body."""
         self.before_own_backward()
+        if self._apart and self.in_backward:
+            self._apart.note_graph(root)
         return nullcontext()
 
     def compiling(self) -> AbstractContextManager[None]:
@@ -270,6 +275,9 @@ class Gradients(SubmittedGradients):
     def arrived(self, param: Tensor) -> None:
         """Note that a backward pass has reached ``param``, perhaps without a gradient."""
 
+    def make_room(self, place: int) -> None:
+        """Note that an evaluation may begin after the last pass. ``place`` identifies it in the script."""
+
     def close(self) -> None:
         """Release what only the training loop needs."""
 
@@ -278,7 +286,7 @@ class Gradients(SubmittedGradients):
         those that end with a pass of their own."""
         if self._layout.data_ranks == 1:
             return unit
-        if self._is_apart:
+        if self._apart:
             return 1.0
         return self._weight if isinstance(self._weight, Tensor) else self._weight or 1.0
 
@@ -387,8 +395,6 @@ class Gradients(SubmittedGradients):
             if 1 in self._reductions.values():  # or else there were several passes, and next time maybe more
                 self._expected = self._reductions
         self._send_rest(work)
-        if self._collectives is not None and self._is_accumulating:
-            self._collectives.agree()
         self.reshard()
         super().complete(work)
         self._steps += 1
@@ -406,13 +412,15 @@ class Gradients(SubmittedGradients):
             if bucket in self._sent:
                 continue
             if group.module is None:
-                reductions = self._reduce(work, bucket, 1.0, self._unit)
-                self._free(group)  # makes room for the next bucket
-                while reductions:
-                    reductions.pop().finish()
+                finish_all(self._reduce_and_free(work, bucket))
             elif bucket not in self._being_read and self.losses is None:
                 self._clear(group, self._floats(work, bucket))
             self._send(work, bucket)
+
+    def _reduce_and_free(self, work: Work, bucket: int) -> list[Reduction]:
+        reductions = self._reduce(work, bucket, 1.0, self._unit)
+        self._free(self._groups[bucket % len(self._groups)])  # makes room for the next bucket
+        return reductions
 
     def _free(self, group: Group) -> None:
         if not self._place.on_cpu:  # where the update reuses them

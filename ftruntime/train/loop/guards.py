@@ -13,6 +13,8 @@ import dis
 import functools
 import gc
 import inspect
+import threading
+import traceback
 from collections.abc import Callable, Container, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
@@ -40,6 +42,12 @@ from .step import Step, WeightedStep
 
 PLAIN_TYPES: Final = (nn.Parameter, DTensor)  # quantised parameters may have no norm
 ATTEMPTS_COMPARED: Final = 2  # the warm-up and one step
+EVALUATION_STARTS: Final = (
+    (torch.no_grad, "__enter__"),
+    (torch.inference_mode, "__enter__"),
+    (torch.set_grad_enabled, "__enter__"),
+    (nn.Module, "eval"),
+)
 NO_DDP: Final = (
     "the model is wrapped in DistributedDataParallel: remove the wrapper, the Trainer sums gradients over "
     "all ranks and replicas"
@@ -152,16 +160,18 @@ class Guards(StateGuards):
         self._names = {param: WRAPPERS.sub("", name) for name, param in model.named_parameters()}
         self._step: Step | None = None
         self._attempts = 0
-        self._grads: dict[Any, tuple[Tensor, int]] = {}  # by parameter, as the backward pass left them
+        # Each parameter, with its gradient and that one's version as the backward pass left them. The keys
+        # are ``id``s, because hashing a tensor calls Python code.
+        self._grads: dict[int, tuple[Tensor, Tensor, int]] = {}
         # The gradients of these parameters go to their buckets after each pass.
         named = body.gradients.losses is not None
-        self._collected = {p.param for g in groups if named or g.module is not None for p in g.pieces}
+        self._collected = {id(p.param) for g in groups if named or g.module is not None for p in g.pieces}
         body.gradients.around_named_pass = self._around_named_pass
         self._alone = alone
         self._compares_norms = bool(self._collected) or not alone
         self._norms: Tensor | None = None  # of ``_grads`` after the step's last loss
         tables = enumerate(one.param_groups for one in trainee.optimizers.all)
-        self._optimizer_of = {p: at for at, table in tables for group in table for p in group["params"]}
+        self._optimizer_of = {id(p): at for at, table in tables for group in table for p in group["params"]}
         self._reached: set[int | None] = set()  # the optimizers whose parameters the present pass has reached
         self._reached_first: set[int | None] = set()  # by the first loss of the microbatch
         self._find_helpers()
@@ -195,19 +205,21 @@ class Guards(StateGuards):
         if self._step is None:
             return
         if (grad := param.grad) is not None:
-            self._step.gradient_arrived()
-            if not (self._gradients.in_backward or self._gradients.in_unit_of_sums):
-                raise ConfigError(
-                    "the loop starts a backward pass of its own after step.backward: start it with "
-                    "loss.backward() and call step.record, or use step.backward for all losses"
-                )
-            self._reached.add(self._optimizer_of.get(param))
+            if not self._gradients.in_backward:
+                self._step.gradient_arrived()
+                if not self._gradients.in_unit_of_sums:
+                    raise ConfigError(
+                        "the loop starts a backward pass of its own after step.backward: start it with "
+                        "loss.backward() and call step.record, or use step.backward for all losses"
+                    )
+            key = id(param)
+            self._reached.add(self._optimizer_of.get(key))
             self._norms = None
-            if param in self._grads:
+            if key in self._grads:
                 self._check_accumulated(param)
-            elif _is_part(grad) and param not in self._collected:
+            elif key not in self._collected and _is_part(grad):
                 grad = param.grad = grad.data  # the same memory with a version counter of its own
-            self._grads[param] = grad, grad._version
+            self._grads[key] = param, grad, grad._version
         self._gradients.arrived(param)  # also if a custom function gave None, as it may at only one rank (!)
 
     def _check_second_loss(self, first: bool) -> None:
@@ -225,9 +237,9 @@ class Guards(StateGuards):
     def _check_accumulated(self, param: Any) -> None:
         """Raise ConfigError if the gradient of ``param`` was reset or changed between backward passes. A
         parameter is exempt if the runtime itself collects its gradient after each pass."""
-        if param not in self._grads or param in self._collected:
+        if id(param) in self._collected:
             return
-        grad, version = self._grads[param]
+        _, grad, version = self._grads[id(param)]
         if not grad.is_sparse and (grad is not param.grad or grad._version > version + 1):
             raise ConfigError(
                 f"the gradient of {self._names[param]} was dropped or changed after a "
@@ -241,7 +253,6 @@ class Guards(StateGuards):
         self._step = step
         step._warn = self._warn
         step.after_loss = self._check_second_loss
-        step.after_last_loss = self._take_norms
         with _before_steps(self._trainee, _refuse_step) as stack:
             # Its foreach kernels leave the version of a DTensor as it is.
             stack.enter_context(_clipping_refused(clip_grad, "_clip_grads_with_norm_", self._names))
@@ -257,12 +268,20 @@ class Guards(StateGuards):
                 stack.enter_context(pipeline_means_noticed(step))
             elif not self._attempts:
                 stack.enter_context(_means_noticed(step))
+            step.after_last_loss = functools.partial(self._after_last_loss, stack.enter_context(ExitStack()))
             yield
         self._step = None
         self._attempts += 1
         self._check_helpers()
         self._check_gradients()
         self.check_state()
+
+    def _after_last_loss(self, rest_of_body: ExitStack) -> None:
+        self._take_norms()
+        if self._gradients.can_make_room and not self._alone:
+            rest_of_body.close()  # the last microbatch may have had a loss before
+            for owner, name in EVALUATION_STARTS:
+                rest_of_body.enter_context(_calls_announced(owner, name, self._gradients.make_room))
 
     @contextmanager
     def _norms_of_state_kept(self, number: int) -> Iterator[None]:
@@ -321,18 +340,21 @@ class Guards(StateGuards):
 
     def _take_norms(self) -> None:
         """Record the norms of the gradients after a pass, to notice if the script changes them."""
-        for param in [p for p in self._collected if p.grad is None]:
-            self._grads.pop(param, None)
+        for key in self._collected.intersection(self._grads):
+            if self._grads[key][0].grad is None:
+                del self._grads[key]
         is_due = self._compares_norms and self._gradients.is_checked
         self._norms = self._present_norms() if is_due and self._grads else None
 
     def _present_norms(self) -> Tensor:
-        norms = torch._foreach_norm([elements_of(grad) for grad, _ in self._grads.values()])
+        norms = torch._foreach_norm([elements_of(grad) for _, grad, _ in self._grads.values()])
         return torch.stack(norms).nan_to_num()
 
     def _check_gradients(self) -> None:
-        all_dropped = all(param.grad is None for param in self._grads)  # a harmless zero_grad()
-        for param, (grad, version) in self._grads.items():
+        all_dropped = all(
+            param.grad is None for param, _, _ in self._grads.values()
+        )  # a harmless zero_grad()
+        for param, grad, version in self._grads.values():
             if param.grad is not grad:
                 self._check_accumulated(param)
                 if not all_dropped:
@@ -341,7 +363,7 @@ class Guards(StateGuards):
                 self._check_accumulated(param)
                 raise self._changed_gradient(param)
         if self._norms is not None:
-            params = list(self._grads)
+            params = [param for param, _, _ in self._grads.values()]
             changed = self._norms != self._present_norms()
             self._gradients.refuse_if(changed, lambda index: self._changed_gradient(params[index]))
         self._norms = None
@@ -397,6 +419,25 @@ def _clipping_refused(module: Any, name: str, trained: Container[Tensor]) -> Ite
         yield
     finally:
         setattr(module, name, original)
+
+
+@contextmanager
+def _calls_announced(owner: type, name: str, announce: Callable[[int], None]) -> Iterator[None]:
+    """Give ``announce`` a hash of the stack, before each call of a method in this thread."""
+    original, thread = getattr(owner, name), threading.get_ident()
+
+    @functools.wraps(original)
+    def method(self: object) -> Any:
+        if not torch.compiler.is_compiling() and threading.get_ident() == thread:
+            lines = traceback.walk_stack(inspect.currentframe())
+            announce(hash(tuple((frame.f_code.co_filename, line) for frame, line in lines)))
+        return original(self)
+
+    setattr(owner, name, method)
+    try:
+        yield
+    finally:
+        setattr(owner, name, original)
 
 
 @contextmanager

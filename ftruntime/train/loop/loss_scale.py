@@ -9,7 +9,7 @@ be applied later, because gradients are reduced across ranks during the backward
 the finished gradients. It is accumulation x the mean weight, and equal at all ranks.
 
 The mean takes an all-reduce, at which ranks wait for each other. So ranks that accumulate microbatches
-without exchanging gradients each use their own weight for it, as if each were a replica.
+each use their own weight for it, wherever that gives the same result (``_own_units``).
 """
 
 from __future__ import annotations

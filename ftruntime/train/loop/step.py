@@ -195,6 +195,7 @@ class WeightedStep(Step):
             raise ConfigError("step.samples is for a source of bytes: write `for batch in step:`")
         if not self._taken:
             self._taken = 1
+            self._set_last(True)
             self.batch_samples = self._batches[0].samples
             self._split = True
             self._filler = not self.batch_samples

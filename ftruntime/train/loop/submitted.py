@@ -16,7 +16,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.bucket_groups import Group, Piece, floats_of
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.shards import Shards
-from ftruntime.train.model.unused import UNUSED, mark_used
+from ftruntime.train.model.unused import UNUSED, UsedMarks, mark_used
 from ftruntime.train.state.named_losses import NamedLosses
 from ftruntime.train.torch_internals import views_like
 
@@ -33,6 +33,7 @@ class SubmittedGradients:
 
     has_one_scale = False  # whether all buckets of a step must have the same factor in ``Work.scales``
     is_stale = False  # whether this step has sent a bucket too early, so that its round is withdrawn
+    must_repeat = False  # whether the gradients of the body's latest run are of no use, so that it runs again
 
     def __init__(
         self,
@@ -53,6 +54,7 @@ class SubmittedGradients:
         self._sent: set[int] = set()
         self._checks: list[tuple[Tensor, Callable[[int], ConfigError]]] = []
         self._marked: set[Tensor] = set()  # the parameters whose zeros say that they are unused
+        self._marks = UsedMarks()
         places = {p.param: (bucket, p) for bucket, group in enumerate(groups) for p in group.pieces}
         shards = model.trained if isinstance(model, Shards) else {}
         self._places = {name: places[shard] for name, shard in shards.items()}
@@ -156,10 +158,14 @@ class SubmittedGradients:
                 multiply(flat, factor)
             elif not is_one(factor):
                 torch._foreach_mul_(targets, factor)
-        mark_used(flat, [piece.start for piece in pieces])
+        mark = self._marks.mark if is_whole and not flat.is_cpu else mark_used
+        mark(flat, [piece.start for piece in pieces])
 
     def _floats(self, work: Work, bucket: int) -> Tensor:
-        return floats_of(self._place.tensor(work.grads[bucket]), self._groups[bucket % len(self._groups)])
+        block = work.grads[bucket]
+        if not isinstance(block, Tensor):
+            block = self._place.tensor(block)
+        return floats_of(block, self._groups[bucket % len(self._groups)])
 
     def _send(self, work: Work, bucket: int) -> None:
         self._sent.add(bucket)
@@ -217,6 +223,17 @@ class SubmittedGradients:
 
     def set_last(self, last: bool) -> None:
         """Say whether the next backward pass is the step's last. Ignored here: the framework tracks that."""
+
+    def allow_own_units(self, is_short: bool) -> None:
+        """Let the ranks accumulate without waiting for each other in this run (``OwnUnits.begin``)."""
+
+    @property
+    def is_testing(self) -> bool:
+        """Whether this run only tests the backward pass, so that the script sees a warm-up."""
+        return False
+
+    def end_body(self, work: Work) -> None:
+        """Set ``must_repeat``. All ranks must call it."""
 
     def narrow_buckets(self) -> frozenset[int]:
         """Return the buckets that may hold bfloat16. None here: a framework's gradients may have any type."""

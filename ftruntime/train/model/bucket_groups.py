@@ -68,7 +68,7 @@ def is_narrow(block: Sized, group: Group) -> bool:
 
 def floats_of(block: torch.Tensor, group: Group) -> torch.Tensor:
     """View ``block``, the bytes of the bucket ``group``, as its numbers."""
-    return block.view(torch.bfloat16 if is_narrow(block, group) else torch.float32)
+    return block.view(torch.bfloat16 if block.numel() == 2 * group.elements else torch.float32)
 
 
 def one_module(model: nn.Module | Sequence[nn.Module]) -> nn.Module:

@@ -38,6 +38,20 @@ def mark_used(flat: Tensor, starts: list[int]) -> None:
         torch._foreach_add_([flat[start : start + 1] for start in starts], 0.0)
 
 
+class UsedMarks:
+    """Does ``mark_used`` for full buckets on a GPU, with one call in place of one for each parameter."""
+
+    def __init__(self) -> None:
+        self._operands: dict[tuple[object, ...], tuple[Tensor, Tensor]] = {}
+
+    def mark(self, flat: Tensor, starts: list[int]) -> None:
+        key = (flat.dtype, *starts)
+        if key not in self._operands:  # the copy waits for the zeros, so any stream may read both
+            self._operands[key] = flat.new_zeros(len(starts)), torch.tensor(starts, device=flat.device)
+        zeros, indices = self._operands[key]
+        flat.index_add_(0, indices, zeros)
+
+
 class UnusedParameters:
     """Finds the parameters that no replica has used, by the negative zeros in the summed buckets."""
 

@@ -251,6 +251,11 @@ class Buffers:
             changes[block.index] = block.change().to(changes) * self._weights.get(block.buffers[0].rule, 1.0)
             block.restore()
 
+    def drop_changes(self) -> None:
+        """Undo this step's changes in the model."""
+        for block in self._blocks:
+            block.restore()
+
     def apply(self, changes: Tensor, shares: float) -> None:
         """Add the all-reduced deltas ``changes`` to the buffers. The delta of an averaged buffer is first
         divided by the number of ranks that hold it, and by ``shares``, the number of replica-sized batches in

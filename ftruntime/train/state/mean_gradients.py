@@ -7,6 +7,7 @@ therefore add to every step.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -14,6 +15,9 @@ from torch.distributed.tensor import DTensor
 
 from ftruntime.train.model.bucket_groups import Group, floats_of, local
 from ftruntime.train.torch_internals import views_like
+
+CACHED_ELEMENTS: Final = 1 << 17  # stay in a core's cache from one operation to the next
+NARROWED_ELEMENTS: Final = 1 << 23  # at once, since each needs a temporary copy
 
 
 class MeanGradients:
@@ -64,12 +68,17 @@ class MeanGradients:
 def _copy_means(group: Group, sums: Tensor, divisor: float, clip: float) -> None:
     if sums.is_cpu:  # where a pass over the memory costs more than a call
         converted = sums.new_tensor(divisor)  # once, and not by each call
+        cached = CACHED_ELEMENTS * torch.get_num_threads()
         for param, start, numel in group.pieces:
             shard = local(_gradient_of(param))
             part = sums[start : start + numel]
-            torch.div(part if shard.ndim == 1 else part.view_as(shard), converted, out=shard)
-            if clip != 1.0:
-                shard.mul_(clip)
+            pairs = [(part if shard.ndim == 1 else part.view_as(shard), shard)]
+            if numel > cached and type(shard) is Tensor and shard.is_contiguous():
+                pairs = list(zip(part.split(cached), shard.view(-1).split(cached), strict=True))
+            for source, target in pairs:
+                torch.div(source, converted, out=target)
+                if clip != 1.0:
+                    target.mul_(clip)
         return
     for dtype in dict.fromkeys(piece.param.dtype for piece in group.pieces):
         means = torch.div(sums, divisor, out=torch.empty_like(sums, dtype=dtype))
@@ -93,7 +102,11 @@ def _can_view(param: Tensor) -> bool:
 
 def _narrowed(values: Tensor, dtype: torch.dtype) -> Tensor:
     """Convert ``values`` to the shorter ``dtype`` within their own memory."""
-    return values.view(-1).view(dtype)[: values.numel()].view_as(values).copy_(values.to(dtype))
+    wide = values.view(-1)
+    narrow = wide.view(dtype)[: wide.numel()]
+    for source, target in zip(wide.split(NARROWED_ELEMENTS), narrow.split(NARROWED_ELEMENTS), strict=True):
+        target.copy_(source.to(dtype))  # which overwrites only what is converted already
+    return narrow.view_as(values)
 
 
 def _block_of_gradients(group: Group) -> Tensor | None:
