@@ -5,12 +5,14 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterator
+from datetime import timedelta
 from itertools import islice
 from typing import Any, Final
 
 import torch
 from torch.distributed import config as distributed_config
 from torchtitan.config import ConfigLoader
+from torchtitan.distributed.utils import set_pg_timeouts
 from torchtitan.observability.logging import init_logger
 from torchtitan.trainer import Trainer as TitanTrainer
 
@@ -99,6 +101,9 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
         """Train until the last step, and export the model if torchtitan has a checkpointer."""
         engine = self.engine
         engine.start_profiler()
+        comm = self.config.comm
+        if comm.train_timeout_seconds > comm.init_timeout_seconds:  # a short one would kill ranks unsaved
+            set_pg_timeouts(timedelta(seconds=comm.train_timeout_seconds), engine.parallelism_context)
         for step in self.job.steps(until=self.config.training.steps):
             engine.num_completed_steps = step.number
             if step.first_attempt and step.main_replica and self._validates(step.number):
