@@ -202,6 +202,13 @@ def test_large_files_that_are_shuffled_and_then_split_go_to_one_shard_each(libra
 
 
 @pytest.mark.slow
+def test_a_shuffle_of_thousands_of_files_is_the_same_in_all_shards(tmp_path):
+    first, second = at_two_ranks(tmp_path, _first_files, "python", 5000, False)
+    with seeded():
+        assert set(first + second) == set(sorted(range(5000), key=lambda _: random.random())[:4])
+
+
+@pytest.mark.slow
 def test_a_shard_that_seeds_its_pass_by_the_rank_is_refused_or_gets_a_warning(tmp_path, capfd):
     make = partial(_seeds_by_rank, place="__iter__")
     with pytest.raises(ConfigError, match="not by the rank"):

@@ -6,7 +6,7 @@ different ones. A script says which by its seeds, but ``seed + rank`` is the sam
 | the generator, once the loader is made | its seed |
 |---|---|
 | The stream seeds it by shard. | the stream's |
-| It differs between the data-parallel ranks. | one for each shard, unless that is seen to repeat rows |
+| It differs between the data-parallel ranks. | one for each shard, unless it shuffles before the split |
 | It is equal at these ranks. | one for all shards |
 | A replica has only one such rank. | one for each shard, if that changes only what all shards had alike |
 """
@@ -96,6 +96,11 @@ class _Reading(NamedTuple):
     def drawn(self) -> Library:
         return reduce(or_, (differing(a.keys, b.keys) for a, b in pairwise(self.trace)), NONE)
 
+    @property
+    def drawn_later(self) -> Library:
+        """The generators from which batches after the first draw."""
+        return self._replace(trace=self.trace[1:]).drawn
+
     def apart(self, other: _Reading) -> Library:
         """Return the generators that end with another seed than in ``other``."""
         return differing(self.trace[-1].sequences, other.trace[-1].sequences)
@@ -108,14 +113,23 @@ class ShardSeeds:
     """Compares the first batches of two shards under several seeds. All ranks of a replica use it together.
 
     make:       builds the loader of shard 0 or 1, or this rank's share if the stream splits itself
+    make_all:   builds one loader of all shards; None if the stream splits itself
     of_script:  the states of the generators when the script made its Trainer
     part:       this rank's data-parallel index, or None if there is no other
     warnings:   what the user must check, after ``choose``
     """
 
-    def __init__(self, make: Callable[[int], Any], batch: int, of_script: States, part: int | None) -> None:
+    def __init__(
+        self,
+        make: Callable[[int], Any],
+        make_all: Callable[[], Any] | None,
+        batch: int,
+        of_script: States,
+        part: int | None,
+    ) -> None:
         self.warnings: list[str] = []
         self._make = make
+        self._make_all = make_all
         self._batch = batch
         self._of_script = of_script
         self._part = part
@@ -156,6 +170,9 @@ class ShardSeeds:
         for library in filter(self._moves_rows, own):
             if self._repeats_rows(library) or self._swaps_rows(library):
                 own &= ~library
+            elif self._may_shuffle_all(library):
+                own &= ~library
+                self._warn_of_same(library)
             else:
                 moving |= library
         self._warn_of_own(moving)
@@ -192,7 +209,10 @@ class ShardSeeds:
         """Warn if later batches draw from a generator that the shards share, as a shuffle of files does not.
         The script may seed it by the rank where that cannot be seen: in a worker, or after the Trainer."""
         first, second = self._read(0, own), self._read(1, own)
-        if drawn := first._replace(trace=first.trace[1:]).drawn & ~first.apart(second):
+        self._warn_of_same(first.drawn_later & ~first.apart(second))
+
+    def _warn_of_same(self, drawn: Library) -> None:
+        if drawn:
             self.warnings.append(
                 f"draws the same numbers from {_named(drawn)} in all shards, which is right only for a "
                 "shuffle before the split: seed all other draws by the shard, in the function of Sharded"
@@ -242,6 +262,16 @@ class ShardSeeds:
             if of_first & of_second:
                 return True
         return False
+
+    def _may_shuffle_all(self, library: Library) -> bool:
+        """Return whether ``library`` is drawn only at the start, where it picks the same rows with and
+        without the split. So does a shuffle of more files than ``_swaps_rows`` can try."""
+        first = self._read(0, library)
+        is_split = self._read(0).batches != self._read(1).batches
+        if self._make_all is None or not is_split or first.drawn_later & first.apart(self._read(0)):
+            return False
+        whole = _Observer(self._make_all).read(Seeding(0, library), _BATCHES, self._batch)
+        return of_first_rank(whole.batches) == first.batches
 
     def _read(self, shard: int, own: Library = NONE, batches: int = _BATCHES) -> _Reading:
         return self._read_with(shard, Seeding(shard, own), batches)

@@ -337,10 +337,10 @@ class _Sampler(Dataset[Any]):
         self._order = order
         self._batches = batches
 
-    def __getitem__(self, numbers: Numbers) -> dict[str, str]:
-        """Hash the collated batch of ``numbers``, or without any, samples from all over the epoch."""
-        if numbers:
-            return sampled(lambda name: self._batches[numbers][0], ["the batch"])
+    def __getitem__(self, batch: Numbers) -> dict[str, str]:
+        """Hash the collated ``batch``, or if that is empty, samples from all over the epoch."""
+        if batch:
+            return sampled(lambda name: self._batches[batch][0], ["the batch"])
         if isinstance(self._dataset, Mixture):  # by part, so that the hashes outlast a change of weights
             parts = self._dataset.datasets
             shares = [at * _GOLDEN % 1 for at in range(-(-_SAMPLED // len(parts)))]

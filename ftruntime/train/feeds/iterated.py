@@ -163,8 +163,13 @@ class IteratedFeed(Feed):
         if loaders == self._shares == 1:
             return None
         part = self.part if ranks > 1 and dist.is_initialized() else None
+        make_all = None if self._is_whole else partial(self._data.make, 0, 1)
         return ShardSeeds(
-            lambda shard: self._data.make(shard % loaders, loaders), self.batch, self._of_script, part
+            lambda shard: self._data.make(shard % loaders, loaders),
+            make_all,
+            self.batch,
+            self._of_script,
+            part,
         )
 
     def _seeding(self, shard: int) -> Seeding | None:
