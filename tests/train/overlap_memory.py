@@ -15,7 +15,7 @@ from ftruntime.train.loop._pass_memory import RESERVE
 WIDTH = 4096
 BUCKET_BYTES = 4 * WIDTH**2
 NAMES = ["float32", "bfloat16", "mixed", "kept tensor", "longer batch", "far longer batch", "evaluation"]
-NAMES += ["sudden evaluation", "nearly full GPU", "full GPU"]
+NAMES += ["sudden evaluation", "sudden hook", "nearly full GPU", "full GPU"]
 
 
 def free_bytes():
@@ -35,6 +35,10 @@ def train(name):
         layer.scale = nn.Parameter(torch.ones(layer.out_features, device="cuda"))
         layer.register_forward_hook(lambda layer, inputs, x: x * layer.scale.to(dtype))
     options = {"batch": "constant"} if sys.argv[1:] else {"job": name.replace(" ", "-")}
+    metrics = []
+    if name == "sudden hook":  # which repeats the step of the first evaluation
+        options |= {"accumulation": 2, "metrics": ["always", "once"]}
+        options["after_update"] = lambda update: metrics.append(update.metrics)
     job = Trainer(model, torch.optim.SGD(model.parameters()), DataLoader(range(99)), **options)
     model(torch.ones(8, WIDTH, device="cuda", dtype=dtype)).sum().backward()  # for cuBLAS's workspaces
     model.zero_grad()
@@ -52,17 +56,24 @@ def train(name):
             kept.append(torch.empty(WIDTH, WIDTH, device="cuda"))
         for _ in step:
             rows = {"longer batch": 32, "far longer batch": 4096}.get(name, 8) if differs else 8
-            step.backward(model(torch.ones(rows, WIDTH, device="cuda", dtype=dtype)).mean())
+            loss = model(torch.ones(rows, WIDTH, device="cuda", dtype=dtype)).mean()
+            if name == "sudden hook" and differs:
+                loss.register_hook(torch.clone)
+            step.backward(loss, 1 + job.me.position)
+        if name == "sudden hook":
+            job.share(always=step.number, **({"once": step.number} if step.due(1) else {}))
         gradients = job._body.gradients
         if name == "evaluation":
             step.due(2)
-        if name == "sudden evaluation" and differs and step.number % 2:
+        if "sudden" in name and differs and step.number % 2 and step.first_attempt:
             # It leaves less than one bucket free beside the rank's own gradients.
             evaluate(free_bytes() + (len(gradients._early) - 1) * BUCKET_BYTES)
-        if not step.warm_up:
+        if step.first_attempt:
             early.append(len(gradients._early))
             reasons.append(gradients.why_late())
     assert ["memory" in reason for reason in reasons] == [count < 6 for count in early], (name, reasons)
+    if name == "sudden hook":
+        assert metrics == [{"always": number, "once": number} for number in range(4)], metrics
     copies = (torch.cuda.max_memory_allocated() - before) / sum(p.nbytes for p in model.parameters())
     return {"name": name, "early": early, "copies": copies}
 

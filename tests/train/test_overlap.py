@@ -104,6 +104,7 @@ def test_early_buckets_take_free_memory_up_to_a_copy_of_the_gradients(tmp_path):
         "longer batch": [6, 6, 6],
         "far longer batch": [6, 0, 6],
         "sudden evaluation": [6, 6, 0, 0],
+        "sudden hook": [0, 6, 0, 0],  # step.due is first true in step 0
         "evaluation": [0, 6, 6],
         "nearly full GPU": [2, 2, 2],
         "full GPU": [0, 0, 0],

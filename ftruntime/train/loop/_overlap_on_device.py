@@ -96,6 +96,7 @@ class OverlappedOnDevice(OverlappedGradients):
 
     def begin(self, work: Work) -> None:
         super().begin(work)
+        self._is_repeat = self.must_repeat
         self._copied_bytes = 0
         self._obstacle = ""  # why this step's pass has taken none of the planned buckets
 
@@ -103,6 +104,11 @@ class OverlappedOnDevice(OverlappedGradients):
         super().set_last(last)
         if last and self._must_agree:
             self._memory.begin_microbatch()
+
+    def end_body(self, work: Work) -> None:
+        if self._must_agree:  # also in a run that is repeated, since only that one evaluates
+            self._memory.end_body(self._copied_bytes)
+        super().end_body(work)
 
     def note_period(self, every: int, is_due: bool) -> None:
         if every in self._periods or len(self._periods) < MAX_PERIODS:
@@ -258,7 +264,6 @@ class OverlappedOnDevice(OverlappedGradients):
         self._compare_checksums()
         before = self._queue.order
         if must_agree := self._must_agree:
-            self._memory.end_body(self._copied_bytes)
             self._has_grown = self._memory.has_grown
             if self._agree() and not self._has_made_room:
                 self._withdraw(work)
@@ -269,7 +274,8 @@ class OverlappedOnDevice(OverlappedGradients):
         else:
             self._send_in_order(work, self._queue.order)
         is_due = self._steps < FIRST_CHECKED_STEPS or self._steps % CHECK_EVERY_STEPS == 0
-        if must_agree and (is_due or self.is_stale or self._has_grown or self._queue.order != before):
+        has_changed = self.is_stale or self._has_grown or self._queue.order != before
+        if self._is_repeat or (must_agree and (is_due or has_changed)):
             self._plan(work)
 
     def _finish_all(self, work: Work) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Mapping
 
 from ftruntime.driver.worker import Purpose, Work
@@ -21,10 +21,26 @@ class SharedValues:
         self._queues: dict[str, deque[float]] = {}
         self._sent: dict[str, float] = {}
         self._sent_at = -1  # the step of the attempt that carried them
+        self._added = Counter[str]()  # how many of each queue's newest values belong to the present work
+        self._replaceable: set[str] = set()  # the names for which those come from a discarded run
+
+    def begin_run(self, is_repeat: bool) -> None:
+        """Begin a run of the body. A repeat replaces only the values that it shares again, because it leaves
+        out what stands under ``step.due``."""
+        if not is_repeat:
+            self._added.clear()
+        self._replaceable = set(self._added)
 
     def add(self, values: Mapping[str, float]) -> None:
+        """Queue ``values``, in place of any that a discarded run of the same work has given."""
         for name, value in values.items():
-            self._queues.setdefault(name, deque()).append(value)
+            queue = self._queues.setdefault(name, deque())
+            if name in self._replaceable:
+                self._replaceable.remove(name)
+                for _ in range(self._added.pop(name)):
+                    queue.pop()
+            queue.append(value)
+            self._added[name] += 1
 
     def for_attempt(self, work: Work, config: JobConfig) -> dict[str, float]:
         """Return the values to send with ``work``. If a step is computed twice as a check, both passes get
