@@ -1,6 +1,6 @@
 """The host's time for the commit of a Trainer's step, in which its GPU has nothing to do.
 
-The figures are estimates for a 2 GHz host with the store beside it (benchmarks/comparison/gpu_step.md).
+The figures are fitted to a 2 GHz host with the store beside it (benchmarks/comparison/gpu_step.md).
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from typing import Final
 
 from .work import Work
 
-VOTE_S: Final = 5e-3  # the vote, the write to the store, and the start of the next step
-TENSOR_S: Final = 25e-6  # for each trained tensor, mostly in the optimizer's Python
-REPLICAS_S: Final = 4e-3  # several replicas first confirm their all-reduce, and take its norm
+VOTE_S: Final = 12e-3  # the vote, the write to the store, and the start of the next step
+TENSOR_S: Final = 35e-6  # for each trained tensor, mostly in the optimizer's Python
+REPLICAS_S: Final = 9e-3  # several replicas first confirm their all-reduce, and take its norm
 USUAL_TENSORS: Final = 288  # those of 32 Llama layers
 HOST_BPS: Final = 50e9  # the rate of ``host_compute`` in costs.json, since recorded work has no duration
 

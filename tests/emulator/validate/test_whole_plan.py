@@ -131,7 +131,7 @@ def test_the_least_spare_hosts_still_cost_time_and_all_are_paid_for():
 def test_commits_cost_short_steps_gpu_hours_that_a_synchronous_job_saves():
     job = changed(PRICED, "model.step_seconds", 0.4)
     plain, ours = (_bill(job, System(name, 1.0, 0.0, 0.0)) for name in (SYNCHRONOUS, OURS))
-    assert ours.days == job.plan.days and 1.02 < ours.days / plain.days < 1.06
+    assert ours.days == job.plan.days and 1.05 < ours.days / plain.days < 1.09
     assert ours.gpu_hours_lost - plain.gpu_hours_lost == pytest.approx((ours.cost - plain.cost) / 2)
 
 
