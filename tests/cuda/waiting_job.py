@@ -74,6 +74,8 @@ for step in job.steps(until=1000):
     if fails_at is None and not step.warm_up:
         print(f"rank {rank} begins at step {step.number}")
         fails_at = step.number + HEALTHY_STEPS
+        if "compiled" in fault:  # a rank notices another's silence only after their first reports
+            time.sleep(4)
         if fault == [""]:
             job.stop()
     fails = step.number == fails_at
