@@ -3,6 +3,7 @@
 import hashlib
 import shutil
 import weakref
+from collections import Counter
 
 import numpy as np
 import psutil
@@ -101,22 +102,22 @@ def test_pauses_use_the_reserved_block(copies):
 
 
 def test_a_step_writes_a_gradient_once_into_its_bucket_and_once_back():
-    passes = []
+    elements = Counter()  # a pass may go piece by piece
 
     class Counting(TorchDispatchMode):
         def __torch_dispatch__(self, function, types, args=(), kwargs=None):
             first = next(iter(torch.utils._pytree.tree_leaves(args[:1])[::-1]), None)
-            if function._schema.is_mutable and torch.is_tensor(first) and first.numel() >= WIDTH**2:
-                passes.append(function.overloadpacket.__name__)
+            if function._schema.is_mutable and torch.is_tensor(first) and first.numel() > WIDTH:
+                elements[function.overloadpacket.__name__] += first.numel()
             return function(*args, **(kwargs or {}))
 
     job, model = trainer()
     with Counting():
         for step in job.steps(3):
-            passes.clear()
+            elements.clear()
             for x in step:
                 step.backward(model(x).square().mean())
-    assert passes == ["mul", "div"]
+    assert elements == {"mul": WIDTH**2, "div": WIDTH**2}
 
 
 class Allocations(TorchDispatchMode):
