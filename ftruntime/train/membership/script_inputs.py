@@ -86,15 +86,16 @@ class ScriptInputs:
 
     def is_looped(self) -> bool:
         """Whether the script is in a loop, or in a function that it has handed to another."""
-        code = self._code
-        called = {"<module>", "__init__", *map(_callee, code.running)}
-        return code.is_in_loop() or any(frame.f_code.co_name not in called for frame in self._frames)
+        return self._code.is_in_loop() or bool(self._callbacks())
+
+    def _callbacks(self) -> list[FrameType]:
+        called = {"<module>", "__init__", *map(_callee, self._code.running)}
+        return [frame for frame in self._frames if frame.f_code.co_name not in called]
 
     def is_in_loop(self) -> bool:
         """Whether a loop of the script or of a library leads here. That of ``map`` has no frame."""
-        if not self._library_frames:
-            return self.is_looped()
-        return self._code.is_in_loop() or any(map(_is_in_loop, self._library_frames))
+        is_mapped = any(frame.f_back not in self._library_frames for frame in self._callbacks())
+        return is_mapped or self._code.is_in_loop() or any(map(_is_in_loop, self._library_frames))
 
     def has_unread_loop(self) -> bool:
         """Whether the script is in a loop whose turns ``loops`` cannot tell apart."""
