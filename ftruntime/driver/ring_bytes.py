@@ -23,6 +23,8 @@ from ftruntime.protocol.layout import Spot, layout
 
 Add = Callable[[Bytes, Bytes, Bytes], None]  # (received, own, where to): in the type of the gradients
 NORM_ELEMENTS: Final = 1 << 20  # summed at once; replicas of all releases must round alike
+# So many squares stay in a core's cache. Older versions of NumPy may add them up in another order.
+CACHED_SQUARES: Final = 1 << 16 if np.lib.NumpyVersion(np.__version__) >= "2.4.0" else NORM_ELEMENTS
 ITEM: Final = {"float32": 4, "float64": 8, "bfloat16": 2, "float16": 2}
 _Squares = dict[tuple[int, int], list[float]]  # the addends of a block's norm, by its address and size
 _known_squares = ContextVar[_Squares | None]("known_squares", default=None)
@@ -196,11 +198,20 @@ def square_norm(sums: Sequence[Bytes], dtype: str) -> float:
 
 def _squares_of(block: Bytes, dtype: str) -> Iterator[float]:
     values = as_floats(block, dtype)
-    squares = np.empty(min(len(values), NORM_ELEMENTS), np.float64)
+    squares = np.empty(min(len(values), CACHED_SQUARES), np.float64)
     for start in range(0, len(values), NORM_ELEMENTS):
-        part = squares[: len(values) - start]
-        part[:] = values[start : start + NORM_ELEMENTS]
-        yield float(np.add.reduce(np.square(part, out=part)))
+        yield _sum_of_squares(values[start : start + NORM_ELEMENTS], squares)
+
+
+def _sum_of_squares(values: npt.NDArray[Any], squares: npt.NDArray[np.float64]) -> float:
+    """Halve ``values`` until they fit into ``squares``. NumPy's pairwise sum halves at the same places, so
+    the result has the bits of one sum over all squares."""
+    if len(values) > len(squares):
+        half = len(values) // 16 * 8
+        return _sum_of_squares(values[:half], squares) + _sum_of_squares(values[half:], squares)
+    part = squares[: len(values)]
+    part[:] = values
+    return float(np.add.reduce(np.square(part, out=part)))
 
 
 def _span_of(block: Bytes) -> tuple[int, int]:

@@ -212,8 +212,9 @@ def test_only_the_gradient_at_the_top_of_the_heap_outlives_its_step():
         earlier = {p.grad.data_ptr(): weakref.ref(p.grad.untyped_storage()) for p in model.parameters()}
 
 
-def test_the_norm_has_the_bits_of_earlier_releases():
-    values = np.random.default_rng(0).standard_normal(2**20 + 999, np.float32)
+@pytest.mark.parametrize("count", [2**20 + 999, *range(2**16 + 1, 2**20, 77_773)])
+def test_the_norm_has_the_bits_of_earlier_releases(count):
+    values = np.random.default_rng(0).standard_normal(count, np.float32)
     expected = sum(float((part * part).sum()) for part in np.split(values.astype(float), [2**20]))
     assert square_norm([values.view(np.uint8)], "float32") == expected
 
