@@ -138,6 +138,7 @@ class _Replica(transformers.Trainer):  # type: ignore[misc]
             if step.first_attempt:
                 self._begin_step(step)
             self._losses.examine(step)
+            self._losses.foresee(step)
             rounds = self._epochs.rounds_in(step.number)
             for count, inputs in enumerate(step, 1):
                 self._losses.train(step, inputs, rounds)

@@ -109,11 +109,20 @@ class Losses:
         self._run(copy.copy(inputs), told, 1, lambda loss: losses.append(loss.detach()))
         return float(sum(losses))
 
+    def foresee(self, step: Step) -> None:
+        """Count the labels of all microbatches first, as the stock loop does. The ranks then need not wait
+        for each other, whatever hooks and kernels the model has. An override may do more than count."""
+        if getattr(self._trainer.get_batch_samples, "__module__", "") == "transformers.trainer":
+            step._foresee(lambda inputs: float(self._weight(self._counted(inputs, torch.device("cpu"))[1])))
+
+    def _weight(self, labels: Any) -> Any:
+        return 1 if labels is None or self._kind == Kind.IGNORES else labels
+
     def train(self, step: Step, inputs: Any, rounds: int) -> None:
         """Run forward and backward on one microbatch. ``rounds`` is the number of microbatches that each
         process would accumulate in this step without fthsdp."""
         inputs, labels = self._counted(inputs)
-        weight = 1 if labels is None or self._kind == Kind.IGNORES else labels
+        weight = self._weight(labels)
         if labels is not None:
             processes = self._processes if self._trainer.args.average_tokens_across_devices else 1
             # At least 1, without reading a GPU's tensor. A microbatch without labels has the weight 0.
@@ -131,11 +140,11 @@ class Losses:
         if not passes:
             raise ConfigError("training_step does not call self.accelerator.backward(loss): call it")
 
-    def _counted(self, inputs: Any) -> tuple[Any, Any]:
+    def _counted(self, inputs: Any, device: torch.device | None = None) -> tuple[Any, Any]:
         """Return (microbatch, label count). The count is None if the trainer does not count labels."""
         trainer = self._trainer
         with patch.object(trainer.args, "average_tokens_across_devices", False):
-            (inputs,), labels = trainer.get_batch_samples(iter([inputs]), 1, trainer.args.device)
+            (inputs,), labels = trainer.get_batch_samples(iter([inputs]), 1, device or trainer.args.device)
         self._counts = labels is not None
         return inputs, labels
 

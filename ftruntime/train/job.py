@@ -408,7 +408,7 @@ class Job:
 
     def _attempt(self, work: Work, guards: StateGuards) -> Iterator[Step]:
         yield from self._run_body(work, guards)
-        while self._body.gradients.must_repeat:  # at most three times (``_own_units``)
+        while self._body.gradients.must_repeat:  # at most twice (``_own_units``)
             self._buffers.drop_changes()
             work.began_s = time.monotonic()  # it has not computed slowly
             yield from self._run_body(work, guards)
@@ -507,7 +507,7 @@ class Job:
     @property
     def _in_warm_up(self) -> bool:
         work = self._work
-        return work is not None and (work.purpose is not Purpose.STEP or self._body.gradients.is_testing)
+        return work is not None and work.purpose is not Purpose.STEP
 
     def share(self, **values: Tensor | float) -> None:
         """Give values that only this replica knows, such as a validation loss, to all replicas.

@@ -38,6 +38,7 @@ NAMES: Final = {
     f"{NODES}.SumBackward1": "_saved_dim",
     "torch._dynamo.utils": "counters get_optimize_ddp_mode",
     "torch._inductor.config": "use_static_cuda_launcher",
+    "torch._subclasses": "FakeTensorMode",
     "torch._utils": "_unflatten_dense_tensors",
     "torch.amp.grad_scaler:GradScaler": "_scale",
     "torch.distributed:ProcessGroup": "_get_backend _get_sequence_number_for_group",
@@ -100,6 +101,17 @@ def has_compiled() -> bool:
 def has_static_launches() -> bool:
     """Return whether this process may launch compiled kernels with Inductor's own launcher, not Triton's."""
     return has_compiled() and bool(import_module("torch._inductor.config").use_static_cuda_launcher)
+
+
+def backward_graph_of(function: Any) -> torch.fx.Graph | None:
+    """Return the graph that the autograd function of compiled code runs backward, if torch has kept it."""
+    kept = getattr(function, "_lazy_backward_info", None)
+    module = getattr(kept, "bw_module", None)
+    if kept is not None and hasattr(kept, "bw_module_fn"):
+        # A cached graph is rebuilt by tracing, which would allocate its constants on the device.
+        with import_module("torch._subclasses").FakeTensorMode(allow_non_fake_inputs=True):
+            module = kept.bw_module_fn()
+    return getattr(module, "graph", None)
 
 
 def views_like(flat: torch.Tensor, tensors: list[torch.Tensor]) -> list[torch.Tensor]:

@@ -9,13 +9,15 @@ from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
+import transformers
 from torch import nn
 from torch.distributed.nn.functional import all_reduce
 from torch.testing import assert_close
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, SequentialSampler
 
 from fthsdp import Trainer, replica_mesh
+from fthsdp.huggingface import fault_tolerant
 from tests.train.early_stopping import Attach
 
 WEIGHTS = torch.tensor([0.0, 1, 90, 7, 3, 40])  # of three microbatches, each at two ranks
@@ -51,6 +53,21 @@ class Shifted(torch.autograd.Function):
         return grad, None, None
 
 
+class Changed(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x, change):
+        ctx.change = change
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, grad):
+        return ctx.change(grad), None
+
+
+def passed_on(loss, extra, factor):
+    return checkpoint(Changed.apply, loss + 0 * extra, lambda grad: grad, use_reentrant=True)
+
+
 def unattached(loss, extra, factor):
     return loss + 0 * extra
 
@@ -75,8 +92,8 @@ def nested(loss, extra, factor):
 def ranks_do_not_meet_if_that_changes_no_gradient():
     cases = {
         "operators": (unattached, WEIGHTS, 0.0, 1),
-        "function": (lambda loss, extra, factor: nested(loss, extra, 0.0), WEIGHTS, 0.0, 3),
-        "graph": (torch.compile(unattached, backend="aot_eager"), WEIGHTS, 0.0, 3),
+        "function": (passed_on, WEIGHTS, 0.0, 1),
+        "graph": (torch.compile(unattached, backend="aot_eager"), WEIGHTS, 0.0, 2),
         "equal": (attached, MEANS, MEANS @ PLACES / MEANS.sum(), 1),
     }
     for name, (combine, weights, expected, warm_ups) in cases.items():
@@ -125,6 +142,52 @@ def an_attached_loss_may_begin_with_a_coefficient_of_zero():
 
     for number, (_, bias) in enumerate(trained("ramp", model, body, accumulation=3)):
         assert_close(bias.sum(), number * MEANS @ PLACES / MEANS.sum())
+
+
+def a_function_may_begin_to_clamp_or_add_in_any_step():
+    def through_data(grad):
+        grad.data.clamp_(max=0.2)
+        return grad
+
+    # With its own unit, a rank's gradient is 1/3, and these clamps would not act.
+    changes = [lambda grad: grad.clamp(max=0.4), lambda grad: grad.clamp_(max=0.4), lambda grad: grad + 1]
+    for number, change in enumerate([*changes, through_data]):
+        model = nn.Linear(1, 1, bias=False)
+
+        def body(step, at, model=model, change=change):
+            loss = Changed.apply(at * model.weight, change if step.number else lambda grad: grad)
+            step.backward(1 * loss, WEIGHTS[at])
+
+        (weight,) = trained(f"changed-{number}", model, body, accumulation=3)[1]
+        assert_close(weight.sum(), 3 * MEANS * change(WEIGHTS / MEANS / 3) @ PLACES / WEIGHTS.sum())
+
+
+def hugging_face_ranks_do_not_meet_and_an_attached_loss_counts_alike():
+    class Model(nn.Linear):
+        def forward(self, at, labels, **more):
+            loss = at * self.weight.sum() * (labels >= 0).sum() / more["num_items_in_batch"]
+            return {"loss": attached(loss.sum(), self.bias, at.sum() / 3)}
+
+    class Apart(transformers.Trainer):
+        def _get_train_sampler(self, *unused):
+            return SequentialSampler(self.train_dataset)
+
+        def training_step(self, *args):
+            with patch.object(dist, "all_reduce", side_effect=AssertionError):
+                return super().training_step(*args)
+
+    model = Model(1, 1)
+    nn.init.ones_(model.weight)
+    nn.init.ones_(model.bias)
+    rows = [{"at": PLACES[at], "labels": -100 * (torch.arange(90) >= WEIGHTS[at])} for at in range(6)]
+    sizes = {"max_steps": 1, "per_device_train_batch_size": 1, "gradient_accumulation_steps": 3}
+    arguments = transformers.TrainingArguments(
+        "out", use_cpu=True, max_grad_norm=0, save_strategy="no", **sizes
+    )
+    optimizers = torch.optim.SGD(model.parameters(), 1.0), None
+    fault_tolerant(Apart)(model, arguments, train_dataset=rows, optimizers=optimizers).train()
+    assert_close(1 - model.weight.sum(), WEIGHTS @ PLACES / WEIGHTS.sum())
+    assert_close(1 - model.bias.sum(), MEANS @ PLACES / MEANS.sum())
 
 
 def a_short_batch_repeats_no_step():
@@ -225,6 +288,7 @@ if __name__ == "__main__":
     ranks_do_not_meet_if_that_changes_no_gradient()
     an_attached_loss_counts_alike_at_all_ranks()
     an_attached_loss_may_begin_with_a_coefficient_of_zero()
+    a_function_may_begin_to_clamp_or_add_in_any_step()
     a_short_batch_repeats_no_step()
     an_exchange_may_begin_in_any_step()
     gradients_that_cross_ranks_have_the_weight_of_their_loss()
@@ -232,3 +296,4 @@ if __name__ == "__main__":
     an_exchange_is_found_in_messages_that_torch_does_not_count()
     each_gradient_travels_in_its_own_type()
     a_compiled_model_is_cut_where_ddp_cuts_it()
+    hugging_face_ranks_do_not_meet_and_an_attached_loss_counts_alike()

@@ -151,6 +151,20 @@ def test_a_change_of_a_gradient_that_is_in_its_bucket_already_is_refused(mesh, n
                 change(model[2].weight)
 
 
+@pytest.mark.parametrize("part", [slice(None), 77, (slice(None), 5)], ids=["all", "row", "column"])
+def test_a_large_model_on_a_cpu_finds_a_write_through_data_in_any_step(monkeypatch, part):
+    monkeypatch.setattr("ftruntime.train.loop.gradients.CHEAP_ELEMENTS", 0)
+    model = nn.Linear(256, 256)
+    job = Trainer(model, torch.optim.SGD(model.parameters()), loader(), losses={"all": model})
+    with pytest.raises(ConfigError, match="gradient of weight was changed"):
+        for step in job.steps(6):
+            for _ in step:
+                step.backward(model(torch.ones(256)).mean(), name="all")
+                if step.number == 4:
+                    model.weight.grad.data[part] = 0
+    assert step.number == 4
+
+
 def test_a_replica_that_has_left_its_loop_serves_the_state_that_it_had(monkeypatch):
     monkeypatch.setattr("ftruntime.train.modes.Alone.left", lambda *args, **more: None)  # as if launched
     model = network()

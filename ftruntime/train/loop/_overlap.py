@@ -38,7 +38,7 @@ from ftruntime.train.torch_internals import graphs_cut_at, has_uncut_graphs
 
 from ._bucket_parts import Part, Reduction, finish_all
 from ._bucket_queue import BucketQueue
-from .gradients import Gradients, elements_of
+from .gradients import Gradients, elements_of, sample_of
 from .loss_scale import Number, ratio
 
 MAX_WITHDRAWALS: Final = 4  # each costs an all-reduce
@@ -313,12 +313,12 @@ class OverlappedGradients(Gradients):
     # -- writes by the script ------------------------------------------------------------------
 
     def _note_checksums(self, params: Iterable[Tensor]) -> None:
-        if self.is_checked:
-            self._checksums.update((param, _checksum(param)) for param in params)
+        if self.is_checked or self.is_sampled:
+            self._checksums.update((param, _checksum(param, self.is_sampled)) for param in params)
 
     def _compare_checksums(self) -> None:
         """Note whether a gradient has changed without autograd, as through ``.data`` in a hook."""
-        pairs = [(before, _checksum(param)) for param, before in self._checksums.items()]
+        pairs = [(before, _checksum(param, self.is_sampled)) for param, before in self._checksums.items()]
         self._checksums = {}
         if any((before is None) != (now is None) for before, now in pairs):
             self._writes.append(torch.tensor(True, device="cpu"))
@@ -333,11 +333,13 @@ class OverlappedGradients(Gradients):
         self._note_checksums(noted)
 
 
-def _checksum(param: Tensor) -> Tensor | None:
+def _checksum(param: Tensor, is_sampled: bool) -> Tensor | None:
     """Return the sum of a gradient's elements, which unlike their norm shows a change of sign."""
     if param.grad is None:
         return None
     values = elements_of(param.grad).detach()
+    if is_sampled:
+        values = sample_of(values)
     if values.is_cpu and values.dtype == torch.bfloat16 and values.ndim > 1:
         values = values.sum(-1)  # a CPU would first convert all elements, which takes ten times as long
     return values.sum(dtype=torch.float32)

@@ -73,7 +73,7 @@ class Body:
             config=config,
             batches=batches,
             gradients=self.gradients,
-            warm_up=work.purpose is not Purpose.STEP or self.gradients.is_testing,
+            warm_up=work.purpose is not Purpose.STEP,
             first=self._attempted < 0,
             seed_keys=self._seed_keys(work.ranges),
             accumulation=max(1, self._accumulation(work, config)),

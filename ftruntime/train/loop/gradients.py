@@ -36,13 +36,25 @@ from ftruntime.train.state.named_losses import Loss, NamedLosses
 
 from ._bucket_parts import Part, Reduction, finish_all, parts_of
 from ._own_units import OwnUnits
-from .loss_scale import Number, add_scaled, copy_scaled, is_one, mean_weight, multiply, not_zero, ratio
+from .loss_scale import (
+    Number,
+    add_scaled,
+    copy_scaled,
+    is_one,
+    mean_weight,
+    mean_weights,
+    multiply,
+    not_zero,
+    ratio,
+)
 from .submitted import SubmittedGradients
 
 HEAP_BYTES: Final = 32 << 20  # glibc gives a larger block a mapping of its own
 FIRST_CHECKED_STEPS: Final = 3  # with the warm-up
 CHECK_EVERY_STEPS: Final = 101  # a prime, so that it meets all phases of a script's own periods
 CHEAP_ELEMENTS: Final = 1 << 22  # a CPU checks so many gradients in about 10 ms
+WHOLE_ELEMENTS: Final = 1 << 14  # a gradient up to this size is not sampled
+SAMPLE_STRIDE: Final = 251  # a prime below a large model's width, so that a sample meets each row
 
 
 class Gradients(SubmittedGradients):
@@ -53,6 +65,7 @@ class Gradients(SubmittedGradients):
 
     is_checked:  whether this step reads all gradients to find writes through ``.data``. Few do, unless
                  the model is small and on a CPU. A GPU's host must then wait for the device
+    is_sampled:  whether it reads a ``sample_of`` each instead, as a CPU does in all other steps
     """
 
     can_make_room = False  # whether ``make_room`` does anything
@@ -84,6 +97,7 @@ class Gradients(SubmittedGradients):
         self._units = OwnUnits(self._plain, layout) if can_be_apart else None
         self._may_be_apart = False
         self._apart: OwnUnits | None = None  # ``_units``, in a step in which each rank has its own unit
+        self._foreseen: list[Number] = []  # the mean weights of the microbatches to come, if they are known
         self._steps = 0
         self.is_checked = True
         self._are_checks_cheap = place.on_cpu and sum(group.elements for group in groups) <= CHEAP_ELEMENTS
@@ -107,6 +121,10 @@ class Gradients(SubmittedGradients):
     @property
     def _first_step(self) -> bool:
         return not self._steps
+
+    @property
+    def is_sampled(self) -> bool:
+        return self._place.on_cpu and not self.is_checked
 
     def narrow_buckets(self) -> frozenset[int]:
         """Return the buckets whose gradients are all bfloat16. Named losses are added up in float32."""
@@ -149,6 +167,7 @@ class Gradients(SubmittedGradients):
         self._weight = 0.0
         self._may_be_apart = False
         self._apart = None
+        self._foreseen = []
         is_due = self._steps < FIRST_CHECKED_STEPS or self._steps % CHECK_EVERY_STEPS == 0
         self.is_checked = is_due or self._are_checks_cheap
         for _, param, _ in self._params:
@@ -160,9 +179,10 @@ class Gradients(SubmittedGradients):
     def allow_own_units(self, is_short: bool) -> None:
         self._may_be_apart = self._units is not None and self._units.begin(is_short)
 
-    @property
-    def is_testing(self) -> bool:
-        return self._units is not None and self._units.is_testing
+    def foresee(self, weights: Iterable[float]) -> None:
+        if self._units is not None:
+            self._foreseen = mean_weights(list(weights), self._layout, self._device)
+            self._may_be_apart = False
 
     def end_body(self, work: Work) -> None:
         self.must_repeat = self._apart is not None and not self._apart.agree()
@@ -210,15 +230,20 @@ class Gradients(SubmittedGradients):
         if self._layout.stages > 1:  # the other stages run their passes without knowing the weight
             self._change_unit(1.0)
         elif first or self._sharded or self._apart or self._layout.data_ranks == 1:
-            mean = not_zero(weight) if self._apart else mean_weight(weight, self._layout, self._device)
+            mean = self._mean_weight(weight)
             # With one microbatch both are the same tensor, which spares a rescaling (``ratio``).
             self._change_unit(mean if accumulation == 1 else mean * accumulation)
             has_weight = isinstance(self._weight, Tensor) or self._weight
             self._weight = self._weight + mean if has_weight else mean
         with self._apart.watching(weight, first) if self._apart else nullcontext():
-            self._run(loss, 0.0 if self.is_testing else weight, retain_graph)
+            self._run(loss, weight, retain_graph)
         if last and self._layout.stages == 1:
             self._change_unit(self._weight)
+
+    def _mean_weight(self, weight: Number) -> Number:
+        if self._foreseen:
+            return self._foreseen.pop(0)
+        return not_zero(weight) if self._apart else mean_weight(weight, self._layout, self._device)
 
     def _own_collectives(self) -> AbstractContextManager[None]:
         return self._apart.collectives.ignoring() if self._apart else nullcontext()
@@ -579,6 +604,13 @@ def elements_of(gradient: Tensor) -> Tensor:
     """Return the dense tensor that holds this rank's elements of ``gradient``, sharing its memory."""
     shard = gradient._local_tensor if isinstance(gradient, DTensor) else gradient
     return shard._values() if shard.is_sparse else shard
+
+
+def sample_of(values: Tensor) -> Tensor:
+    """Return a view of evenly spaced elements of ``values``, or all if they are few or not contiguous."""
+    if values.numel() <= WHOLE_ELEMENTS or not values.is_contiguous():
+        return values
+    return values.view(-1)[::SAMPLE_STRIDE]
 
 
 def _broadcast_copies(model: nn.Module, layout: ReplicaLayout) -> None:

@@ -35,7 +35,7 @@ from ftruntime.train.state.trainee import TorchTrainee
 
 from .body import Body
 from .forgotten import ForgottenState
-from .gradients import Gradients, elements_of
+from .gradients import Gradients, elements_of, sample_of
 from .loss_graphs import around_backward, before_backward, is_mean
 from .pipeline_loss import pipeline_means_noticed
 from .step import Step, WeightedStep
@@ -343,11 +343,13 @@ class Guards(StateGuards):
         for key in self._collected.intersection(self._grads):
             if self._grads[key][0].grad is None:
                 del self._grads[key]
-        is_due = self._compares_norms and self._gradients.is_checked
+        self._is_sampled = self._gradients.is_sampled  # a later pass may change it
+        is_due = self._compares_norms and (self._gradients.is_checked or self._is_sampled)
         self._norms = self._present_norms() if is_due and self._grads else None
 
     def _present_norms(self) -> Tensor:
-        norms = torch._foreach_norm([elements_of(grad) for _, grad, _ in self._grads.values()])
+        values = [elements_of(grad) for _, grad, _ in self._grads.values()]
+        norms = torch._foreach_norm(list(map(sample_of, values)) if self._is_sampled else values)
         return torch.stack(norms).nan_to_num()
 
     def _check_gradients(self) -> None:

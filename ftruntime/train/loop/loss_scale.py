@@ -9,7 +9,8 @@ be applied later, because gradients are reduced across ranks during the backward
 the finished gradients. It is accumulation x the mean weight, and equal at all ranks.
 
 The mean takes an all-reduce, at which ranks wait for each other. So ranks that accumulate microbatches
-each use their own weight for it, wherever that gives the same result (``_own_units``).
+each use their own weight for it, wherever that gives the same result (``_own_units``). An adapter that
+knows all weights of a step beforehand needs only one all-reduce, before the first microbatch.
 """
 
 from __future__ import annotations
@@ -34,6 +35,13 @@ def mean_weight(weight: Number, layout: ReplicaLayout, device: torch.device) -> 
         dist.all_reduce(total)
         weight = (float(total) if total.is_cpu else total) / layout.ranks
     return not_zero(weight)
+
+
+def mean_weights(weights: list[float], layout: ReplicaLayout, device: torch.device) -> list[Number]:
+    """Return the ``mean_weight`` of each of ``weights``, with one all-reduce."""
+    totals = torch.tensor(weights, dtype=torch.float32, device="cpu").to(device, non_blocking=True)
+    dist.all_reduce(totals)
+    return [not_zero(total / layout.ranks) for total in (totals.tolist() if totals.is_cpu else totals)]
 
 
 def not_zero(weight: Number) -> Number:

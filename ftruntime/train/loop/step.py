@@ -134,6 +134,9 @@ class Step:
         """
         raise needs_data("step.log()")
 
+    def _foresee(self, weight_of: Callable[[Any], float]) -> None:
+        """Say which weight each microbatch will have, so that the ranks can exchange all of them at once."""
+
     def gradient_arrived(self) -> None:
         """Note that a backward pass has reached a parameter. Only the runtime calls this."""
 
@@ -233,6 +236,11 @@ class WeightedStep(Step):
         if self._reported and (all_replicas or self.main_replica or self.warm_up):  # after a pass
             self._gradients.note_period(every, is_due)
         return is_due
+
+    def _foresee(self, weight_of: Callable[[Any], float]) -> None:
+        if len(self._batches) > 1:
+            self.before_batches()
+            self._gradients.foresee(weight_of(one.content) if one.samples else 0.0 for one in self._batches)
 
     def _moved(self, value: Any) -> Any:
         if isinstance(value, Tensor):

@@ -227,10 +227,8 @@ class SubmittedGradients:
     def allow_own_units(self, is_short: bool) -> None:
         """Let the ranks accumulate without waiting for each other in this run (``OwnUnits.begin``)."""
 
-    @property
-    def is_testing(self) -> bool:
-        """Whether this run only tests the backward pass, so that the script sees a warm-up."""
-        return False
+    def foresee(self, weights: Iterable[float]) -> None:
+        """Take the weights that this rank's microbatches will have. All ranks must call it, or none."""
 
     def end_body(self, work: Work) -> None:
         """Set ``must_repeat``. All ranks must call it."""
