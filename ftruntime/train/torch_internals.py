@@ -41,6 +41,7 @@ NAMES: Final = {
     "torch._subclasses": "FakeTensorMode",
     "torch._utils": "_unflatten_dense_tensors",
     "torch.amp.grad_scaler:GradScaler": "_scale",
+    "torch.distributed": "_DEFAULT_FIRST_BUCKET_BYTES",
     "torch.distributed:ProcessGroup": "_get_backend _get_sequence_number_for_group",
     "torch.distributed:ProcessGroupGloo": "set_timeout|_set_default_timeout",
     "torch.distributed:ProcessGroupGloo._Options": "_timeout",
@@ -124,12 +125,15 @@ def graphs_cut_at(bucket_bytes: int) -> Iterator[None]:
     """Have ``torch.compile`` cut its graphs between buckets, as it does only within DDP's forward pass.
     Otherwise all gradients of a graph arrive at its end. Dynamo's ``optimize_ddp`` turns this off."""
     ddp: Any = torch.nn.parallel.DistributedDataParallel
-    before = ddp._active_ddp_module
+    distributed: Any = torch.distributed
+    before = ddp._active_ddp_module, distributed._DEFAULT_FIRST_BUCKET_BYTES
+    # DDP's first bucket is small. That would shift all cuts, and each bucket would wait for two graphs.
+    distributed._DEFAULT_FIRST_BUCKET_BYTES = bucket_bytes
     ddp._active_ddp_module = SimpleNamespace(bucket_bytes_cap=bucket_bytes)
     try:
         yield
     finally:
-        ddp._active_ddp_module = before
+        ddp._active_ddp_module, distributed._DEFAULT_FIRST_BUCKET_BYTES = before
 
 
 def has_uncut_graphs() -> bool:

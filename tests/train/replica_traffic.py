@@ -274,11 +274,11 @@ def each_gradient_travels_in_its_own_type():
         assert_close(found, [torch.full_like(param, i + 0.5) for i, param in enumerate(model)])
 
 
-def a_compiled_model_is_cut_where_ddp_cuts_it():
+def a_compiled_model_is_cut_between_its_buckets():
     graphs = []
-    model = nn.Sequential(*(nn.Linear(2560, 2560, bias=False) for _ in range(2)))
+    model = nn.Sequential(*(nn.Linear(1820, 1820, bias=False) for _ in range(4)))
     compiled = torch.compile(model, backend=lambda graph, inputs: graphs.append(graph) or graph)
-    trained("compiled", compiled, lambda step, at: step.backward(compiled(torch.ones(2560)).sum()), 1)
+    trained("compiled", compiled, lambda step, at: step.backward(compiled(torch.ones(1820)).sum()), 1)
     assert len(graphs) == 2 and nn.parallel.DistributedDataParallel._get_active_ddp_module() is None
 
 
@@ -295,5 +295,5 @@ if __name__ == "__main__":
     an_exchange_is_found_in_the_last_microbatch_and_in_a_new_group()
     an_exchange_is_found_in_messages_that_torch_does_not_count()
     each_gradient_travels_in_its_own_type()
-    a_compiled_model_is_cut_where_ddp_cuts_it()
+    a_compiled_model_is_cut_between_its_buckets()
     hugging_face_ranks_do_not_meet_and_an_attached_loss_counts_alike()

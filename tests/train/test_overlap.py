@@ -36,8 +36,8 @@ def test_overlap_changes_no_bit_and_only_a_surprise_repeats_an_all_reduce(tmp_pa
     ]
     surprises = [f"weights+{habit}" for habit in (*SURPRISES, "late_nan")]
     counts = counts_of(tmp_path, *TORCHRUN, SCRIPT, "--twice", *steady, *surprises, "write")
-    for name, row in counts.items():  # under accumulation, a new hook repeats one body
-        assert STEPS <= row["bodies"] <= STEPS + name.endswith(("late_write", "late_nan")), name
+    for name, row in counts.items():  # under accumulation, a new hook repeats one body twice
+        assert STEPS <= row["bodies"] <= STEPS + 2 * name.endswith(("late_write", "late_nan")), name
     assert [(counts[name]["early"], counts[name]["withdrawals"]) for name in steady] == [(STEPS, 0)] * 4
     assert all(counts[name]["withdrawals"] for name in surprises)
     assert counts["write"]["early"] == counts["write"]["withdrawals"] == 0

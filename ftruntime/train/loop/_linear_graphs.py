@@ -64,7 +64,7 @@ def _operator(node: Node) -> str:
 
 def _is_zero(name: str, node: Node, zeros: set[Node]) -> bool:
     if name in FILLED:
-        return node.args[-1] == 0
+        return bool(node.args[-1] == 0)
     return name in SHAPED or (name in LINEAR and node.args[0] in zeros)
 
 
