@@ -18,9 +18,9 @@ END = "\n<!-- end -->"
 
 def write_measured(page: Path, text: str, marker: str = "measured") -> None:
     """Replace what stands between ``marker`` and the next end marker of ``page`` with ``text``."""
-    before, begin, rest = page.read_text(encoding="utf-8").partition(f"<!-- {marker} -->\n")
+    before, begin, rest = page.read_text(encoding="utf-8").partition(f"<!-- {marker} -->")
     after = rest[rest.index(END) :]
-    page.write_text(before + begin + text.strip() + after, encoding="utf-8")
+    page.write_text(f"{before}{begin}\n{text.strip()}{after}", encoding="utf-8")
 
 
 def markdown(headings: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
