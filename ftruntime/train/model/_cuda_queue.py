@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 
 from ftruntime.ftar.library._revoke import revoke
+from ftruntime.ftar.library.collective import _set_timeout
 from ftruntime.ftar.waiting import one_line
 from ftruntime.observe import say
 from ftruntime.threads import RankThread
@@ -57,8 +58,7 @@ class CudaQueue:
         timeout = timedelta(seconds=min(seconds, MAX_TIMEOUT_S))
         for backend in self._nccl_backends():
             if backend.options._timeout < timeout:
-                setter = getattr(backend, "set_timeout", None) or backend._set_default_timeout  # before 2.14
-                setter(timeout)
+                _set_timeout(backend, timeout.total_seconds())
 
     def _nccl_backends(self) -> list[Any]:
         backends: list[Any] = []
