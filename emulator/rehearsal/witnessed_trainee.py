@@ -166,6 +166,7 @@ class WitnessedGradients(WitnessedTrainee):
 
     def _renew(self, work: Work, blocks: Callable[[], GradientBlocks]) -> None:
         assert self._full is not None
+        self._full._drop_views()
         work._release()
         self._full.grads = blocks().gradients()
 

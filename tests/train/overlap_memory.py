@@ -63,6 +63,8 @@ def train(name):
         if name == "sudden hook":
             job.share(always=step.number, **({"once": step.number} if step.due(1) else {}))
         gradients = job._body.gradients
+        if name == "float32":  # before the script can wait for its loss
+            assert bool(job.trainee._means) == step.first_attempt
         if name == "evaluation":
             step.due(2)
         if "sudden" in name and differs and step.number % 2 and step.first_attempt:

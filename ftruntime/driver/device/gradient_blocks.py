@@ -19,6 +19,7 @@ class BucketViews(Sequence[Any]):
     """A lazy sequence of ``count`` bucket buffers, in which looking up item ``i`` calls ``view(i)``."""
 
     is_free: threading.Event | None = None  # of the gradients: set when nobody holds their blocks any more
+    allocated: Container[int] = ()  # of the gradients: the buckets that have been looked up
 
     def __init__(self, count: int, view: Callable[[int], Any]) -> None:
         self._buckets = range(count)
@@ -104,6 +105,7 @@ class GradientBlocks:
         """Return the buckets at their exact sizes, for ``Work.grads``. Host memory is allocated at once."""
         views = BucketViews(len(self._sizes), self._exact)
         views.is_free = self._is_free
+        views.allocated = self._blocks
         return list(views) if self._memory.on_cpu else views
 
     def tensors(self) -> Sequence[Any]:

@@ -190,6 +190,7 @@ class Gradients:
         # The ring sends from the buckets, with checksums. A GPU sends copies, and has no room for new ones.
         blocks = None
         if self._memory.on_cpu or frees:
+            work._drop_views()
             blocks = GradientBlocks(self._memory, self.bucket_bytes, self.narrow)
             work.grads = blocks.gradients()
 

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from ftruntime.driver import Work
+from ftruntime.driver.device.gradient_blocks import BucketViews
 from ftruntime.driver.joint_worker import JointWork
 from ftruntime.driver.worker import Fed, Purpose
 from ftruntime.protocol.config import JobConfig
@@ -88,7 +89,22 @@ class Body:
             self._attempted = work.step
             if getattr(self._trainee.place, "queue", None) is not None:  # its last save may need an abort
                 step._look_for_writes = self._trainee._sampler.look_for_writes
+            if work.lent and self._form.totals:  # or a step that the script keeps would hold its buckets
+                step._prepare_update = partial(self._prepare_update, work)
         return step
+
+    def _prepare_update(self, work: Work) -> None:
+        """Make the views for the vote and the update after the last backward pass, unless that allocates a
+        bucket. The GPU still computes then, which after the script's ``loss.item()`` it does not."""
+        allocated = work.grads.allocated if isinstance(work.grads, BucketViews) else ()
+        has_all = all(bucket in allocated for bucket in range(len(self.groups)))
+        if not has_all or not (own := self._buckets_for_update(work)):
+            return
+        work._drop_views = self._trainee._release_buckets
+        if self._trainee.in_place:
+            self._trainee._prepare_reads(own)
+        if all(group.module is None for group in self.groups):  # FSDP's gradients may yet be replaced
+            self._trainee._prepare_update(own)
 
     def _time_waits(self, work: Work, config: JobConfig) -> None:
         """Measure waits for all-gathers, which reveal the slow rank of a replica that uses only FSDP.

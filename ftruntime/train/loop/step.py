@@ -52,6 +52,7 @@ class Step:
         self.after_last_loss: Callable[[], object] = lambda: None
         self._warn: Callable[[str], object] = say
         self._look_for_writes: Callable[[], object] = lambda: None
+        self._prepare_update: Callable[[], object] = lambda: None
         self.before_batches: Callable[[], object] = lambda: None
         # Runs before a second microbatch. The argument says whether the first was trained by itself,
         # and the result whether the step ends there.
@@ -369,6 +370,7 @@ class WeightedStep(Step):
         if count == len(self._batches):
             self.after_last_loss()
             self._look_for_writes()
+            self._prepare_update()
         filler_follows = count < len(self._batches) and not (
             self._batches[count].samples or self._gradients.losses
         )

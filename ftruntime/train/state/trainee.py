@@ -73,7 +73,8 @@ class TorchTrainee:
     _narrow_buckets: frozenset[int] = frozenset()  # see ``GradientBlocks``
     _is_plain_step = True
     _means: Sequence[MeanGradients] = ()
-    _queued: SumReads | None = None
+    _own_reads: SumReads | None = None
+    _queued: SumReads | None = None  # ``_own_reads``, once the device has been given them
 
     def __init__(
         self,
@@ -221,10 +222,14 @@ class TorchTrainee:
             self._ahead = (weakref.ref(blocks[-1]), *self._begin_to_read(blocks))
         return self.norm_of_buckets(self._combined(sums)) * float(self.scale) ** 2
 
+    def _prepare_reads(self, own: Sequence[Tensor]) -> None:
+        """Make the views for ``_queue_reads``."""
+        self._own_reads = self._own_reads or self._reads_of(own)
+
     def _queue_reads(self, own: Sequence[Tensor]) -> None:
         """Queue the norm of the only replica's buckets, and the copies that its update reads, behind the
         backward pass. The wait for the last bucket then covers them."""
-        if (reads := self._reads_of(own)) is not None:
+        if (reads := self._own_reads or self._reads_of(own)) is not None:
             reads.queue()
             self._queued = reads
 
@@ -255,11 +260,12 @@ class TorchTrainee:
 
     def _prepare_update(self, own: Sequence[Tensor]) -> None:
         """Make the views for the next update while the device still computes this rank's buckets ``own``."""
-        self._means = [MeanGradients(*pair, self.in_place) for pair in zip(self.groups, own, strict=False)]
+        pairs = zip(self.groups, own, strict=False)
+        self._means = self._means or [MeanGradients(*pair, self.in_place) for pair in pairs]
 
     def _release_buckets(self) -> None:
-        """Drop what ``_queue_reads`` and ``_prepare_update`` have made, which keeps the buckets alive."""
-        self._queued = None
+        """Drop the views for the reads and for the update, which keep the buckets alive."""
+        self._own_reads = self._queued = None
         self._means = ()
 
     def _begin_to_read(self, sums: Sequence[Tensor]) -> tuple[Tensor | None, Tensor]:
