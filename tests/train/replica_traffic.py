@@ -89,6 +89,11 @@ def nested(loss, extra, factor):
     return checkpoint(shifted, loss[None], extra[None], factor, use_reentrant=True)
 
 
+def with_own_pass(loss, extra, factor):
+    auxiliary = factor * extra
+    return Changed.apply(loss, lambda grad: auxiliary.backward() or grad)
+
+
 def ranks_do_not_meet_if_that_changes_no_gradient():
     cases = {
         "operators": (unattached, WEIGHTS, 0.0, 1),
@@ -113,7 +118,8 @@ def ranks_do_not_meet_if_that_changes_no_gradient():
 def an_attached_loss_counts_alike_at_all_ranks():
     """As in a DDP loop that multiplies each loss by its weight over the ranks' mean weight."""
     compiled = torch.compile(attached, backend="aot_eager", fullgraph=True)
-    for number, (combine, first) in enumerate(product([attached, shifted, hooked, nested, compiled], [0, 1])):
+    ways = [attached, shifted, hooked, nested, with_own_pass, compiled]
+    for number, (combine, first) in enumerate(product(ways, [0, 1])):
         model = nn.Linear(1, 1)
 
         def body(step, at, model=model, combine=combine, first=first):

@@ -103,6 +103,7 @@ class OwnUnits:
         self._unread: set[type] = set()
         self._changes: list[Tensor] = []  # whether each custom function has written to its incoming gradient
         self._hooks_before: int | None = None
+        self._running = ""  # the custom function whose backward has begun and not ended
         if self._state is State.APART and self._needs_equal_weights:
             return not largest(int(is_short))
         return self._state is not State.TOGETHER
@@ -129,6 +130,8 @@ class OwnUnits:
 
     def note_graph(self, root: Any) -> None:
         """Find the custom functions of a watched pass, or of one that is nested in it."""
+        if self._running:  # a pass that it starts may be that of an auxiliary loss
+            self._note(Doubt.FUNCTION, self._running)
         for node in nodes_of(root):
             if self._doubt >= Doubt.HOOK:
                 return
@@ -155,10 +158,12 @@ class OwnUnits:
         unchanged: set[tuple[int, int]] = set()
 
         def before(incoming: Sequence[Tensor | None]) -> None:
+            self._running = name
             unchanged.update(_versions(incoming))
             norms[:] = _norms(incoming) if self._doubt < Doubt.HOOK else []
 
         def after(results: Sequence[Tensor | None], incoming: Sequence[Tensor | None]) -> None:
+            self._running = ""
             if _versions(results) <= unchanged & _versions(incoming):
                 self._changes += map(torch.ne, norms, _norms(incoming))
             else:
