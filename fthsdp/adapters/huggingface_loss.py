@@ -112,7 +112,10 @@ class Losses:
     def foresee(self, step: Step) -> None:
         """Count the labels of all microbatches first, as the stock loop does. The ranks then need not wait
         for each other, whatever hooks and kernels the model has. An override may do more than count."""
-        if getattr(self._trainer.get_batch_samples, "__module__", "") == "transformers.trainer":
+        counters = (
+            getattr(self._trainer, name, None) for name in ("get_batch_samples", "_get_num_items_in_batch")
+        )
+        if all(getattr(counter, "__module__", "") == "transformers.trainer" for counter in counters):
             step._foresee(lambda inputs: float(self._weight(self._counted(inputs, torch.device("cpu"))[1])))
 
     def _weight(self, labels: Any) -> Any:
