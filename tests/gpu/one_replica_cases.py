@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import tempfile
+import weakref
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -107,6 +108,18 @@ def case_a_prepared_update_has_the_bits_of_one_that_a_recovering_replica_makes()
         with mock.patch.object(Body, "_buckets_for_update", lambda body, work: []):
             unprepared = run()
         assert_close(run(), unprepared, rtol=0, atol=0)
+
+
+def case_a_step_that_the_script_keeps_holds_no_gradients():
+    model, kept, works = scripts.network().cuda(), [], []
+    job = Trainer(model, sgd(model), scripts.loader())
+    for step in job.steps(3):
+        kept.append(step)
+        works.append(weakref.ref(job._work))
+        for x, y in step:
+            step.backward(scripts.loss_of(model, x.cuda(), y.cuda()))
+    gc.collect()
+    assert [work() for work in works[:-1]] == [None] * 3
 
 
 def case_only_the_step_with_an_infinite_gradient_is_skipped():

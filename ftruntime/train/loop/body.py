@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -89,8 +90,8 @@ class Body:
             self._attempted = work.step
             if getattr(self._trainee.place, "queue", None) is not None:  # its last save may need an abort
                 step._look_for_writes = self._trainee._sampler.look_for_writes
-            if work.lent and self._form.totals:  # or a step that the script keeps would hold its buckets
-                step._prepare_update = partial(self._prepare_update, work)
+            if self._form.totals:  # weakly, or a step that the script keeps would hold its buckets
+                step._prepare_update = partial(self._prepare_update, weakref.proxy(work))
         return step
 
     def _prepare_update(self, work: Work) -> None:
@@ -154,6 +155,7 @@ class Body:
             step.after_first = partial(sketch.report_microbatch, self.gradients, ranges)
         with sketch.watching():
             yield
+        step.after_first = lambda is_separate: False  # its cycle would keep the buckets
         if not self.gradients.must_repeat:
             sketch.report()
 
