@@ -119,7 +119,7 @@ def case_a_step_that_the_script_keeps_holds_no_gradients():
         for x, y in step:
             step.backward(scripts.loss_of(model, x.cuda(), y.cuda()))
     gc.collect()
-    assert [work() for work in works[:-1]] == [None] * 3
+    assert [work() for work in works[:-1]] == [None] * 3, works
 
 
 def case_only_the_step_with_an_infinite_gradient_is_skipped():

@@ -112,12 +112,14 @@ class DataForm:
         it the same seed."""
         keys = attempt.seed_keys
         number = attempt.work.step
+        # ``seed`` must not refer to ``attempt``, or a step that the script keeps would hold its buckets.
+        batches, config = attempt.batches, attempt.config
 
         def seed(index: int) -> None:
             key = keys[index] if index < len(keys) else (self._layout.seed_offset, -number, index)
-            if (first := attempt.batches[index].repeated) is not None:
+            if (first := batches[index].repeated) is not None:
                 key = (key[0], -1, first)
-            seed_all(self._device, attempt.config.random_key or attempt.config.initial_digest, *key)
+            seed_all(self._device, config.random_key or config.initial_digest, *key)
 
         seed(0)
         microbatches = Microbatches(attempt.batches, self._device, seed, attempt.accumulation)
