@@ -23,6 +23,7 @@ from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.protocol.messages import Probe
 from ftruntime.seams import Failure, Summing
 
+from ._deadline import Deadline
 from .device.engine import Engine
 from .device.kernel_launcher import KernelLauncher
 from .device.sum_buffers import SumBuffers
@@ -203,19 +204,19 @@ class Communicator:
             self._kernel_launcher.end()
 
     def _copy_bucket(self, bucket: int, given_up: Callable[[], bool]) -> None:
-        until = None
+        deadline = None
         idle = 0
-        while until is None or not self.engine.complete_up_to(bucket):
+        while deadline is None or not self.engine.complete_up_to(bucket):
             self._kernel_launcher.poll()
             check_given_up(given_up)
-            if until is None and self._kernel_launcher.launched > bucket:
-                until = self._clock() + self._patience.kernel
+            if deadline is None and self._kernel_launcher.launched > bucket:
+                deadline = Deadline(self._patience.kernel, self._clock())
                 idle = 0
                 self.engine.keep(bucket)
-            elif until is not None and self._clock() > until:
+            elif deadline is not None and deadline.has_passed(self._clock()):
                 reason = f"the kernel has not copied a bucket in {self._patience.kernel:g} s"
                 raise failure(ErrorClass.LOCAL_FATAL, reason)
-            if until is not None or not self._kernel_launcher.doze():
+            if deadline is not None or not self._kernel_launcher.doze():
                 idle = rest(idle)
 
     def _exchange(self, shape: Geometry, wanted: Summing, buffer: torch.Tensor | None) -> Exchange:

@@ -20,6 +20,7 @@ from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.ids import MemberId, Position, Replica, Round
 from ftruntime.protocol.ring import Ring
 
+from ._deadline import Deadline
 from .device.engine import Engine
 from .transport.wire import Done, Failed, Wire, WireEvent
 from .transport.wire_errors import error_class
@@ -89,7 +90,7 @@ class Exchange(abc.ABC):
         self._timers: list[float] = []
         self._ahead: dict[MemberId, tuple[Round, Replica | None]] = {}  # their round, and the last answer
         self._ping_at = now + PING_S
-        self._kernel_at = now
+        self._kernel_deadline: Deadline | None = None
         self._kernel_done = engine.flags.done
         self.failure: ErrorReport | None = None
         self.ready = 0
@@ -191,8 +192,10 @@ class Exchange(abc.ABC):
         done = flags.done
         if done != self._kernel_done or done >= flags.published:
             self._kernel_done = done
-            self._kernel_at = now
-        elif now - self._kernel_at > limit_s and self.failure is None:
+            self._kernel_deadline = None
+        elif self._kernel_deadline is None:
+            self._kernel_deadline = Deadline(limit_s, now)
+        elif self._kernel_deadline.has_passed(now) and self.failure is None:
             reason = f"the kernel has not done operation {done} in {limit_s:g} s"
             self.failure = ErrorReport(ErrorClass.LOCAL_FATAL, reason)
 

@@ -13,9 +13,12 @@ from .jobs import check, fault, job
 FILES = sorted(Path(__file__).with_name("histories").glob("*.json"))
 
 
+def needs_torch(file):
+    return any(word in file.read_text() for word in ('"trainer"', '"sums": "ftar"'))
+
+
 @pytest.mark.parametrize(
-    "file",
-    [pytest.param(f, id=f.stem, marks=[pytest.mark.slow] * ('"trainer"' in f.read_text())) for f in FILES],
+    "file", [pytest.param(f, id=f.stem, marks=[pytest.mark.slow] * needs_torch(f)) for f in FILES]
 )
 def test_a_kept_history_has_no_finding(simulator, file):
     history = loads(file.read_bytes())

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from ftruntime.ftar._deadline import Deadline
 from ftruntime.ftar.waiting import DOZE_S, Pace, await_gradient, failure, first_line, is_there, rest
 from ftruntime.protocol.errors import ErrorClass
 from ftruntime.seams import Failure, Summing
@@ -92,8 +93,10 @@ class KernelLauncher:
             self._stopping.set()
             if (news := self._round[0].news) is not None:
                 news.set()
-            if not self._stopped.wait(self._limit_s):
-                raise self._hung()
+            deadline = Deadline(self._limit_s, time.monotonic())
+            while not self._stopped.wait(deadline.longest_gap_s):
+                if deadline.has_passed(time.monotonic()):
+                    raise self._hung()
             if self._failure is not None:
                 raise self._failure
         self._round = None
@@ -147,10 +150,10 @@ class KernelLauncher:
         return self.launched == len(wanted.sums)
 
     def _await_kernels(self) -> None:
-        until = time.monotonic() + self._limit_s
+        deadline = Deadline(self._limit_s, time.monotonic())
         idle = 0
         while not self._engine.ended:
-            if time.monotonic() > until:
+            if deadline.has_passed(time.monotonic()):
                 raise self._hung()
             idle = rest(idle)
 
