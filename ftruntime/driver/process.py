@@ -620,7 +620,9 @@ class Driver:
             if self.rank.awaits(effect.name, effect.tag):
                 self.handle(e.TimerFired(effect.name, effect.tag))
 
-        self.loop.after(effect.after, fire)
+        timer = self.loop.after(effect.after, fire)
+        if effect.name == "renew":  # a lease runs out also while this process is suspended
+            timer.delay_s = 0.0
 
     def _say_exit(self, effect: f.Exit) -> None:
         again = "it is to be started anew" if effect.restart else "it stays away"

@@ -28,7 +28,8 @@ Act = Callable[[], object]
 
 
 class Timer:
-    """A callback that runs at ``due`` (seconds of ``Loop.now``), unless it is cancelled before."""
+    """A callback that runs at ``due`` (seconds of ``Loop.now``), unless it is cancelled before. After a
+    suspension of the process, it runs within ``delay_s``."""
 
     __slots__ = ("act", "delay_s", "due")
 
