@@ -79,6 +79,7 @@ class LostTime:
         self._has_committed = False
         self._is_finished = False
         self._opened_s = now  # the open round
+        self._first_try_s = 0.0  # if the open round only sums its gradients again, and so is far shorter
         self._step = 0
         self._early: list[_EarlyStep] = []
         self._first_durations_s: list[float] = []
@@ -114,6 +115,8 @@ class LostTime:
                 if set(before.plan.contributors) - set(head.plan.contributors):
                     self.stalls.fault(self.committed_s)  # a hang shows only now, but has held up this round
                 self.stalls.close(now, before.round)
+                is_repeated = head.closes == 1 and head.plan.contributors == before.plan.contributors != ()
+                self._first_try_s = now - max(self._opened_s, self.committed_s) if is_repeated else 0.0
                 self._opened_s = now
             return
         lost_before_s = sum(self.stalls.lost.values())
@@ -128,9 +131,10 @@ class LostTime:
         self._step = head.end.step
         if len(self._first_durations_s) < EARLY_STEPS:
             self._early.append(_EarlyStep(self._step, trained_s, trained_s, share, not self._has_committed))
-            self._first_durations_s.append(trained_s)
+            self._first_durations_s.append(max(trained_s, self._first_try_s))
             self._correct_early_steps()
         self._has_committed = True
+        self._first_try_s = 0.0
         self.committed_s = now
         if now >= self._stored_s + STORE_S:
             self.store(now)
