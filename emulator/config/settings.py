@@ -156,7 +156,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     worker_timeout: float = 300.0
     clock: Literal["virtual", "wall"] = "virtual"
     speed: float = 1.0
-    revision: Literal[1, 2, 3, 4, 5] = JOB.revision
+    revision: Literal[1, 2, 3, 4, 5, 6] = JOB.revision
     restart_rules: Literal[1, 2] = 2
     overrides: dict[str, Any] = {}
 

@@ -181,6 +181,7 @@ def make_plan(
     stragglers = Stragglers(config, base.step, measured)
     contributors = _without_stragglers(head, contributors, stragglers)
     contributors = _without_growing(config, contributors, members)
+    contributors = _without_joining(config, head, base, contributors, members)
     gaps = Gaps(base.ledger, head.steering.skips)
     kept = gaps.undone(_kept(config, head, base, contributors))
     layouts = members.layouts(contributors)
@@ -339,6 +340,21 @@ def _without_growing(config: JobConfig, able: tuple[MemberId, ...], members: Mem
         return able
     going = [m for m in able if members.growing(m)][: len(able) - config.min_replicas]
     return tuple(m for m in able if m not in going)
+
+
+def _without_joining(
+    config: JobConfig, head: Head, base: Base, able: tuple[MemberId, ...], members: Members
+) -> tuple[MemberId, ...]:
+    """Exclude new contributors from a step's first retry, if enough healthy ones have kept their gradients.
+    Those would otherwise wait for up to a whole step. A constant batch needs the missing samples anyway."""
+    if config.revision < 6 or head.closes != 1 or config.batch == "constant":
+        return able
+    kept = _kept(config, head, base, able)
+    retrying = tuple(m for m in able if m.replica in kept)
+    will_finish = members.stalled(head).isdisjoint(retrying) and all(
+        members.said_no(m, head.plan.round) and members.stays(m) for m in retrying
+    )
+    return retrying if will_finish and len(retrying) >= config.min_replicas else able
 
 
 def _others(head: Head, members: Members, contributors: Collection[MemberId]) -> list[Record]:

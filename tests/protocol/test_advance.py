@@ -67,6 +67,24 @@ def test_a_failed_round_does_not_bring_back_a_replica_that_may_have_left():
     assert ended(head, CLOSE, members).plan.contributors == lives(0, 1)
 
 
+@pytest.mark.parametrize(
+    ("settings", "vote", "joins"),
+    [
+        ({}, {}, False),
+        ({}, {"stance": Stance.RUNNING}, True),
+        ({}, {"leaving": True}, True),
+        ({"min_replicas": 2}, {}, True),
+        ({"gradient_retention": "none"}, {}, True),
+        ({"revision": 5}, {}, True),
+    ],
+)
+def test_a_catcher_joins_a_retry_unless_the_survivor_can_finish_it_sooner(settings, vote, joins):
+    config = job(**{"min_replicas": 1, **settings})
+    head = head_of(config, train_plan(config, 2, lives(0, 1)))
+    members = said(no(config, life(0), 2, head.round, **vote), word(config, life(2), 2, head.round))
+    assert (life(2) in ended(head, CLOSE, members, config=config).plan.contributors) == joins
+
+
 def test_no_replica_exits_to_grow_while_the_others_are_leaving():
     head = head_at(CONFIG, 2)
     votes = [no(CONFIG, life(n), 2, head.round, leaving=n > 0, growing=n == 0) for n in range(3)]
