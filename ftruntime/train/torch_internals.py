@@ -41,6 +41,7 @@ NAMES: Final = {
     "torch._subclasses": "FakeTensorMode",
     "torch._utils": "_unflatten_dense_tensors",
     "torch.amp.grad_scaler:GradScaler": "_scale",
+    "torch.autograd:Function._backward_cls": "_forward_cls",
     "torch.distributed": "_DEFAULT_FIRST_BUCKET_BYTES",
     "torch.distributed:ProcessGroup": "_get_backend _get_sequence_number_for_group",
     "torch.distributed:ProcessGroupGloo": "set_timeout|_set_default_timeout",
