@@ -245,7 +245,6 @@ class Choice(NamedTuple):
     step:         the one that stays in the job's note
     is_doubted:   whether it must compute that step's gradient too, or else is refused after all
     needs_proof:  whether it is also refused if its gradients turn out to be random
-    replaced:     a job that it may be, but trains anew; no later restart may take that one
     """
 
     action: Action
@@ -256,7 +255,6 @@ class Choice(NamedTuple):
     step: RecordedStep | None = None
     is_doubted: bool = False
     needs_proof: bool = False
-    replaced: StoredJob | None = None
 
 
 class _Relation(enum.Enum):
@@ -280,7 +278,7 @@ def choose(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     if start.given and (start.note.host or found.action is not Action.REFUSE):
         if len(families := _families(start.given)) > 1:
             return _refusal("the folder holds several jobs", families, "name one checkpoint")
-        return _named(start, jobs)._replace(own=found.own, replaced=found.replaced)
+        return _named(start, jobs)._replace(own=found.own)
     return found
 
 
@@ -371,8 +369,6 @@ def _named(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     if is_first and len(family) == 1 and not named.note.number and is_meant:
         return branch
     found = _recognised(start, left, family)
-    if found.replaced is not None:
-        return cannot_tell(ALIKE, [found.replaced])
     if found.action is not Action.BEGIN:
         return found._replace(action=Action.BRANCH) if found.checkpoint else found
     why = "FTHSDP_BEGIN_WITH names a checkpoint of another Trainer of this command"
@@ -420,10 +416,7 @@ def _recognised(start: Start, earlier: Sequence[StoredJob], siblings: Sequence[S
     (job,) = in_turn
     if job.id not in doubted:
         return _taken(own, job)
-    alike = [other for other in same if other is not job]
-    if _is_untestable_first_trial(own, job, siblings):
-        return cannot_tell(ALIKE, same) if alike else _trained_anew(own, job)
-    return _taken_in_sweep(here, job, alike)
+    return _taken_in_sweep(here, job, [other for other in same if other is not job])
 
 
 def _is_doubted(here: JobNote, job: StoredJob, siblings: Sequence[StoredJob]) -> bool:
@@ -435,31 +428,6 @@ def _is_doubted(here: JobNote, job: StoredJob, siblings: Sequence[StoredJob]) ->
     has_second_trainer = others or here.number or job.note.number or job.note.loop == "followed"
     has_other_loop = any(name.startswith(LOOP) for name in own.changes(job.note.description))
     return bool(has_second_trainer) or has_other_loop
-
-
-def _is_untestable_first_trial(own: Description, job: StoredJob, siblings: Sequence[StoredJob]) -> bool:
-    """Whether ``job`` has looked like its command's only Trainer until its end, as when each trial has a
-    process. It has then recorded only its warm-up, which shows neither a late penalty nor a hook."""
-    note, step = job.note, _step_of(job, own)
-    if step is None or step.folder or note.number:
-        return False
-    if note.description.is_in_loop and note.loop == "followed":  # it has died between its first two trials
-        return False
-    # A later Trainer of a process that comes from another call is a further stage, and no trial.
-    others = [other.note for other in siblings if other.id != job.id]
-    return any(not other.number or _calls(other) == _calls(note) for other in others)
-
-
-def _calls(note: JobNote) -> dict[str, str]:
-    return {name: text for name, text in note.description.settings.items() if name.startswith(CALL)}
-
-
-def _trained_anew(own: Description, job: StoredJob) -> Choice:
-    """Begin a job in the place of ``job``. That gives the right model whichever trial this is, and happens
-    once, since the new job records a late step. A refusal would have no safe remedy that keeps the other
-    trials, because FTHSDP_BEGIN_WITH reaches all their processes."""
-    warning = f"it does not take {_newest([job])}, since {ALIKE}: {_naming_remedy(own)}"
-    return Choice(Action.BEGIN, message=warning, replaced=job)
 
 
 def _taken(own: Description, job: StoredJob) -> Choice:
