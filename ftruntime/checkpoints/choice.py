@@ -245,6 +245,7 @@ class Choice(NamedTuple):
     step:         the one that stays in the job's note
     is_doubted:   whether it must compute that step's gradient too, or else is refused after all
     needs_proof:  whether it is also refused if its gradients turn out to be random
+    replaced:     a job that it may be, but trains anew; no later restart may take that one
     """
 
     action: Action
@@ -255,6 +256,7 @@ class Choice(NamedTuple):
     step: RecordedStep | None = None
     is_doubted: bool = False
     needs_proof: bool = False
+    replaced: StoredJob | None = None
 
 
 class _Relation(enum.Enum):
@@ -278,7 +280,7 @@ def choose(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     if start.given and (start.note.host or found.action is not Action.REFUSE):
         if len(families := _families(start.given)) > 1:
             return _refusal("the folder holds several jobs", families, "name one checkpoint")
-        return _named(start, jobs)._replace(own=found.own)
+        return _named(start, jobs)._replace(own=found.own, replaced=found.replaced)
     return found
 
 
@@ -369,6 +371,8 @@ def _named(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     if is_first and len(family) == 1 and not named.note.number and is_meant:
         return branch
     found = _recognised(start, left, family)
+    if found.replaced is not None:
+        return cannot_tell(ALIKE, [found.replaced])
     if found.action is not Action.BEGIN:
         return found._replace(action=Action.BRANCH) if found.checkpoint else found
     why = "FTHSDP_BEGIN_WITH names a checkpoint of another Trainer of this command"
@@ -416,7 +420,10 @@ def _recognised(start: Start, earlier: Sequence[StoredJob], siblings: Sequence[S
     (job,) = in_turn
     if job.id not in doubted:
         return _taken(own, job)
-    return _taken_in_sweep(here, job, [other for other in same if other is not job])
+    alike = [other for other in same if other is not job]
+    if _is_untestable_first_trial(own, job, siblings):
+        return cannot_tell(ALIKE, same) if alike else _trained_anew(own, job)
+    return _taken_in_sweep(here, job, alike)
 
 
 def _is_doubted(here: JobNote, job: StoredJob, siblings: Sequence[StoredJob]) -> bool:
@@ -428,6 +435,52 @@ def _is_doubted(here: JobNote, job: StoredJob, siblings: Sequence[StoredJob]) ->
     has_second_trainer = others or here.number or job.note.number or job.note.loop == "followed"
     has_other_loop = any(name.startswith(LOOP) for name in own.changes(job.note.description))
     return bool(has_second_trainer) or has_other_loop
+
+
+def _is_untestable_first_trial(own: Description, job: StoredJob, siblings: Sequence[StoredJob]) -> bool:
+    """Whether ``job`` has looked like its command's only Trainer until its end, as when each trial has a
+    process. It has then recorded only its warm-up, which shows neither a late penalty nor a hook."""
+    note, step = job.note, _step_of(job, own)
+    if step is None or step.folder or note.number:
+        return False
+    if note.description.is_in_loop and note.loop == "followed":  # it has died between its first two trials
+        return False
+    if not job.is_finished and not _is_early(step, job):  # as a long job that stops before each time limit
+        return False
+    trials = [other.note.description for other in siblings if _is_further_trial(other, job)]
+    return not all(_is_selected(own, note.description, other) for other in trials)
+
+
+def _is_further_trial(other: StoredJob, job: StoredJob) -> bool:
+    """Another call is a stage. A restart that has saved no step may only have had a mistyped setting."""
+    is_meant = other.note.attempts == job.note.attempts or any(saved.step for saved in other.saved)
+    return other.id != job.id and is_meant and _calls(other.note) == _calls(job.note)
+
+
+def _is_early(step: RecordedStep, job: StoredJob) -> bool:
+    """Whether ``step`` is a warm-up from the first half of ``job``. That can miss a penalty that vanishes at
+    the initial weights, or that is switched on later."""
+    return not step.folder and 2 * (step.gradient.step + 1) < max(job.saved).step
+
+
+def _is_selected(own: Description, first: Description, other: Description) -> bool:
+    """Whether the sweep says that this start is the ``first`` trial and not the ``other``, as arguments
+    would: by a name, an output folder, or a variable of a loop or of the environment."""
+    names = set(other.changes(first)) - set(own.changes(first))
+    has_variable = any(name.startswith((LOOP, VARIABLE, OUTPUT_DIR)) for name in names)
+    return has_variable or bool(differing(other.command, first.command))
+
+
+def _calls(note: JobNote) -> dict[str, str]:
+    return {name: text for name, text in note.description.settings.items() if name.startswith(CALL)}
+
+
+def _trained_anew(own: Description, job: StoredJob) -> Choice:
+    """Begin a job in the place of ``job``. That gives the right model whichever trial this is, and happens
+    once, since the new job records a late step. A refusal would have no safe remedy that keeps the other
+    trials, because FTHSDP_BEGIN_WITH reaches all their processes."""
+    warning = f"it does not take {_newest([job])}, since {ALIKE}: {_naming_remedy(own)}"
+    return Choice(Action.BEGIN, message=warning, replaced=job)
 
 
 def _taken(own: Description, job: StoredJob) -> Choice:
@@ -453,9 +506,7 @@ def _taken_in_sweep(here: JobNote, job: StoredJob, alike: Sequence[StoredJob]) -
     needs_proof = is_in_doubt and (
         bool(alike) or (job.is_finished and is_last) or (own.is_unread and job.note.left == "break")
     )
-    # A warm-up can miss a penalty that vanishes at the initial weights, or that is switched on later.
-    is_early = step is not None and not step.folder and 2 * (step.gradient.step + 1) < max(job.saved).step
-    if needs_proof and (step is None or (is_early and (alike or here.number != job.note.number))):
+    if needs_proof and (step is None or (_is_early(step, job) and (alike or here.number != job.note.number))):
         return cannot_tell(ALIKE, [job])
     # The script may have ended it to be requeued, or as a trial that it now passes over.
     has_ended_early = not job.is_finished and (job.note.left == "break" or job.note.loop == "ended")

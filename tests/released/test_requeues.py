@@ -424,6 +424,78 @@ def test_alike_trials_continue_although_the_first_start_has_died_between_them(py
     assert third.printed("model") == calm.printed("model")
 
 
+# Each trial has a process, and reads its rate and ``p`` from a file. No Trainer is given ``p``.
+GRID = ["0.01 1", "0.02 1", "0.01 2"]
+OF_GRID = {
+    "around": MAINS["record"],
+    "before": "lr, p = torch.tensor(np.loadtxt('trial'), dtype=torch.float32)",
+    "lr": "float(lr)",
+    "loss": LOSS + " + p * (step.number > 3) * model.weight.sum()",
+}
+HIDDEN = {
+    "a late penalty": {},
+    "a hook": {"loss": LOSS, "more": "after_update=lambda update: model.weight.data.mul_(1 - p / 9)"},
+    "break": {"body": "if step.number == 6: break"},
+    "stop": {"body": "if step.number == 6: job.stop()"},
+    "no first gradient": {"loss": "p * step.number * " + LOSS, "body": "if step.number == 6: break"},
+    "a callback": {"around": "def train(_):\n{}\nlist(map(train, [0]))"},
+}
+
+
+def run_trial(python, folder, number, **variables):
+    (folder / "trial").write_text(GRID[number])
+    return python(folder, **variables)
+
+
+@pytest.mark.parametrize(("name", "steps"), [*((name, "-1") for name in HIDDEN), ("a late penalty", "5")])
+def test_the_third_process_of_a_grid_does_not_take_the_first_model(python, tmp_path, name, steps):
+    """The script passes over each trial that it has begun, also if the second had only a few ``steps``."""
+    calm = run_trial(python, write(tmp_path / "calm", **OF_GRID | HIDDEN[name]), 2)
+    first = run_trial(python, write(tmp_path, **OF_GRID | HIDDEN[name]), 0, **slurm(0))
+    run_trial(python, tmp_path, 1, **slurm(0), SLURM_STEPS_LEFT=steps)
+    third = run_trial(python, tmp_path, 2, **slurm(1))
+    assert third.printed("model") == calm.printed("model") != first.printed("model"), third.output
+
+
+def test_trials_with_a_process_each_repeat_only_the_first_and_only_once(python, tmp_path):
+    first = run_trial(python, write(tmp_path, **OF_GRID), 0, **slurm(0))
+    (kept,) = tmp_path.glob("checkpoints-*/*/step-8-*")
+    second = run_trial(python, tmp_path, 1, **slurm(0), SLURM_STEPS_LEFT="5")
+    repeated = run_trial(python, tmp_path, 0, **slurm(1), SLURM_STEPS_LEFT="3")
+    assert re.search(f"WARNING.*{kept.name}.*job=", repeated.output), repeated.output
+    for requeues, began in [(2, [saved_step(repeated), saved_step(second)]), (3, ["8", "8"])]:
+        trials = [run_trial(python, tmp_path, number, **slurm(requeues)) for number in (0, 1)]
+        assert [(one.status, *one.printed("began")) for one in trials] == [(0, step) for step in began]
+        assert trials[0].printed("model") == first.printed("model")
+    assert whole(kept)
+
+
+@pytest.mark.parametrize("worker", ["threading.Thread", "multiprocessing.get_context('fork').Process"])
+def test_a_sweep_that_starts_a_worker_for_each_trial_gets_its_models_again(python, tmp_path, worker):
+    around = "import multiprocessing, threading\ndef train(lr):\n{}\nfor lr in (0.01, 0.02):\n"
+    around += f"    trial = {worker}(target=train, args=[lr]); trial.start(); trial.join()"
+    first, second = (python(write(tmp_path, around, lr="lr"), **slurm(requeues)) for requeues in (0, 1))
+    assert second.printed("began") == ["8" if "Thread" in worker else "0", "8"], second.output
+    assert second.printed("model") == first.printed("model")
+
+
+def test_a_restart_with_a_mistyped_rate_costs_a_stopped_job_nothing(python, tmp_path):
+    write(tmp_path, **OF_GRID, interruption="job.stop()", body="assert lr < 0.015")
+    first = run_trial(python, tmp_path, 0, **slurm(0), SLURM_STEPS_LEFT="5")
+    assert (first.status, run_trial(python, tmp_path, 1, **slurm(1)).status) == (0, 1)
+    third = run_trial(python, tmp_path, 0, **slurm(2))
+    assert third.status == 0 and int(*third.printed("began")) >= 5, third.output
+
+
+def test_a_job_that_breaks_at_once_after_a_smoke_run_loses_nothing(python, tmp_path):
+    body = "if not step.warm_up and step.number >= int(Path('last').read_text()): break"
+    (write(tmp_path, **OF_GRID, body=body) / "last").write_text("9")
+    run_trial(python, tmp_path, 1, **slurm(0))
+    (tmp_path / "last").write_text("5")
+    starts = [run_trial(python, tmp_path, 0, **slurm(requeues)) for requeues in range(3)]
+    assert [one.printed("began") for one in starts] == [["0"], ["5"], ["5"]], starts[-1].output
+
+
 def test_trials_with_a_process_each_continue_after_the_first_was_preempted(python, tmp_path):
     write(tmp_path, MAINS["record"], lr="float(os.environ['RATE'])", save_every="1", body="time.sleep(0.1)")
     python(tmp_path, **slurm(0), RATE="0.01", SLURM_STEPS_LEFT="1")
@@ -431,6 +503,28 @@ def test_trials_with_a_process_each_continue_after_the_first_was_preempted(pytho
     for trained, taken in zip(first, second, strict=True):
         assert (taken.status, taken.printed("began")) == (0, ["8"]), taken.output
         assert taken.printed("model") == trained.printed("model")
+
+
+def test_a_variable_that_is_new_at_each_start_selects_no_trial(python, tmp_path):
+    parts = OF_GRID | {"initialise": "run = os.environ['RUN']"}
+    calm = run_trial(python, write(tmp_path / "calm", **parts), 2, RUN="calm")
+    write(tmp_path, **parts)
+    *_, third = (run_trial(python, tmp_path, n, **slurm(n // 2), RUN="abc"[n]) for n in range(3))
+    assert third.printed("model") == calm.printed("model"), third.output
+
+
+def test_named_trials_with_a_process_each_repeat_nothing(python, tmp_path):
+    write(tmp_path, **OF_GRID, more="job=f'lr{lr:.2f}-p{p:.0f}'")
+    for requeues, began in enumerate("08"):
+        for number in (0, 2):
+            assert run_trial(python, tmp_path, number, **slurm(requeues)).printed("began") == [began]
+
+
+def test_two_stages_under_a_decorator_repeat_nothing(python, tmp_path):
+    write(tmp_path, "def fit(lr):\n{}\n" + MAINS["record"].format("    fit(0.01)\n    fit(0.02)"), lr="lr")
+    first = python(tmp_path, **slurm(0), SLURM_STEPS_LEFT="13")
+    second = python(tmp_path, **slurm(1))
+    assert (second.status, second.printed("began")) == (0, ["8", saved_step(first)]), second.output
 
 
 @pytest.mark.parametrize("main", ["record", "click", "Hydra"])

@@ -97,7 +97,7 @@ class StepRecorder:
         late, self._late = self._late, None
         if not keeps_step:
             return
-        if self._warm_up is not None and _is_usable(self._warm_up):
+        if self._warm_up is not None:
             standalone.remember(RecordedStep(self._warm_up, self._hooks, checkpoint=str(self._origin)))
         if late is not None:
             gradient, weights = late
@@ -144,7 +144,9 @@ class StepTest:
         newest, newest_step = copy_of(self._trainee), state.step
         self._body.gradients.reshard()
         try:
-            if self._load_checkpoint() if self._step.checkpoint else self._load_own_weights():
+            if not _is_usable(self._step.gradient):
+                self._cannot_test("the job has recorded no usable gradient")
+            elif self._load_checkpoint() if self._step.checkpoint else self._load_own_weights():
                 state.step = self._step.gradient.step  # the loss may depend on ``job.step``
                 yield from self._comparing(warm_up)
             else:

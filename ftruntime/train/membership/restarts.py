@@ -224,6 +224,8 @@ class Restarts:
             left=taken.note.left,
             step=choice.step,
         )
+        if (replaced := choice.replaced) is not None:
+            note_job(location(replaced.place), replaced.id, replace(replaced.note, attempts={}))
         _rotate(job, choice.step)
         return self._begun
 

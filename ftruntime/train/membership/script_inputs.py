@@ -93,9 +93,11 @@ class ScriptInputs:
         return [frame for frame in self._frames if frame.f_code.co_name not in called]
 
     def is_in_loop(self) -> bool:
-        """Whether a loop of the script or of a library leads here. That of ``map`` has no frame."""
-        is_mapped = any(frame.f_back not in self._library_frames for frame in self._callbacks())
-        return is_mapped or self._code.is_in_loop() or any(map(_is_in_loop, self._library_frames))
+        """Whether a loop of the script or of a library may lead here. That of ``map`` has no frame, and
+        one that starts threads is on another stack."""
+        is_hidden = any(frame.f_back not in self._library_frames for frame in self._callbacks())
+        is_hidden |= any(frame.f_globals.get("__name__") == "threading" for frame in self._library_frames)
+        return is_hidden or self._code.is_in_loop() or any(map(_is_in_loop, self._library_frames))
 
     def has_unread_loop(self) -> bool:
         """Whether the script is in a loop whose turns ``loops`` cannot tell apart."""
