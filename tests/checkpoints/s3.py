@@ -19,6 +19,7 @@ from emulator.workers.ports import free_port
 
 LOOPBACK = "127.0.0.1"
 PARTS = ("master", "volume", "filer", "s3")
+START_S = 60
 BUCKET = "training"
 KEY, SECRET = "dummy-key", "dummy-secret"
 TEAM_KEY = "team-key"  # may use only the prefix team/
@@ -86,7 +87,6 @@ class S3Server:
         confined = {"name": "team", "credentials": [{"accessKey": TEAM_KEY, "secretKey": SECRET}]}
         confined["actions"] = [f"{action}:{BUCKET}/team/*" for action in ("Read", "Write", "List")]
         config.write_text(json.dumps({"identities": [identity | {"actions": ["Admin"]}, confined]}))
-        ports = {f"{part}.port{kind}": free_port() for part in PARTS for kind in ("", ".grpc")}
         command = [WEED, "server", "-s3", f"-dir={folder}", f"-ip={LOOPBACK}", f"-ip.bind={LOOPBACK}"]
         command += [
             "-master.telemetry=false",
@@ -96,11 +96,11 @@ class S3Server:
         ]
         command += [f"-master.volumeSizeLimitMB={volume_mb}", "-volume.max=32", "-volume.minFreeSpace=1MiB"]
         command += [f"-{part}.localSocket={folder / part}.sock" for part in ("filer", "s3")]
-        command += [f"-{name}={port}" for name, port in ports.items()]
-        with (folder / "weed.log").open("wb") as log:
-            self.process = subprocess.Popen(command, stdout=log, stderr=log, cwd=folder)
-        self.direct = f"http://{LOOPBACK}:{ports['s3.port']}"
-        self.relay = Relay(ports["s3.port"], host)
+        # The server binds its eight ports over several seconds, in which another test may take one.
+        port = self._start(command, folder) or self._start(command, folder)
+        assert port, "SeaweedFS has failed to start twice"
+        self.direct = f"http://{LOOPBACK}:{port}"
+        self.relay = Relay(port, host)
         self.variables = {
             "AWS_ENDPOINT_URL": f"http://{host}:{self.relay.port}",
             "AWS_ENDPOINT_URL_S3": f"http://{host}:{self.relay.port}",
@@ -112,6 +112,22 @@ class S3Server:
             "AWS_SHARED_CREDENTIALS_FILE": str(folder / "no-credentials"),
             "NO_PROXY": f"{LOOPBACK},{host}",
         }
+
+    def _start(self, command, folder):
+        """Return the port for S3 once it is open. If the server fails, print its log."""
+        ports = {f"{part}.port{kind}": free_port() for part in PARTS for kind in ("", ".grpc")}
+        options = [f"-{name}={port}" for name, port in ports.items()]
+        with (folder / "weed.log").open("wb") as log:
+            self.process = subprocess.Popen([*command, *options], stdout=log, stderr=log, cwd=folder)
+        deadline = time.monotonic() + START_S
+        while self.process.poll() is None and time.monotonic() < deadline:
+            with contextlib.suppress(OSError), socket.create_connection((LOOPBACK, ports["s3.port"])):
+                return ports["s3.port"]
+            time.sleep(0.25)
+        self.process.kill()
+        self.process.wait()
+        print((folder / "weed.log").read_text()[:20_000], file=sys.stderr)
+        return None
 
     def make_bucket(self, seconds=90.0):
         """Wait until the server stores objects. Call it with ``variables`` in the environment."""
