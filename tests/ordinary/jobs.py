@@ -26,6 +26,8 @@ ARGUMENTS = {
     "multimodal": f"steps={STEPS}",
     "experts": f"--training.steps={STEPS}",
 }
+# The distance from the stock run's weights, relative to their norm. Ranks add gradients in another order.
+TOLERANCES = {"pretraining": 1e-3, "finetuning": 5e-3, "multimodal": 1e-5, "experts": 1e-4}
 OFFLINE = {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "HF_HUB_OFFLINE": "1"}
 
 
@@ -62,6 +64,15 @@ def exported_weights(name, folder):
     return torch.load(folder / "final.pt")
 
 
+def distance(name, stock_folder, own_folder):
+    expected, found = (exported_weights(name, folder) for folder in (stock_folder, own_folder))
+    assert found.keys() == expected.keys()
+    stock, ours = (torch.cat([one[key].float().flatten() for key in expected]) for one in (expected, found))
+    relative = float((ours - stock).norm() / stock.norm())
+    print(f"the distance from the stock run is {relative:.1e}")
+    return relative
+
+
 class ConvertedJob(Launched):
     """A converted job, which trains only as far as the test allows. Faults hit rank 1 of replica 0."""
 
@@ -80,8 +91,8 @@ class ConvertedJob(Launched):
         for step in range(STEPS):
             (folder / f"hold-{step}").touch()
 
-    def launch(self):
-        self._launcher = self.fthsdp(*self._command)
+    def launch(self, **variables):
+        self._launcher = self.fthsdp(*self._command, **variables)
         self._allow(self._allowed + 1)
         self._all_train_again()
 

@@ -6,17 +6,13 @@ Starts take most of the time, so each job runs once for each number of replicas,
 from types import SimpleNamespace
 
 import pytest
-import torch
 from click.testing import CliRunner
 
 from fthsdp.cli import main
 
-from .jobs import ARGUMENTS, STEPS, ConvertedJob, exported_weights, rows_by_step, run_stock
+from .jobs import ARGUMENTS, STEPS, TOLERANCES, ConvertedJob, distance, rows_by_step, run_stock
 
 pytestmark = pytest.mark.real_time
-
-# The distance from the stock run's weights, relative to their norm. Ranks add gradients in another order.
-TOLERANCES = {"pretraining": 1e-3, "finetuning": 5e-3, "multimodal": 1e-5, "experts": 1e-4}
 
 
 @pytest.fixture(scope="module", params=[f"{name}-{replicas}" for name in ARGUMENTS for replicas in (1, 2)])
@@ -57,12 +53,7 @@ def test_each_step_trains_the_rows_of_the_stock_run(run):
 
 
 def test_the_exported_weights_are_those_of_the_stock_run(run):
-    expected, found = (exported_weights(run.name, folder) for folder in (run.stock, run.job.folder))
-    assert found.keys() == expected.keys()
-    stock, ours = (torch.cat([one[key].float().flatten() for key in expected]) for one in (expected, found))
-    distance = float((ours - stock).norm() / stock.norm())
-    print(f"the distance from the stock run is {distance:.1e}")
-    assert distance < TOLERANCES[run.name]
+    assert distance(run.name, run.stock, run.job.folder) < TOLERANCES[run.name]
 
 
 def test_the_journals_show_that_the_guarantees_held(run):

@@ -1,0 +1,37 @@
+"""An ordinary job that the last release has begun continues on this source, to its stock run's weights."""
+
+import subprocess
+
+import pytest
+
+from tests.processes import ROOT
+
+from .jobs import ARGUMENTS, TOLERANCES, ConvertedJob, distance, rows_by_step, run_stock
+
+pytestmark = pytest.mark.real_time
+RELEASE = "4d971896"
+PACKAGES = ("fthsdp", "ftruntime", "emulator", "faultinject", "conformance")
+
+
+@pytest.fixture(scope="module")
+def released_source(tmp_path_factory):
+    command = ["git", "archive", RELEASE, *PACKAGES]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"needs a clone that has the commit {RELEASE}")
+    folder = tmp_path_factory.mktemp(RELEASE)
+    subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
+    return folder
+
+
+@pytest.mark.parametrize("name", ARGUMENTS)
+def test_a_job_of_the_last_release_continues(name, released_source, tmp_path):
+    with ConvertedJob(name, 1, tmp_path / "converted") as job:
+        job.launch(PYTHONPATH=f"{released_source}:{ROOT}")
+        assert str(released_source) in job.rank(0, 0).environ()["PYTHONPATH"]
+        assert job.cost_of("requeue").lost_steps == 0
+        assert job.requeued_at > 0
+        job.finish()
+    run_stock(name, 1, tmp_path / "stock")
+    assert rows_by_step(job.folder) == rows_by_step(tmp_path / "stock")
+    assert distance(name, tmp_path / "stock", job.folder) < TOLERANCES[name]
