@@ -107,7 +107,9 @@ def _start(make, ranks, has_group, folder, **more):
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([__name__, make.func.__module__])
     more |= {"WORLD_SIZE": ranks, "LOCAL_WORLD_SIZE": ranks, "FTHSDP_CHECKPOINTS": folder / "saved"}
-    more |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port()}
+    # As torchrun's, this store outlasts the group that mosaicml-streaming makes and destroys.
+    store = dist.TCPStore("127.0.0.1", free_port(), is_master=True, wait_for_workers=False)
+    more |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": store.port, "TORCHELASTIC_USE_AGENT_STORE": True}
     with contextlib.ExitStack() as stack:
         processes = []
         for rank in range(ranks):
