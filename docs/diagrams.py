@@ -292,7 +292,8 @@ MAKERS: dict[str, Callable[..., str]] = {
 
 def pages() -> list[Path]:
     """Return every page that may hold generated blocks."""
-    readmes = [ROOT / folder / "README.md" for folder in (".", "ftruntime/protocol", "emulator")]
+    folders = ".", "ftruntime/protocol", "emulator", "conformance/simulator"
+    readmes = [ROOT / folder / "README.md" for folder in folders]
     return [*readmes, *sorted((ROOT / "docs").rglob("*.md"))]
 
 
