@@ -75,6 +75,8 @@ def main() -> None:
     parser.add_argument("--trials", type=int, default=3)
     parser.add_argument("--page", type=Path, default=Path(__file__).with_suffix(".md"))
     given = parser.parse_args()
+    if subprocess.run([given.torchft_python, "-c", "import torchft, wandb"], check=False).returncode:
+        parser.error(f"{given.torchft_python} needs torchft-nightly, wandb and opentelemetry-sdk==1.43.*")
     logs = Path(tempfile.mkdtemp(prefix="goodput-"))
     print(f"the logs go to {logs}", flush=True)
 
