@@ -180,10 +180,10 @@ def _orders(head: Head) -> dict[str, Any]:
 
 
 def _restart(launcher: Report | None, incarnation: int) -> dict[str, int]:
-    """Number a start that has not joined, and which the head therefore lacks, as the launcher's log does."""
-    if launcher is None or launcher.incarnation <= incarnation:
+    """Number a replica's latest start as the launcher's log does. The head lacks one that has not joined."""
+    if launcher is None or not launcher.incarnation:
         return {}
-    return {"restart": launcher.incarnation - 1}
+    return {"restart": max(launcher.incarnation, incarnation) - 1}
 
 
 def _placement(launcher: Report | None, leader: Report | None) -> dict[str, Any]:
