@@ -576,6 +576,7 @@ def test_two_ranks_test_a_trial_together(python, tmp_path, model, end):
     ranks = """
 from torch.distributed.fsdp import fully_shard
 import fthsdp
+sys.stdout.reconfigure(write_through=False)  # with PYTHONUNBUFFERED, the ranks would mix their lines
 os.environ["RANK"] = os.environ["LOCAL_RANK"] = "0" if os.fork() else "1"
 mesh = fthsdp.replica_mesh()
 for scale in torch.tensor([1.0, 2.0])[Path("passes-over").exists() :]:
