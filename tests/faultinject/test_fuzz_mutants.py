@@ -14,6 +14,7 @@ from fthsdp.cli import main
 from fthsdp.selftest.fuzz.run import judge
 from fthsdp.selftest.mutants import command
 from fthsdp.selftest.mutants.child import Hunted, hunt
+from fthsdp.selftest.mutants.explored import caught_by_exploring
 from fthsdp.selftest.mutants.page import page, survivors
 from fthsdp.selftest.mutants.table import Edit, Mutant, StaleMutant, bent_sources, mutants
 from fthsdp.selftest.mutants.witnesses import witnesses
@@ -76,6 +77,13 @@ def test_a_short_hunt_catches_one_mutant_and_misses_another():
         "differed": None,
     }
     assert "1 of 2 survived: rebuilt-without-all" in result.stderr
+
+
+@pytest.mark.slow
+def test_the_shipped_protocol_passes_the_explorations_that_judge_the_mutants():
+    states, violation, number = caught_by_exploring(command.STATES)
+    assert not violation, f"job {number}: {violation}"
+    assert states > command.STATES
 
 
 @pytest.mark.slow

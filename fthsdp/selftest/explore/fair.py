@@ -18,6 +18,8 @@ REPAIR = 8  # every so many moves launchers and leases get their turn, if others
 POLL = 50  # and every so many a leader reads the head anew, in case its view of the store fell behind
 PATIENCE = 3  # store polls per leader without a change before giving up
 LOOKS = ("poll", "renew")
+# Timers that fire while others train, by their turn. A renewal's roll call shows that a stall has ended.
+PERIODIC = {POLL - 2: "renew", POLL - 1: "poll"}
 
 
 class Fair:
@@ -43,9 +45,10 @@ class Fair:
         job = self._job
         moves = self._allowed(job.progress(row))
         moves = [m for m in moves if m[0] != "device"] or moves
-        looking: Move = ("timer", self._turn // POLL % job.seats * job.width, "poll", 0)
-        if self._turn % POLL == POLL - 1 and self._may_look(row, looking):
-            return looking
+        leader = self._turn // POLL % job.seats * job.width
+        if name := PERIODIC.get(self._turn % POLL):
+            if self._may_look(row, looking := ("timer", leader, name, 0)):
+                return looking
         if moves and self._turn % REPAIR:
             return self._longest_ago(moves)
         repair = self._allowed(self._repairs(row))

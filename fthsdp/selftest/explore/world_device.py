@@ -106,7 +106,9 @@ class WorldDevice:
     def half_sent(self) -> Round:
         """The round of which the device has reported some buckets and reports another next, or 0."""
         event = self.pending[0] if self.pending else None
-        return event.round if isinstance(event, e.BucketReady) and event.bucket else 0
+        if isinstance(event, e.BucketReady) and event.bucket and event.round in self.buffers:
+            return event.round
+        return 0
 
     def withdraw(self) -> e.Withdrawn:
         """Report the buckets of ``half_sent`` again. They do not fit those that its ring has already got."""
@@ -210,9 +212,15 @@ class WorldDevice:
         if self.ftar is not None and round in self.ftar.rings:
             self.pending = (e.TimerFired(GIVE_UP, round), *self.pending)
 
-    def drop(self, round: Round) -> None:
+    def drop(self, round: Round, is_awaited: bool = False) -> None:
+        """Forget ``round``. A real device still ends its backward pass. This one reports that only if it
+        ``is_awaited``, because an event that the rank ignores would only add states to explore."""
         self.buffers.pop(round, None)
-        self.pending = tuple(p for p in self.pending if getattr(p, "round", None) != round)
+        self.pending = tuple(
+            event
+            for event in self.pending
+            if getattr(event, "round", None) != round or (is_awaited and isinstance(event, e.BucketReady))
+        )
 
     def whole(self, round: Round) -> bool:
         """Whether every chunk of ``round`` is reduced here."""
