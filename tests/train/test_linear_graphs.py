@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-import transformers
 from torch import nn
 from torch._functorch._aot_autograd.aot_autograd_result import SerializedGraphModule
 
@@ -60,6 +59,7 @@ def test_a_traced_function_is_linear_only_if_it_scales_its_gradient(name):
 
 @pytest.mark.parametrize("backend", ["aot_eager", DECOMPOSED])
 def test_a_language_model_and_a_convolutional_one_are_linear(backend):
+    transformers = pytest.importorskip("transformers")  # .ci/newest lacks it
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2, "num_key_value_heads": 1}
     llama = transformers.LlamaForCausalLM(
         transformers.LlamaConfig(vocab_size=9, num_hidden_layers=1, **sizes)
