@@ -17,6 +17,7 @@ from ..shape import JobShape
 from ..vocabulary import (
     AnyFault,
     Crash,
+    LinkFlap,
     NanGradient,
     ReplicaLostForEver,
     ScaleDown,
@@ -32,6 +33,7 @@ from ..vocabulary import (
 
 START_SECONDS = 5.0  # by then every first process has seen a head
 HEARD_SECONDS = 5.0  # after the store answers again, by then everybody has seen its newest head
+RETRIES_SECONDS = 300.0  # a replica whose starts all fail may be out of retries after this time
 NEEDS_STORE = StoreSlow | StoreAway | StoreRestart | StoreLostAnswer | StoreLeaderChange
 GONE = ReplicaLostForEver | ScaleDown
 LOSES_HEAD = StoreEmpty | StoreRestoredOld
@@ -47,10 +49,19 @@ def is_promised(faults: Iterable[AnyFault], shape: JobShape) -> bool:
     lost = {fault.replica for fault in faults if isinstance(fault, GONE)}
     # A zombie that has no successor is fenced by nobody: to the store it lives, and no peer reaches it.
     unfenced = {fault.replica for fault in faults if isinstance(fault, Zombie)} & lost
+    lost.update(*(_out_of_retries(fault, shape) for fault in faults))
     if unfenced or len(lost) > shape.replicas - shape.min_replicas:
         return False
     losses = [fault for fault in faults if isinstance(fault, LOSES_HEAD)]
     return not losses or _heads_are_known(losses, faults, shape)
+
+
+def _out_of_retries(fault: AnyFault, shape: JobShape) -> frozenset[int]:
+    """Return the replicas whose own ranks ``fault`` cuts off from each other until the launcher gives up."""
+    if not isinstance(fault, LinkFlap) or fault.duration < RETRIES_SECONDS or shape.ranks_per_replica == 1:
+        return frozenset()
+    replicas = fault.target().replicas(shape)
+    return frozenset() if fault.link is not None and len(replicas) > 1 else replicas
 
 
 def _heads_are_known(losses: Sequence[AnyFault], faults: tuple[AnyFault, ...], shape: JobShape) -> bool:

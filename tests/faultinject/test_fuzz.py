@@ -13,6 +13,7 @@ from faultinject.points import POINTS
 from faultinject.vocabulary import (
     CorruptGradient,
     Crash,
+    LinkFlap,
     NanGradient,
     Pause,
     ReplicaLostForEver,
@@ -104,6 +105,7 @@ def test_some_faults_strike_at_one_event_around_a_commit(cases):
 
 CRASH = Crash(at=50.0, rank=(0, 0))
 NOT_PROMISED = {
+    "too many run out of retries": [LinkFlap(at=1.0, replica=r, duration=2000.0) for r in (0, 1)],
     "too many are gone for ever": [ReplicaLostForEver(at=1.0, replica=r) for r in (0, 1)],
     "a zombie that nobody succeeds": [
         Zombie(at=1.0, replica=0, delay=5.0),
@@ -118,6 +120,8 @@ NOT_PROMISED = {
     "lost twice at once": [StoreEmpty(at=60.0), StoreRestoredOld(at=61.0, versions=1)],
 }
 PROMISED = {
+    "one runs out of retries": [LinkFlap(at=1.0, replica=0, duration=2000.0)],
+    "a link between replicas is down for long": [LinkFlap(at=1.0, link=((0, 0), (1, 0)), duration=2000.0)],
     "all crash at once": [Crash(at=50.0, rank=(r, 0)) for r in range(3)],
     "one is gone for ever": [ReplicaLostForEver(at=1.0, replica=2), CRASH],
     "the head is lost, and all are there": [StoreEmpty(at=60.0)],
