@@ -41,7 +41,8 @@ def small_jobs(states: int) -> Iterator[tuple[Bounds, bool]]:
     yield job(1, crashes=1, **on_gpus), False
     yield job(1, crashes=1, timers=1, **on_gpus), True
     yield job(3, crashes=1, partitions=1, start="returning", replicas=3, **on_gpus), True
-    yield job(1, closes=1, buckets=2, pace="quickest-first"), False
+    # A rank that is alone seals its ring with its own no, so what follows a withdrawal shows only with two.
+    yield job(1, closes=1, buckets=2, ranks=2), True
 
 
 def caught_by_exploring(most: int, only: int | None = None) -> tuple[int, str, int]:
