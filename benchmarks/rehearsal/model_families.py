@@ -28,7 +28,7 @@ from emulator.gpu.own_errors import own_error
 from emulator.rehearsal.hugging_face import adapt_hugging_face
 
 PAGE = Path(__file__).with_suffix(".md")
-FAMILY_S = 120
+FAMILY_S = 900  # only against a hang: the slowest families take minutes on a busy machine
 TOKENS = 256
 DEPTHS = "num_hidden_layers num_layers n_layer n_layers decoder_layers encoder_layers depth".split()
 NO_AUTOCAST = ("dbrx", "xmod")  # Under it they mix types, which CUDA's kernels refuse.
