@@ -118,6 +118,8 @@ class Comparison:
         gradient norms at the model's output, since clipping can hide the difference later on."""
         if self._other_script or not self._has_same_shares or _who_trained(step) != _who_trained(expected):
             return []  # the loss may rightly be scaled at another place
+        if _own_units(step) != _own_units(expected):
+            return []  # a Trainer chooses that from what its process has seen, which a restart forgets
         mine = math.hypot(*(batch.gradient for batch in step.trained))
         theirs = math.hypot(*(batch.gradient for batch in expected.trained))
         tolerance = max(OTHER_ORDER, self._tolerance_of("gradients", ""))
@@ -312,6 +314,10 @@ class Comparison:
         skipped = wanted - trained
         where = f" ({whereabouts(skipped, self._expected, step.number)})" if skipped else ""
         return f"{text}. In all, {repeated} samples are repeated and {skipped.total()} skipped{where}"
+
+
+def _own_units(step: Step) -> set[tuple[int, ...]]:
+    return {tuple(batch.rows) for batch in step.trained if batch.has_own_unit}
 
 
 def _who_trained(step: Step) -> list[tuple[int, int, list[int]]]:

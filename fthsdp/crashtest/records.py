@@ -150,6 +150,7 @@ class Batch(Record):
 
     rows:      a digest of the content of each sample
     gradient:  the norm of the gradient that has reached the call's output. It has the loss's scale
+    has_own_unit: whether a Trainer has taken that scale from this rank's weight alone
     """
 
     backward: int
@@ -157,6 +158,7 @@ class Batch(Record):
     module: int
     rows: list[int]
     gradient: float = 0.0
+    has_own_unit: bool = False
 
 
 @dataclass(kw_only=True)

@@ -82,6 +82,7 @@ class TrainerProbe:
         vars(shrunk)["Driver"] = ObservedDriver  # a shrunk replica makes one driver for each position
         wrap(Job, "_begin", self._create)
         wrap(Job, "steps", self._steps)
+        wrap(Job, "_run_body", self._run_body)
         wrap(StateCopy, "make", self._copy_late)
 
     def _create(self, create: Callable[..., None], job: Job, given: Arguments) -> None:
@@ -127,6 +128,18 @@ class TrainerProbe:
                 self._draws |= random_state_digest() != before
         if hasattr(job, "driver"):  # a shrunk replica may leave a rank without work
             self.recorder.write(Ended(state=self._state_of(job, Update(index=-1, step=job.step))))
+
+    def _run_body(self, run: Callable[..., Any], job: Job, work: Work, guards: Any) -> Any:
+        """Record another attempt if the body runs again for ``work``, since only its last run counts."""
+        gradients = job._body.gradients
+        self._training.has_own_unit = lambda: getattr(gradients, "_apart", None) is not None
+        if gradients.must_repeat:
+            self.record_attempt(work)
+        return run(job, work, guards)
+
+    def record_attempt(self, work: Work) -> None:
+        base = "" if work.discarded or work.plan is None else work.base
+        self.recorder.write(Attempt(base=base, ranges=_plain(work.ranges)))
 
     def _state_of(self, job: Job, update: Update) -> Update:
         """Add the state to ``update``. It is read from the script's own objects, and not from the Trainer's
@@ -281,8 +294,7 @@ class ObservedExecution(Execution):
             for byte in effects.bytes_to_spoil(ObservedDriver.probe.injector, self.trainee):
                 byte.bitwise_xor_(effects.FLIPPED_BIT)
             plan = None if work.discarded else work.plan
-            base = "" if plan is None else work.base
-            ObservedDriver.probe.recorder.write(Attempt(base=base, ranges=_plain(work.ranges)))
+            ObservedDriver.probe.record_attempt(work)
             if plan is not None:
                 if self.trainee.place.on_cpu:
                     self._record_buckets(work)
@@ -302,8 +314,14 @@ class ObservedExecution(Execution):
                     ObservedDriver.probe.recorder.write(Computed(buckets=[found[n] for n in sorted(found)]))
             report(bucket, *args, **kwargs)
 
+        def withdraw(take_back: Callable[[], object]) -> None:
+            found.clear()
+            take_back()
+
         if not self.me.missing:  # a shrunk replica cuts its gradients otherwise
             wrap(work, "ready", ready)
+        if work.withdraw is not None:
+            wrap(work, "withdraw", withdraw)
 
     def _pace(self, plan: Plan) -> None:
         self._start_s = self._start_s or time.time() - psutil.Process().create_time()

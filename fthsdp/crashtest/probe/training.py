@@ -13,12 +13,14 @@ import threading
 import weakref
 from collections.abc import Callable
 from typing import Any, Final
+from unittest import mock
 
 import numpy as np
 import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import dataloader
+from torch.utils.hooks import RemovableHandle
 
 from ..records import RESTORED, Attempt, Batch, Update, WarmedUp, weights_digest
 from .injector import Injector
@@ -43,6 +45,7 @@ class TrainingProbe:
     managed:   a Trainer runs the updates, and ``TrainerProbe`` records them
     applying:  the update that the Trainer is applying; its gradients are added here
     counts:    whether the present batch will be trained
+    has_own_unit: whether a Trainer scales the present loss by this rank's weight, and not by the ranks' mean
     step:      the number of updates in the state; -1 after a restart, until the weights identify it
     index:     the serial number of this process's latest update
     numbered:  a library numbers the steps and sets ``step``, and its replicas come and go
@@ -57,6 +60,7 @@ class TrainingProbe:
         self.managed = False
         self.applying: Update | None = None
         self.counts: Callable[[], bool] = lambda: True
+        self.has_own_unit: Callable[[], bool] = lambda: False
         self.step = -1 if recorder.struck_before else 0
         self.index = -1
         self.numbered = False
@@ -132,13 +136,16 @@ class TrainingProbe:
                 batch.backward = self._backwards
                 if batch.rows:
                     batch.gradient = norm(gradient)
+                    batch.has_own_unit = self.has_own_unit()
                     self._recorder.write(batch)
                 self.reached("compute.bucket")
 
         for tensor in tensors_in(output):
             if tensor.grad_fn is not None:
                 self.coarse |= tensor.element_size() < 4 or torch.is_autocast_enabled(tensor.device.type)
-                tensor.register_hook(guarded(arrived))
+                # A Trainer counts torch's handles to find the script's hooks, and then trains in another way.
+                with mock.patch.object(RemovableHandle, "next_id", -batch.call):
+                    tensor.register_hook(guarded(arrived))
 
     def _backward(self, backward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._backwards += 1
