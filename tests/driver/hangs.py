@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
@@ -66,14 +65,15 @@ def _await_life(job: Processes, life: int) -> set[str]:
 def _watch(hangs: list[str], job: Processes) -> list[Hang]:
     folder = job.folder
     found: list[Hang] = []
-    before: Counter[str] = Counter()
+    last_failed_at = 0.0
     for life in range(len(hangs) + SPARE_LIVES):
         hang = hangs[len(found)]
         excluded = _await_life(job, life + 1)
         records = HostRecords(folder / "run").all
-        failures = Counter({host: record.failures for host, record in records.items()})
-        blamed = tuple(sorted(failures - before))
-        before = failures
+        # Not by the count of failures, which also falls when the launcher withdraws an earlier charge.
+        failed_at = {host: record.failed_at for host, record in records.items() if record.failures}
+        blamed = tuple(sorted(host for host in failed_at if failed_at[host] > last_failed_at))
+        last_failed_at = max([last_failed_at, *failed_at.values()])
         if not (folder / f"struck-{life}").exists():
             print(f"life {life} ended before {hang}, and hosts {blamed} were blamed", flush=True)
             continue
