@@ -25,6 +25,7 @@ SURFACES = {
         ("2782de28", "surface-2782de28.json"),
         ("e153df53", "surface-e153df53.json"),
         ("4d971896", "surface-4d971896.json"),
+        ("5e69d88e", "surface-5e69d88e.json"),
     )
 }
 RELEASED = SURFACES["033fc3d"]
