@@ -31,7 +31,8 @@ for step in job.steps(until=12):
 """
 HABITS = {
     "unequal_weights": "pass",
-    # A process repeats the body at its first hook, which is in another step after the restart.
+    # A process repeats the body at its first collective, which is in another step after the restart.
+    "rare_collective": "if step.number in (1, 10): y.register_hook(lambda grad: dist.all_reduce(grad + 0))",
     "rare_hook": "if step.number in (1, 10): y.register_hook(lambda gradient: gradient.clamp(-0.01, 0.01))",
     # The gradients of the first pass are already in the all-reduce when the second one begins.
     "rare_second_pass": "if step.number in (1, 10): step.backward(model(x).abs().mean(), tokens)",
@@ -39,7 +40,8 @@ HABITS = {
 
 
 @pytest.mark.parametrize(
-    ("habit", "ranks"), [("unequal_weights", "2"), ("rare_hook", "2"), ("rare_second_pass", "1")]
+    ("habit", "ranks"),
+    [("unequal_weights", "2"), ("rare_hook", "2"), ("rare_collective", "2"), ("rare_second_pass", "1")],
 )
 def test_only_the_gradients_that_are_applied_count(crashtest, tmp_path, habit, ranks):
     (tmp_path / "train.py").write_text(SCRIPT.format(habit=HABITS[habit]))
@@ -51,4 +53,4 @@ def test_only_the_gradients_that_are_applied_count(crashtest, tmp_path, habit, r
     assert not outcome.verdict.findings, output
     assert outcome.verdict.exercised[Aspect.SAMPLES] and outcome.verdict.exercised[Aspect.SUMS]
     # The test's own hooks must not make the job train otherwise than it would without them.
-    assert ("the ranks wait for each other" in output) == (habit == "rare_hook")
+    assert ("the ranks wait for each other" in output) == (habit == "rare_collective")

@@ -15,7 +15,7 @@ from ftruntime.train.loop._pass_memory import RESERVE
 WIDTH = 4096
 BUCKET_BYTES = 4 * WIDTH**2
 NAMES = ["float32", "bfloat16", "mixed", "kept tensor", "longer batch", "far longer batch", "evaluation"]
-NAMES += ["sudden evaluation", "sudden hook", "nearly full GPU", "full GPU"]
+NAMES += ["sudden evaluation", "sudden collective", "nearly full GPU", "full GPU"]
 
 
 def free_bytes():
@@ -36,7 +36,7 @@ def train(name):
         layer.register_forward_hook(lambda layer, inputs, x: x * layer.scale.to(dtype))
     options = {"batch": "constant"} if sys.argv[1:] else {"job": name.replace(" ", "-")}
     metrics = []
-    if name == "sudden hook":  # which repeats the step of the first evaluation
+    if name == "sudden collective":  # which repeats the step of the first evaluation
         options |= {"accumulation": 2, "metrics": ["always", "once"]}
         options["after_update"] = lambda update: metrics.append(update.metrics)
     job = Trainer(model, torch.optim.SGD(model.parameters()), DataLoader(range(99)), **options)
@@ -57,10 +57,10 @@ def train(name):
         for _ in step:
             rows = {"longer batch": 32, "far longer batch": 4096}.get(name, 8) if differs else 8
             loss = model(torch.ones(rows, WIDTH, device="cuda", dtype=dtype)).mean()
-            if name == "sudden hook" and differs:
-                loss.register_hook(torch.clone)
+            if name == "sudden collective" and step.number:
+                loss.register_hook(lambda grad: torch.distributed.all_reduce(grad.clone()))
             step.backward(loss, 1 + job.me.position)
-        if name == "sudden hook":
+        if name == "sudden collective":
             job.share(always=step.number, **({"once": step.number} if step.due(1) else {}))
         gradients = job._body.gradients
         if name == "float32":  # before the script can wait for its loss
@@ -74,7 +74,7 @@ def train(name):
             early.append(len(gradients._early))
             reasons.append(gradients.why_late())
     assert ["memory" in reason for reason in reasons] == [count < 6 for count in early], (name, reasons)
-    if name == "sudden hook":
+    if name == "sudden collective":
         assert metrics == [{"always": number, "once": number} for number in range(4)], metrics
     copies = (torch.cuda.max_memory_allocated() - before) / sum(p.nbytes for p in model.parameters())
     return {"name": name, "early": early, "copies": copies}

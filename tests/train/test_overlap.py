@@ -36,8 +36,7 @@ def test_overlap_changes_no_bit_and_only_a_surprise_repeats_an_all_reduce(tmp_pa
     ]
     surprises = [f"weights+{habit}" for habit in (*SURPRISES, "late_nan")]
     counts = counts_of(tmp_path, *TORCHRUN, SCRIPT, "--twice", *steady, *surprises, "write")
-    for name, row in counts.items():  # under accumulation, a new hook repeats one body twice
-        assert STEPS <= row["bodies"] <= STEPS + 2 * name.endswith(("late_write", "late_nan")), name
+    assert all(row["bodies"] == STEPS for row in counts.values())
     assert [(counts[name]["early"], counts[name]["withdrawals"]) for name in steady] == [(STEPS, 0)] * 4
     assert all(counts[name]["withdrawals"] for name in surprises)
     assert counts["write"]["early"] == counts["write"]["withdrawals"] == 0
@@ -104,7 +103,7 @@ def test_early_buckets_take_free_memory_up_to_a_copy_of_the_gradients(tmp_path):
         "longer batch": [6, 6, 6],
         "far longer batch": [6, 0, 6],
         "sudden evaluation": [6, 6, 0, 0],
-        "sudden hook": [0, 6, 0, 0],  # step.due is first true in step 0
+        "sudden collective": [0, 6, 0, 0],  # step.due is first true in step 0
         "evaluation": [0, 6, 6],
         "nearly full GPU": [2, 2, 2],
         "full GPU": [0, 0, 0],

@@ -21,8 +21,6 @@ OF_OTHERS |= {"_ex_iterable", "_starting_state_dict"}  # of datasets
 OF_OTHERS |= {"_datasets"}  # of litdata; those below are of mosaicml-streaming
 OF_OTHERS |= {"_next_epoch", "_parallel_rank_world", "_shared_barrier", "_shm_prefix_int"}
 OF_OTHERS |= {"_unique_rank_world"}
-# Only a compiled function has this. Without it the ranks wait, which test_linear_graphs.py would show.
-OPTIONAL = {"_lazy_backward_info"}
 
 
 def private_names(tree):
@@ -36,7 +34,7 @@ def private_names(tree):
 
 def test_every_private_name_that_the_runtime_uses_is_listed():
     own = re.findall(r"(?:def |self\.|^ +)(_\w+)(?:\(self|:| =)", "".join(SOURCES.values()), re.M)
-    known = {*re.findall(r"\w+", " ".join(torch_internals.NAMES.values())), *OF_OTHERS, *OPTIONAL, *own}
+    known = {*re.findall(r"\w+", " ".join(torch_internals.NAMES.values())), *OF_OTHERS, *own}
     with_torch = {
         file: ast.parse(text)
         for file, text in SOURCES.items()

@@ -1,6 +1,9 @@
-"""Counts collectives, to show whether a backward pass exchanges gradients, as SyncBatchNorm's does.
+"""Finds out whether a backward pass exchanges gradients between ranks, as SyncBatchNorm's does.
 
-Torch counts those of each process group, but NCCL's count leaves out point-to-point messages.
+Such gradients need one loss scale at all ranks (``loss_scale``). So the first step that has had an exchange
+with per-rank scales is computed again, and the process then keeps a common scale. Usually it is the warm-up.
+
+Torch counts the collectives of each process group, but NCCL's count leaves out point-to-point messages.
 """
 
 from __future__ import annotations
@@ -13,8 +16,10 @@ from typing import Any, Final
 
 import torch.distributed as dist
 
+from ftruntime.observe import inform
 from ftruntime.observe.activity import CHECKPOINT_GROUP
 from ftruntime.train.model.layout import ReplicaLayout
+from ftruntime.train.model.replica_collectives import largest
 
 _SENDS: Final = Counter[int]()  # by the ``id`` of the process group
 
@@ -32,13 +37,33 @@ def _count_sends(group_class: Any) -> None:
 
 
 class PassCollectives:
-    """Watches all process groups but that of the checkpoints, which another thread uses at any time."""
+    """Watches all process groups but that of the checkpoints, which another thread uses at any time.
+
+    is_found:  whether a pass of this rank has had a collective; after ``agree``, whether any rank's has
+    """
 
     def __init__(self, layout: ReplicaLayout) -> None:
         self._alike = set(layout.dim("tp").ranks)  # these ranks have the same weights
         self._ignored = 0
+        self.is_found = False
 
-    def count(self) -> int | None:
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Wrap a backward pass."""
+        before = self._count()
+        yield
+        self.is_found |= before is None or self._count() != before
+
+    def agree(self) -> bool:
+        """Return whether any rank has found a collective. All ranks must call it."""
+        self.is_found = bool(largest(int(self.is_found)))
+        if self.is_found and not dist.get_rank():
+            inform(
+                "the ranks wait for each other in every microbatch, because the backward pass communicates"
+            )
+        return self.is_found
+
+    def _count(self) -> int | None:
         """Return the number of the script's collectives so far, or None if a back end does not count."""
         groups: list[Any] = [
             group
@@ -58,6 +83,6 @@ class PassCollectives:
     @contextmanager
     def ignoring(self) -> Iterator[None]:
         """Wrap the runtime's own collectives within a backward pass."""
-        before = self.count() or 0
+        before = self._count() or 0
         yield
-        self._ignored += (self.count() or 0) - before
+        self._ignored += (self._count() or 0) - before

@@ -84,7 +84,7 @@ class Sketch:
         named = trainee.content.param_names.items()
         self._part_of: dict[Tensor, int] = {param: by_name[name] for param, name in named if name in by_name}
         self._addends: dict[tuple[int, int], list[Addend]] = {}  # by work and bucket
-        self._is_reported = False
+        self.is_reported = False
         self._state: int | None = None
         self._precisions: list[bool] = []  # whether each backward pass was coarse
         for number, work in enumerate(works):
@@ -107,7 +107,7 @@ class Sketch:
     def _add(self, number: int, buckets: int, bucket: int, event: Any) -> Any:
         """Add a finished bucket to the gradient summary. Return the device event after which the bucket may
         be overwritten."""
-        if self._is_reported or bucket >= buckets:
+        if self.is_reported or bucket >= buckets:
             return event
         work = self._works[number]
         scale = (work.scales or {}).get(bucket, 1.0)
@@ -136,12 +136,12 @@ class Sketch:
         pieces = gradients.so_far()
         addends = (self._addend(*piece) for piece in pieces or ())
         self._report(addends, ranges, is_separate and pieces is not None)
-        return self._is_reported and self._works[0].discarded
+        return self.is_reported and self._works[0].discarded
 
     def report(self) -> None:
         """Send the drivers a summary of the step's finished gradient, unless ``report_microbatch`` sent
         one."""
-        if not self._is_reported:
+        if not self.is_reported:
             self._report(
                 (addend for key in sorted(self._addends) for addend in self._addends[key]), None, True
             )
@@ -167,7 +167,7 @@ class Sketch:
         *sketch, (loss, weight, coarse, invalid, *_) = sums.tolist()
         if invalid:
             return
-        self._is_reported = True
+        self.is_reported = True
         first = self._works[0]
         is_finite = all(math.isfinite(value) for part in sketch for value in part)
         result = Result(
