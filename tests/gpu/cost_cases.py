@@ -29,8 +29,8 @@ def network(layers, sharded=True):
     return fully_shard(model, mesh=mesh) if sharded else model
 
 
-def trainer_of(model, **more):
-    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+def trainer_of(model, fused=True, **more):
+    optimizer = torch.optim.AdamW(model.parameters(), fused=fused)
     data = RandomBatches(lambda: torch.ones(1, 4), 1)
     return Trainer(model, optimizer, data=data, max_norm=1e-6, config={"compare_every": 0}, **more)
 
@@ -89,10 +89,10 @@ def case_a_gradient_that_a_checked_step_changes_through_data_is_refused_before_i
     assert job.driver.rank.leader.session.client.head.end.step == 4
 
 
-def case_a_fused_optimizer_gives_the_same_bits_on_shards():
+def case_a_fused_optimizer_gives_the_same_bits_on_shards(fused=True):
     for kind, options in ((torch.optim.AdamW, {"amsgrad": True}), (torch.optim.Adam, {"weight_decay": 0.1})):
         models = [network(2), network(2)]
-        plain, ours = (kind(model.parameters(), 0.1, fused=True, **options) for model in models)
+        plain, ours = (kind(model.parameters(), 0.1, fused=fused, **options) for model in models)
         for _ in range(2):
             for model in models:
                 model(torch.ones(1, 4, device="cuda")).square().mean().backward()
@@ -106,7 +106,15 @@ def case_a_fused_optimizer_gives_the_same_bits_on_shards():
         )
 
 
-def case_no_list_of_dtensors_reaches_a_fused_kernel():
+def case_the_default_optimizer_gives_the_same_bits_on_shards():
+    case_a_fused_optimizer_gives_the_same_bits_on_shards(fused=None)
+
+
+def case_no_list_of_dtensors_reaches_a_foreach_kernel():
+    case_no_list_of_dtensors_reaches_a_fused_kernel(fused=None)
+
+
+def case_no_list_of_dtensors_reaches_a_fused_kernel(fused=True):
     model = network(2)
     propagator = DTensor._op_dispatcher.sharding_propagator
     seen = []
@@ -115,10 +123,10 @@ def case_no_list_of_dtensors_reaches_a_fused_kernel():
         seen.append(str(schema.op)) or propagate(schema)
     )
     propagator.propagate_op_sharding = propagator.propagate_op_sharding_non_cached
-    for step in trainer_of(model).steps(until=2):
+    for step in trainer_of(model, fused).steps(until=2):
         for x in step:
             step.backward(model(x).square().mean())
-    assert seen and not [op for op in seen if "fused" in op], seen
+    assert seen and not [op for op in seen if "fused" in op or "foreach" in op], seen
 
 
 if __name__ == "__main__":

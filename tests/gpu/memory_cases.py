@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from functools import partial
 from itertools import pairwise
 from unittest.mock import patch
 
@@ -19,6 +20,7 @@ from ftruntime.ftar import backends
 from ftruntime.rank_memory import slot_bytes
 from ftruntime.train.loop._overlap import OverlappedGradients
 from ftruntime.train.model import bucket_groups
+from ftruntime.train.state.optimizers import Optimizers
 
 from .cases import run_cases, sum_as_several_replicas_do
 
@@ -129,6 +131,60 @@ def case_one_replica_with_bfloat16_weights_takes_the_memory_of_the_plain_loop():
     for is_sharded in (False, True):
         plain_bytes, own_bytes = peak(is_sharded, True), peak(is_sharded, False)
         assert own_bytes <= 1.02 * plain_bytes, (is_sharded, own_bytes / plain_bytes)
+
+
+def with_gradients(make, width):
+    """Return an optimizer of 16 square matrices, which has taken a step."""
+    torch.manual_seed(0)
+    params = [torch.nn.Parameter(torch.rand(width, width, device="cuda")) for _ in range(16)]
+    for param in params:
+        param.grad = torch.rand_like(param)
+    optimizer = make(params)
+    optimizer.step()
+    return optimizer, params
+
+
+def calls_and_growth(optimizer, activation_mib, free_mib=1 << 14):
+    """Return the calls of ``step`` in an update, and the MiB by which it raises the peak."""
+    gc.collect()
+    torch.cuda.reset_peak_memory_stats()
+    torch.empty(activation_mib << 18, device="cuda")
+    torch.cuda.empty_cache()
+    peak_bytes, kind = torch.cuda.max_memory_allocated(), type(optimizer)
+    allowed_bytes = torch.cuda.memory_reserved() + (free_mib << 20)
+    torch.cuda.set_per_process_memory_fraction(allowed_bytes / torch.cuda.mem_get_info()[1])
+    with patch.object(kind, "step", autospec=True, side_effect=kind.step) as step:
+        Optimizers(optimizer).step()
+    torch.cuda.set_per_process_memory_fraction(1.0)
+    return step.call_count, (torch.cuda.max_memory_allocated() - peak_bytes) >> 20
+
+
+def case_the_default_adamw_is_split_only_as_far_as_the_memory_needs():
+    optimizer, _ = with_gradients(torch.optim.AdamW, 2048)  # 16 MiB each
+    assert calls_and_growth(optimizer, activation_mib=256) == (1, 0)
+    assert calls_and_growth(optimizer, activation_mib=70) == (4, 0)
+    assert calls_and_growth(optimizer, activation_mib=0) == (16, 16)
+    assert calls_and_growth(optimizer, activation_mib=256, free_mib=17) == (16, 0)
+    optimizer.state.clear()
+    assert calls_and_growth(optimizer, activation_mib=512) == (16, 16)
+
+
+def case_no_optimizer_raises_the_peak_by_joining_its_parts():
+    for name in "Adam AdamW NAdam RAdam Adamax Adadelta Adagrad RMSprop ASGD".split():
+        make = partial(getattr(torch.optim, name), weight_decay=0.1, maximize=True)
+        calls, growth_mib = calls_and_growth(with_gradients(make, 2048)[0], activation_mib=512)
+        assert calls < 16 and not growth_mib, (name, calls, growth_mib)
+
+
+def case_a_split_step_and_a_whole_one_give_the_bits_of_plain_torch():
+    plain, expected = with_gradients(torch.optim.AdamW, 4)
+    plain.step()
+    for free_mib, calls in ((0, 16), (64, 1)):
+        optimizer, params = with_gradients(torch.optim.AdamW, 4)
+        assert calls_and_growth(optimizer, 0, free_mib)[0] == calls
+        assert all(map(torch.equal, params, expected))
+    params[0].grad = params[0].grad.T  # torch's kernels for its neighbours must not depend on free memory
+    assert calls_and_growth(optimizer, 0)[0] == 16
 
 
 if __name__ == "__main__":

@@ -15,10 +15,10 @@ from torch.distributed.tensor import DTensor
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.tensor_memory import local
 
+from ._split_step import SplitStep
+
 Options: TypeAlias = dict[str, Any]
 NUMBER: Final = (int, float, type(None))
-LEAN_PARTS: Final = 16
-PART_TENSORS: Final = 64  # on average at most
 FUSED: Final = ("_fused_adam_", "_fused_adamw_")
 OBSERVERS: Final = (
     "ftruntime.train.loop.guards",
@@ -45,6 +45,7 @@ class Optimizers:
                     "or an object that holds them and has step()"
                 )
             check_step(one)
+        self._split_steps = [SplitStep(one) for one in self.given]
 
     @property
     def name(self) -> str:
@@ -77,9 +78,9 @@ class Optimizers:
 
     def step(self) -> None:
         with fused_on_shards():
-            for one in self.given:
+            for one, split in zip(self.given, self._split_steps, strict=True):
                 if by_parameter(one):
-                    _step_leanly(one)
+                    split.step()
                 else:
                     one.step()
 
@@ -174,11 +175,12 @@ def by_parameter(optimizer: optim.Optimizer) -> bool:
 def _on_shards(kernel: Callable[..., None]) -> Callable[..., None]:
     def shards(argument: Any) -> Any:
         if isinstance(argument, list | tuple):
-            return [one._local_tensor if isinstance(one, DTensor) else one for one in argument]
+            return [one._local_tensor if type(one) is DTensor else one for one in argument]
         return argument
 
     def run(params: Sequence[Any], grads: Sequence[Any], *more: Any, **options: Any) -> None:
-        if not torch.compiler.is_compiling() and all(map(_are_sharded_alike, params, grads)):
+        has_shards = not torch.compiler.is_compiling() and DTensor in map(type, params)
+        if has_shards and all(map(_are_sharded_alike, params, grads)):
             kernel(shards(params), shards(grads), *map(shards, more), **options)
         else:
             kernel(params, grads, *more, **options)
@@ -189,15 +191,17 @@ def _on_shards(kernel: Callable[..., None]) -> Callable[..., None]:
 def _are_sharded_alike(param: Tensor, grad: Tensor) -> bool:
     if isinstance(param, DTensor) and isinstance(grad, DTensor):
         return param._spec.placements == grad._spec.placements and param._spec.mesh is grad._spec.mesh
-    return False
+    return not isinstance(param, DTensor) and not isinstance(grad, DTensor)
 
 
 _ON_SHARDS: Final = {name: _on_shards(getattr(torch, name)) for name in FUSED}
+_ADAM: Final[Any] = sys.modules[optim.Adam.__module__]
+_FOREACH_ON_SHARDS: Final = _on_shards(_ADAM._multi_tensor_adam)
 
 
 @contextmanager
 def fused_on_shards() -> Iterator[None]:
-    """Inside the block, pass the local shards of DTensors straight to torch's fused Adam kernels.
+    """Inside the block, pass the local shards of DTensors straight to Adam's fused and foreach kernels.
 
     The kernels are elementwise, so the bits are the same. This skips DTensor's dispatch for each list of
     tensors, which takes most of a step's host time. On the first call, that cost is quadratic in the list's
@@ -205,47 +209,12 @@ def fused_on_shards() -> Iterator[None]:
     """
     kernels = {name: getattr(torch, name) for name in FUSED}
     vars(torch).update(_ON_SHARDS)
+    foreach, _ADAM._multi_tensor_adam = _ADAM._multi_tensor_adam, _FOREACH_ON_SHARDS
     try:
         yield
     finally:
         vars(torch).update(kernels)
-
-
-def _step_leanly(optimizer: optim.Optimizer) -> None:
-    """Take one step of ``optimizer`` with little temporary memory.
-
-    Foreach kernels, the default on a GPU, make temporaries for all parameters at once. An optimizer that uses
-    them therefore steps one subset of the parameters at a time. There are about ``LEAN_PARTS`` subsets, or
-    more if there are many tensors. This also makes the first step faster with DTensors.
-    """
-    groups = optimizer.param_groups
-    on_gpu = any(not param.is_cpu for group in groups for param in group["params"][:1])
-    if not any(_takes_lists(group, on_gpu) for group in groups):
-        optimizer.step()
-        return
-    grads = {param: param.grad for group in groups for param in group["params"] if param.grad is not None}
-    total = max(1, sum(param.numel() for param in grads))
-    count = max(LEAN_PARTS, len(grads) // PART_TENSORS)
-    parts: dict[int, list[Tensor]] = {}
-    before = 0
-    for param in grads:
-        parts.setdefault(before * count // total, []).append(param)
-        before += param.numel()
-        param.grad = None  # an optimizer passes over such parameters
-    for part in list(parts.values()) or [[]]:
-        for param in part:
-            param.grad = grads[param]
-        optimizer.step()
-        for param in part:
-            param.grad = None
-    for param, grad in grads.items():
-        param.grad = grad
-
-
-def _takes_lists(group: Options, on_gpu: bool) -> bool:
-    """Return whether torch steps ``group`` with its foreach kernels, which are the default on a GPU."""
-    foreach = group.get("foreach")
-    return not group.get("fused") and (on_gpu if foreach is None else bool(foreach))
+        _ADAM._multi_tensor_adam = foreach
 
 
 def not_in_the_model(what: str) -> ConfigError:
