@@ -20,13 +20,13 @@ jobs:
   tests:
     name: ${{ matrix.part }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 180
     strategy:
       fail-fast: false
       matrix:
         part: >-
           ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '["gate"]'
-          || '["gate", "package", "slow", "shipped", "forecasts", "mutants", "cuda", "oldest", "loaders", "newest", "titan", "campaign", "simulator"]') }}
+          || '["gate", "package", "slow", "surveys", "shipped", "forecasts", "mutants", "cuda", "oldest", "loaders", "newest", "titan", "campaign", "simulator"]') }}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

@@ -80,6 +80,7 @@ def test_the_sound_script_passes_a_schedule(crashtest, mock_gpu):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_the_example_reduces_a_planted_mistake(crashtest, tmp_path, monkeypatch, mistake):
     plant(mistake, tmp_path)

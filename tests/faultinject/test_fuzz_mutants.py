@@ -80,6 +80,7 @@ def test_a_short_hunt_catches_one_mutant_and_misses_another():
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_the_shipped_protocol_passes_the_explorations_that_judge_the_mutants():
     states, violation, number = caught_by_exploring(command.STATES)
     assert not violation, f"job {number}: {violation}"

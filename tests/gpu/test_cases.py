@@ -25,6 +25,7 @@ ROOT = Path(__file__).parents[2]
 CASE_S = 3600  # only against a hang: the case of 200 model families needs over 20 minutes on a slow machine
 END_S = 60
 REAL_TIME = re.compile(r"through_a_kill|that_a_fault_hits|meet_faults|a_zombie")
+NIGHTLY = re.compile(r"every_family_of|no_operator_of_the_database")
 
 
 def cases():
@@ -34,6 +35,7 @@ def cases():
         names = RUNS if topic == "example" else re.findall(r"^def case_(\w+)", file.read_text(), re.MULTILINE)
         for name in names:
             marks = [pytest.mark.real_time] if REAL_TIME.search(name) else []
+            marks += [pytest.mark.nightly] if NIGHTLY.search(name) else []
             yield pytest.param(module, f"case_{name}", id=f"{topic}-{name}", marks=marks)
 
 
