@@ -85,7 +85,6 @@ nav:
       - docs/results.md
       - benchmarks/paper.md
       - benchmarks/README.md
-      - benchmarks/cluster/clocks.md
       - benchmarks/cluster/common_causes.md
       - benchmarks/cluster/hangs.md
       - benchmarks/cluster/soak.md
@@ -97,7 +96,6 @@ nav:
       - benchmarks/comparison/real_sizes.md
       - benchmarks/comparison/goodput.md
       - benchmarks/comparison/step_time.md
-      - benchmarks/comparison/time_to_return.md
       - benchmarks/comparison/vs_torchft.md
       - benchmarks/crashtest/README.md
       - benchmarks/crashtest/mutants.md

@@ -25,7 +25,7 @@ from typing import NamedTuple
 import msgspec
 
 from benchmarks.comparison import cases
-from benchmarks.comparison.time_to_return import Launched, one_return
+from benchmarks.comparison.launched_job import Launched, one_return
 from benchmarks.pages import machine, markdown, seconds_text, versions, write_measured
 from tests.conformance.compared_jobs import ENVIRONMENT, Lost, Ours, Shape, TorchFT
 from tests.protocol.healthy_job import HealthyJob
@@ -80,16 +80,6 @@ def update() -> Iterator[Row]:
         yield beside(what, found["ours"], "plain FSDP2", found["plain"])
 
 
-def forecast() -> Iterator[Row]:
-    def step_s(loop: str, *more: object) -> float:
-        run = ("run", "--mock-gpu", "h100:8", "--fold", "--json", "out.json", *more)
-        report = python(*FTHSDP, *run, "--", HERE / "llama_8b.py", loop, result="out.json")
-        return float(json.loads(report)["step"]["seconds"])
-
-    ours_s = step_s("trainer", "--replicas", 1)
-    yield beside("predicted step of Llama 3 8B on 8 H100s", ours_s, "plain FSDP2", step_s("plain"))
-
-
 def idle() -> Iterator[Row]:
     run = ("run", "--mock-gpu", "h100:1", "--replicas", 2, "--folder", "job")
     found = measured(*FTHSDP, *run, "--", RANK, "idle", 18, result="job/output.log")
@@ -127,13 +117,12 @@ def come_back() -> Iterator[Row]:
     began_s = time.monotonic()
     python(RANK, "cold", TENSORS_70B)
     cold_s = time.monotonic() - began_s
-    with Launched(Shape(replicas=2), {}, 0, script=(RANK, "return", TENSORS_70B)) as job:
+    with Launched(Shape(replicas=2), script=(RANK, "return", TENSORS_70B)) as job:
         found = one_return(job, steps_before=3)
     gradient_s = found.pop("first gradient")
     what = f"from a kill to the first gradient, {TENSORS_70B} tensors"
     yield beside(what, gradient_s, "a cold start of the plain script", cold_s)
     yield beside("the same without catching up", gradient_s - found["catch-up"], "the same", cold_s)
-    del found["first step"]
     yield Row("its phases", ", ".join(f"{name} {seconds_text(seconds)}" for name, seconds in found.items()))
 
 
@@ -158,7 +147,7 @@ def empty(torchft: str) -> Iterator[Row]:
 
 
 def main() -> None:
-    alone = {"update": update, "forecast": forecast, "idle": idle, "leader": leader, "make": make}
+    alone = {"update": update, "idle": idle, "leader": leader, "make": make}
     parts: dict[str, Callable[[], Iterator[Row]]] = {**alone, "return": come_back}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--torchft-python", metavar="PATH", help="an interpreter that has torchft")

@@ -5,7 +5,7 @@ that only the host's work is measured, which does not depend on their size.
 
     update  the Trainer's steps alternate with plain ones on a second model; prints the host time of both
     make    prints the processor time of the Trainer's constructor
-    return  trains for ever, and reports to FOLDER as ``returning_rank.py`` does
+    return  trains for ever, and reports its gradients and commits to FOLDER
     cold    trains one step without fthsdp
     idle    prints what FTAR's threads use while the loop's body sleeps
 """

@@ -1,8 +1,7 @@
-"""Times a step without faults beside stock DDP, FSDP2, the stock Hugging Face Trainer and torchft.
+"""Times a step without faults beside stock DDP, FSDP2 and the stock Hugging Face Trainer.
 
     python -m benchmarks.comparison.step_time                        scripts with ordinary habits
     python -m benchmarks.comparison.step_time --mock-gpu h100        the same, as a dry run predicts them
-    python -m benchmarks.comparison.step_time --torchft-python PATH  a bare script, also beside torchft
 
 Measuring needs unshare, ip and tc, and an idle machine. Each job runs in a network namespace of its own.
 """
@@ -18,38 +17,13 @@ import sys
 import tempfile
 from datetime import date
 from pathlib import Path
-from statistics import median
 from typing import Any
 
-from benchmarks.pages import machine, markdown, versions, write_measured
+from benchmarks.pages import machine, markdown, write_measured
 
-RANK = Path(__file__).with_name("step_time_rank.py")
-HABITS_RANK = RANK.with_name("step_time_habits.py")
+HABITS_RANK = Path(__file__).with_name("step_time_habits.py")
 HABITS = ("pretraining", "fine-tuning", "multimodal")
 GPUS = 8  # of a replica in a dry run
-LAYERS = 12
-LIGHTHOUSE = "127.0.0.1:29510"
-# The loop, the replicas, and the job that it is compared with.
-JOBS = {
-    "DDP": ("ddp", 1, "DDP"),
-    "fthsdp, one replica": ("fthsdp", 1, "DDP"),
-    "fthsdp, two replicas": ("fthsdp", 2, "DDP"),
-    "torchft, two replicas": ("torchft", 2, "DDP"),
-    "Hugging Face": ("stock", 1, "Hugging Face"),
-    "its adapter, one replica": ("adapter", 1, "Hugging Face"),
-    "its adapter, two replicas": ("adapter", 2, "Hugging Face"),
-}
-
-
-def command_of(loop: str, replicas: int, torchft_python: str) -> str:
-    """Return the shell command that runs one job."""
-    python = shlex.quote(torchft_python if loop == "torchft" else sys.executable)
-    script = shlex.join([str(RANK), loop])
-    if loop == "torchft":
-        server = shlex.quote(str(Path(torchft_python).with_name("torchft_lighthouse")))
-        start = f"TORCHFT_LIGHTHOUSE=http://{LIGHTHOUSE} {python} {script}"
-        return f"{server} --bind {LIGHTHOUSE} --min_replicas 2 & {start} 1 & {start} 0 && wait $!"
-    return launching(script, replicas)
 
 
 def launching(script: str, replicas: int) -> str:
@@ -149,49 +123,17 @@ def predict_habits(given: argparse.Namespace) -> None:
     write_measured(given.page, f"{facts}\n\n{table}", "predicted")
 
 
-def measure_bare(given: argparse.Namespace) -> None:
-    """Measure the step of a script without habits, on a fast link and a slow one."""
-    given.width = given.width or 2048
-    gradient_bytes = 4 * LAYERS * given.width * (given.width + 1)
-    # Both directions share the loopback's queue.
-    mbit = round(2 * 8e-6 * gradient_bytes / (5 / 6 * 2 / 3 * given.step_seconds))
-    settings = {"layers": LAYERS, "width": given.width, "mbit": mbit}
-    settings |= {"steps": given.steps, "step_s": given.step_seconds}
-    load = os.getloadavg()[0]
-    found = {}
-    rows = []
-    for name, (loop, replicas, stock) in JOBS.items():
-        found[name] = run(command_of(loop, replicas, given.torchft_python), settings)
-        row = [name]
-        for own, other in zip(found[name], found[stock], strict=True):
-            row.append(f"{median(own):.2f} ({min(own):.2f} to {max(own):.2f})")
-            row.append(f"{median(own) / median(other):.3f} x")
-        rows.append(row)
-        print(*row, sep=" | ", flush=True)
-    facts = (
-        f"{date.today()}; {machine()}. {versions(given.torchft_python, 'torchft-nightly')}. Load average at "
-        f"the start: {load:.1f}. A step sleeps for {given.step_seconds:g} s and has "
-        f"{gradient_bytes / 1e6:.0f} MB of gradients. The slow link has {mbit} Mbit/s. "
-        f"A cell has the median and the range of {given.steps} steps."
-    )
-    table = markdown(["job", "fast link, s", "beside stock", "slow link, s", "beside stock"], rows)
-    write_measured(given.page, f"{facts}\n\n{table}")
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--mock-gpu", help="the model of GPU for which to predict")
-    parser.add_argument("--torchft-python", type=os.path.abspath, help="one that has torchft")
     parser.add_argument("--habits", nargs="+", choices=HABITS, default=HABITS)
     parser.add_argument("--replicas", nargs="+", type=int, choices=(1, 2), default=(1, 2))
     parser.add_argument("--step-seconds", type=float, default=5.0)
-    parser.add_argument("--steps", type=int, default=3, help="that are timed on each link")
+    parser.add_argument("--steps", type=int, default=3, help="that are timed")
     parser.add_argument("--width", type=int)
     parser.add_argument("--page", type=Path, default=Path(__file__).with_suffix(".md"))
     given = parser.parse_args()
-    if given.torchft_python:
-        measure_bare(given)
-    elif given.mock_gpu:
+    if given.mock_gpu:
         predict_habits(given)
     else:
         measure_habits(given)
