@@ -10,9 +10,10 @@ import struct
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -161,3 +162,15 @@ def test_a_compiled_model_trains_as_its_plain_loop(whole):
             for x in step:
                 step.backward(model(x).square().mean())
     torch.testing.assert_close(list(model.parameters()), list(plain.parameters()))
+
+
+def test_a_tracker_that_cannot_start_ends_no_job_and_gets_its_points_later(tmp_path, capsys):
+    run = mock.MagicMock()
+    wandb = mock.Mock(init=mock.Mock(side_effect=[ConnectionError("no server"), nullcontext(run)]))
+    script = {"wandb": wandb, "SummaryWriter": mock.MagicMock(), "ExitStack": ExitStack}
+    script |= {"name": "first", "out": tmp_path}
+    run_recipe("recent, ", script)
+    for step in (1, 2, 3):
+        script["log"](mock.Mock(step=step, loss=0.5, is_main=True))
+    assert "no server" in capsys.readouterr().out
+    assert [call.kwargs["step"] for call in run.log.call_args_list] == [1, 2, 3]
