@@ -71,6 +71,8 @@ class Replica:
         return torch.cat([torch.from_numpy(block).view(torch.float32) for block in blocks])
 
     def apply(self, step: int, buckets: list[Any]) -> None:
+        if self._trainee.in_place:  # the update overwrites them, and tests use them again
+            buckets = [block.clone() for block in buckets]
         square_norm = sum(gathered(self._trainee.square_norm(buckets)))
         self._trainee.apply(buckets, self._plan(step), [square_norm])
 
