@@ -40,6 +40,8 @@ def patch_compilers(machine: Machine, eager: bool) -> None:
             return model
         if model is create_block_mask:
             return partial(masks.create, True)
+        if _asks_for_graphs(options):
+            machine.substitute("CUDA graphs", "those of torch.compile were left out, with their memory")
         if eager:
             reason = "" if has_triton else ", because Triton is not installed"
             machine.substitute(PART, f"ignored{reason}, so compiled code has eager mode's memory")
@@ -80,6 +82,16 @@ def patch_compilers(machine: Machine, eager: bool) -> None:
     for name, module in list(sys.modules.items()):
         if name.startswith(f"{__package__}."):
             _hide_from_dynamo(vars(module).values(), name)
+
+
+def _asks_for_graphs(options: dict[str, Any]) -> bool:
+    """Return whether ``torch.compile`` would replay CUDA graphs on a GPU, given its keyword arguments."""
+    if (backend := options.get("backend") or "inductor") != "inductor":
+        return bool(backend == "cudagraphs")
+    if options.get("mode") in ("reduce-overhead", "max-autotune"):
+        return True
+    default = importlib.import_module("torch._inductor.config").triton.cudagraphs
+    return bool((options.get("options") or {}).get("triton.cudagraphs", default))
 
 
 def note_uncompiled(machine: Machine) -> None:

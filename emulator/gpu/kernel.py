@@ -128,6 +128,7 @@ class Kernel:
             action = partial(self._compute, call.on("cpu", _argument), targets, self._seeds(named, device))
         else:
             machine.skipped += 1
+            machine.on_skip(self._name)
             action = self._skip(call, named, accesses)
             for _, block, writes in accesses:
                 if block is not None:

@@ -122,6 +122,7 @@ class Machine:
     fault:       if set, it is called before each kernel, to raise an error or to hang
     has_witnesses: whether large tensors have witnesses (``witnesses.py``)
     new_blocks:  during an update, the blocks that have got their first witness in it; otherwise None
+    on_skip:     called with the name of each kernel whose results are placeholders
     on_substitute: called once for each part of the program that is not run as on a GPU; its arguments
                    describe that part and what runs instead
     """
@@ -145,6 +146,7 @@ class Machine:
         self.on_finding: Callable[[str], object] = lambda line: print(line, file=sys.stderr, flush=True)
         self.on_folded_peer: Callable[[list[int]], object] = lambda ranks: None
         self.on_substitute: Callable[[str, str], object] = lambda part, instead: None
+        self.on_skip: Callable[[str], object] = lambda name: None
         self._substitutes: set[tuple[str, str]] = set()
         self.user_pid = 0  # the process that has initialized CUDA
         self._visible: list[int] = []

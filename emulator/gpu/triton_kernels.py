@@ -120,6 +120,7 @@ def skip_kernel(machine: Machine, name: str, accesses: Sequence[Access], work: W
     outputs = [(tensor, block) for tensor, block, writes in accesses if writes and block is not None]
     new = [host_view(tensor) for tensor, block in outputs if block.has_values and not block.written]
     machine.skipped += 1
+    machine.on_skip(name)
     machine.enqueue(name, stream, accesses, work)
     for _, block in outputs:
         block.invented = True

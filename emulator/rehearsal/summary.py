@@ -48,6 +48,8 @@ LIGHT_MODEL = "the model at ranks without the script"
 MAIN_SUBSTITUTES = (
     "GPUs",
     "CUDA kernels",
+    "torch.compile",
+    "CUDA graphs",
     "NCCL",
     "FTAR",
     "RDMA",
