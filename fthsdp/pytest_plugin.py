@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from .crashtest.fixture import CrashTester
 
 _LOADING: Final = threading.RLock()  # pytest-xdist reads each worker's reports on a thread of its own
-_SUMMARY: Final = pytest.StashKey[list[str]]()
+_SUMMARY: Final = pytest.StashKey[dict[str, list[str]]]()  # lines by the name of their fixture
+_WORKER_SUMMARY: Final = "fthsdp_summary"
 SUITES_PLUGIN: Final = "conformance.plugin"
 OPTIONS_WITH_VALUE: Final = ("--backend", "--conformance-xfails", "--conformance-report")
 OPTIONS: Final = ("--certified", *OPTIONS_WITH_VALUE)
@@ -81,23 +82,40 @@ def crashtest(pytestconfig: pytest.Config) -> Iterator[CrashTester]:
     from .crashtest.fixture import CrashTester
 
     with closing(CrashTester()) as tester:
-        pytestconfig.stash[_SUMMARY] = tester.summary
         yield tester
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    """Say on which devices drawn schedules ran, and what they have checked, which a passed test does not."""
-    if lines := config.stash.get(_SUMMARY, []):
-        terminalreporter.section("crashtest")
-        terminalreporter.write_line("\n".join(lines))
+    _add_summary(pytestconfig, "crashtest", tester.summary)
 
 
 @pytest.fixture(scope="session")
-def dry_run(tmp_path_factory: pytest.TempPathFactory) -> DryRun:
+def dry_run(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> Iterator[DryRun]:
     """Run a job on mock GPUs and nodes, and check the guarantees: ``dry_run("train.py", schedule)``."""
+    from conformance.scale._tally import tally
     from conformance.scale.dry_run import DryRun
 
-    return DryRun(tmp_path_factory.mktemp("dry-run"))
+    folder = tmp_path_factory.mktemp("dry-run")
+    yield DryRun(folder)
+    _add_summary(pytestconfig, "dry run", list(tally(folder)))
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node: Any) -> None:
+    """Take over the summary of a worker of pytest-xdist."""
+    for title, lines in getattr(node, "workeroutput", {}).pop(_WORKER_SUMMARY, {}).items():
+        _add_summary(node.config, title, lines)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Say on which devices the jobs ran, and what they have checked, which a passed test does not."""
+    for title, lines in config.stash.get(_SUMMARY, {}).items():
+        terminalreporter.section(title)
+        terminalreporter.write_line("\n".join(lines))
+
+
+def _add_summary(config: pytest.Config, title: str, lines: list[str]) -> None:
+    if lines:
+        summary = config.stash.setdefault(_SUMMARY, {})
+        summary.setdefault(title, []).extend(lines)
+        getattr(config, "workeroutput", {})[_WORKER_SUMMARY] = summary
 
 
 def _is_our_option(word: str) -> bool:

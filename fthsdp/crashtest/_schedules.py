@@ -23,17 +23,18 @@ from .torchrun import torchrun_arguments
 
 MAX_RANKS: Final = 32  # Each is a process with the whole script, and a dry run's schedule may have thousands.
 MAX_VACUOUS: Final = 10  # If a search begins with so many cases that test nothing, the job is too short.
-# The lines of a report that show each guarantee.
+CONVERGENCE: Final = "catch-up convergence"
+# The lines of a report that show each guarantee. It has held only in the steps in which the first has.
 GUARANTEES: Final = {
-    "2PC consistency": (Aspect.REPLICAS, Aspect.SUMS, Aspect.LOSS),
-    "catch-up convergence": (
+    "2PC consistency": (Aspect.SUMS, Aspect.REPLICAS, Aspect.LOSS),
+    CONVERGENCE: (
+        Aspect.GRADIENTS,
         Aspect.WEIGHTS,
         Aspect.OPTIMIZER,
         Aspect.AVERAGES,
         Aspect.OTHER,
         Aspect.GENERATORS,
         Aspect.RATES,
-        Aspect.GRADIENTS,
     ),
     "exactly-once data": (Aspect.SAMPLES,),
 }
@@ -74,6 +75,7 @@ class ScheduledTest:
             test.prepare()
             self._is_prepared = True
             self.total.steps = self._baseline.steps
+            self.total.on_cpu = self._baseline.on_cpu
         if self._baseline.failures or not case:
             return self._baseline
         shape = test.menu().shape
@@ -90,15 +92,7 @@ class ScheduledTest:
         return test.report
 
     def summary(self) -> Iterator[str]:
-        """Yield lines that say where the job ran, and on what each guarantee was checked."""
-        total, job = self.total, self._test.job
-        if not total.cases or (on_cpu := self._baseline.on_cpu) is None:
-            return
-        gpus = f"mock GPUs ({job.mock_gpu})" if job.mock_gpu else "real GPUs"
-        yield f"{masked(shlex.join(job.command))} on {'CPUs' if on_cpu else gpus}"
-        for name, aspects in GUARANTEES.items():
-            yield f"  {name:<21} {_verdict(total, aspects)}"
-        yield f"  {total.summary()}"
+        return summary_of(self._test.job, self.total)
 
     def close(self) -> None:
         """Delete the files of all runs except failed ones."""
@@ -106,10 +100,32 @@ class ScheduledTest:
         self._test.close()
 
 
-def _verdict(report: Report, aspects: Sequence[Aspect]) -> str:
+def summary_of(job: CrashTestJob, report: Report) -> Iterator[str]:
+    """Yield lines that say where ``job`` ran, on what each guarantee was checked, and what was left out."""
+    if not report.cases:
+        return
+    command = masked(shlex.join(job.command))
+    if report.on_cpu is None:  # only a Trainer gives the guarantees
+        yield command
+        yield from (f"  {line}" for line in report.table())
+    else:
+        gpus = f"mock GPUs ({job.mock_gpu})" if job.mock_gpu else "real GPUs"
+        yield f"{command} on {'CPUs' if report.on_cpu else gpus}"
+        for name, aspects in GUARANTEES.items():
+            yield f"  {name:<25}{_verdict(report, name)}"
+            yield from (f"    {aspect:<23}{report.line(aspect)}" for aspect in aspects)
+    yield from (f"  {line}" for line in (*report.gaps(), report.summary()))
+
+
+def _verdict(report: Report, guarantee: str) -> str:
+    aspects = GUARANTEES[guarantee]
     if failed := [aspect for aspect in aspects if aspect in report.failed]:
         return f"VIOLATED: {', '.join(failed)}"
-    held = [f"{each} {report.exercised[each]:,}" for each in aspects if report.status(each) == "held"]
-    allowed = [each for each in aspects if report.status(each) == "allowed to differ"]
-    verdict = f"held (checks: {', '.join(held)})" if held else "not exercised"
-    return f"{verdict}; allowed to differ: {', '.join(allowed)}" if allowed else verdict
+    # Steps that only the survivors of a fault have trained say nothing about a recovery.
+    checks = report.after_restart if guarantee == CONVERGENCE else report.exercised
+    when = "after a recovery" if guarantee == CONVERGENCE else "after a fault"
+    if not any(checks[aspect] for aspect in aspects):
+        return f"not exercised: nothing was checked {when}"
+    if not checks[aspects[0]]:
+        return f"partly checked: no {aspects[0]} were compared {when}"
+    return report.line(aspects[0])

@@ -13,7 +13,7 @@ import pytest
 from faultinject import Schedule
 from faultinject._schedule_runs import ScheduleRuns, inputs_of
 
-from ._schedules import ScheduledTest, command_for
+from ._schedules import ScheduledTest, command_for, summary_of
 from .faults import Case, read_case
 from .job import PATIENCE_S, STEPS, CrashTestJob, words
 from .report import Report
@@ -76,6 +76,8 @@ class CrashTester:
             given = cases if faults is None else [read_case(faults)]
             with contextlib.closing(CrashTest(job, self.servers, print)) as test:
                 report = test.run(given, seed, only, without, jobs)
+            if check and report.ok:  # otherwise the caller or the failure shows the report
+                self.summary += summary_of(test.job, report)
         if check and not report.ok:
             pytest.fail(str(report), pytrace=False)
         return report

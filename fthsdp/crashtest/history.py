@@ -252,16 +252,16 @@ def _collect(records: Sequence[Record]) -> list[Step]:
     steps: dict[object, Step] = {}
     pending: dict[int, list[Batch]] = defaultdict(list)  # by process, since its last attempt or update
     attempts: dict[tuple[str, int], list[Tried]] = defaultdict(list)
-    latest: dict[int, Tried] = {}  # by process
+    by_number: dict[tuple[int, int], Tried] = {}  # by process and attempt
     for place, record in enumerate(records):
         if isinstance(record, Batch):
             pending[record.pid].append(record)
         elif isinstance(record, Attempt):
             pending[record.pid] = []
-            latest[record.pid] = Tried(record, pending[record.pid], [])
-            attempts[record.base, record.replica].append(latest[record.pid])
+            tried = by_number[record.pid, record.number] = Tried(record, pending[record.pid], [])
+            attempts[record.base, record.replica].append(tried)
         elif isinstance(record, Computed):
-            latest[record.pid].buckets[:] = [whole_of([bucket]) for bucket in record.buckets]
+            by_number[record.pid, record.attempt].buckets[:] = [whole_of([each]) for each in record.buckets]
         elif isinstance(record, Update):
             key = record.lineage or (record.start, record.index)
             if key not in steps:

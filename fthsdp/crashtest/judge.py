@@ -18,7 +18,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, takewhile
+from itertools import chain
 from pathlib import Path
 from types import UnionType
 from typing import Final
@@ -34,12 +34,13 @@ from .checkpoints import exported_weights, exports, has_content, kind_of_file, s
 from .compare import Comparison, scheduled_rate_differs
 from .findings import UNDISTURBED, Aspect, Finding, Held, Leeway, describe
 from .history import History, Step, Whole, history_of
-from .records import AWAITED_STEPS, Ended, Refused, Saved, Struck, Update, Wrote
+from .records import AWAITED_STEPS, Ended, FailedTrial, Refused, Saved, Struck, Update, Wrote
 from .restores import Restores, overwritten_values, replicas_differ
 from .run import Run
 from .sums import wrong_sums
 
 LOST: Final = "the steps that were lost"
+_OBSCURED: Final = "a difference, rounding noise, a skipped update or a kill has hidden their gradients"
 # A launched job must survive every other fault without a new submission.
 MAY_END_A_JOB: Final = (
     v.JobKilled
@@ -71,6 +72,8 @@ class Verdict:
     steps_recovered: int = 0  # that followed a fault, and so could have been compared
     steps_redone: int = 0
     steps_caught_up: int = 0  # that a replica has applied without computing them
+    after_restart: Counter[Aspect] = field(default_factory=Counter)  # see ``Report``
+    uncompared: Counter[str] = field(default_factory=Counter)
 
 
 def last_error(run: Run) -> str:
@@ -98,6 +101,12 @@ def why_unfinished(run: Run) -> str:
 def _was_caught_up(step: Step) -> bool:
     updates = (view.first for view in step.views.values())
     return any(update.shares and update.replica not in update.shares for update in updates)
+
+
+def _follows_restart(step: Step) -> bool:
+    """Return whether a replica has restored, fetched or caught up to the state with which ``step`` began."""
+    has_jumped = any(view.first.index != step.number for view in step.views.values())
+    return has_jumped or _was_caught_up(step) or (step.parent is not None and _was_caught_up(step.parent))
 
 
 def newest_save(run: Run) -> int:
@@ -211,6 +220,11 @@ class Judge:
                 verdict.findings.append(finding)
         # Steps before the first fault are compared too, but they say nothing about a recovery.
         verdict.exercised.update({aspect: len(steps & set(recovered)) for aspect, steps in held.items()})
+        restarted = set(filter(_follows_restart, recovered))
+        verdict.after_restart.update({aspect: len(steps & restarted) for aspect, steps in held.items()})
+        comparable, why_no_more = _comparable_steps(run, history, self.expected.steps)
+        for step in set(recovered) - held[Aspect.GRADIENTS]:
+            verdict.uncompared[_OBSCURED if step in comparable else why_no_more] += 1
         verdict.exercised[Aspect.LOSS] = losses.count("")
         verdict.exercised[Aspect.OPERATOR] = told.count("")
         if run.has_acted() and any(each.struck for each in run.submissions):
@@ -266,6 +280,10 @@ class Judge:
         if history.trainer is not None:
             yield from samples.ledger_faults(run, history)
             yield from wrong_sums(history.all_steps, history.trainer.rounds_sums, held[Aspect.SUMS])
+        if any(isinstance(record, FailedTrial) for record in run.records):
+            yield Finding(
+                Aspect.SUMS, None, "an all-reduce's result in its trial is not the sum of known values"
+            )
         if others := history.steps[len(comparable) :]:
             yield from self._broken_promises(run, history, others, held)
 
@@ -420,29 +438,43 @@ def _recovered_steps(run: Run, history: History) -> list[Step]:
 
 
 def _same_plans(run: Run, history: History, others: Sequence[Step], first: int = 0) -> list[Step]:
-    """Return the steps of ``history``, from index ``first`` on, that must equal those in ``others``.
+    return _comparable_steps(run, history, others, first)[0]
 
-    The list ends at the first step that an injected fault corrupted, or whose samples legitimately differ
-    because the job is elastic.
-    """
+
+def _comparable_steps(
+    run: Run, history: History, others: Sequence[Step], first: int = 0
+) -> tuple[list[Step], str]:
+    """Return the steps of ``history``, from index ``first`` on, that must equal those in ``others``, and the
+    reason why the later ones need not."""
     trainer = history.trainer
+    if trainer is None and history.is_elastic:
+        return [], "the replicas of a step vary between runs"
     spoilt = _first_onset(run, SPOILS_A_STEP)
-    unspoilt = [step for step in history.steps[first:] if step.place < spoilt]
-    if trainer is None:
-        return [] if history.is_elastic else unspoilt
-    has_fixed_batches = trainer.constant_batch and not run.has_skipped
 
-    def same_plan(step: Step) -> bool:
+    def why_different(step: Step) -> str:
+        if step.place >= spoilt:
+            return "a fault has corrupted a gradient or the state"
+        if trainer is None:
+            return ""
         if step.number >= len(others):
-            return False
+            return f"{UNDISTURBED} has ended earlier"
         own = step.view.first
         expected = others[step.number].view.first
-        # A lineage changes with every failed round, and such a job takes its seeds from it.
         if trainer.seeds_by_lineage and own.draws and expected.base != own.base:
-            return False
-        return has_fixed_batches or expected.shares == own.shares
+            return "the seeds of a job with source= change with every failed round"
+        if expected.shares == own.shares:
+            return ""
+        if run.has_skipped:
+            return "an order has skipped samples"
+        if not trainer.constant_batch:
+            return 'the batch shrinks while a replica is away (Trainer(batch="constant") compares them)'
+        return ""
 
-    return list(takewhile(same_plan, unspoilt))
+    steps = history.steps[first:]
+    for count, step in enumerate(steps):
+        if why := why_different(step):
+            return steps[:count], why
+    return steps, ""
 
 
 def _first_onset(run: Run, kinds: type | UnionType) -> int:

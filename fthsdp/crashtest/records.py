@@ -134,13 +134,27 @@ class Attempt(Record):
 
     base: str
     ranges: tuple[Range, ...]
+    number: int = 0  # counts the attempts of a Trainer's process
 
 
 @dataclass(kw_only=True)
 class Computed(Record):
-    """Records the gradient buckets that a Trainer on a CPU gave to the all-reduce in its latest attempt."""
+    """Records the gradient buckets that a Trainer gave to the all-reduce in the attempt of that number."""
 
     buckets: list[Summary]
+    attempt: int = 0
+
+
+@dataclass(kw_only=True)
+class FailedTrial(Record):
+    """Records that an all-reduce has summed known values wrongly, so that the job has avoided it."""
+
+
+@dataclass(kw_only=True)
+class LeftOut(Record):
+    """Records that the test does not cover a ``part`` of what the job runs on GPUs."""
+
+    part: str
 
 
 @dataclass(kw_only=True)
@@ -178,7 +192,7 @@ class Update(Record):
     unread:      the objects whose ``state_dict`` raised an error, or is not safe to call
     generators:  the global random generators and the script's own
     copies:      the script's tensors that have the shape of a parameter, by the path that leads to them
-    sums:        the buckets that a Trainer on a CPU has got from the all-reduce
+    sums:        the buckets that a Trainer has got from the all-reduce
     mean:        the actual and the expected norm of the gradients that the Trainer set from ``sums``
     after:       a Trainer's state after the update, which is what it saves and gives to other replicas
     elastic:     a library such as torchft numbers the steps, and who trains a step varies between runs

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from .findings import NAMED, Aspect, Finding
+from .findings import NAMED, UNDISTURBED, Aspect, Finding
 
 # The other aspects count steps.
 UNITS: Final = {Aspect.END: "case", Aspect.EXPORTS: "case", Aspect.LOSS: "restart", Aspect.OPERATOR: "check"}
@@ -60,6 +60,9 @@ class Report:
     own_errors: the exceptions of the probes, each of which has left a case untested
     reference:  the number of steps in which the job equalled the reference script
     harmless:   the names of values that differ after a fault until they are overwritten, and change no update
+    after_restart: the part of ``exercised`` in steps whose state a replica had restored or caught up to
+    uncompared: the steps of ``recovered`` whose gradients were compared with no other run's, by the reason
+    left_out:   what the job runs on GPUs, but the test has not run
     """
 
     steps: int = 0
@@ -79,6 +82,9 @@ class Report:
     own_errors: list[str] = field(default_factory=list)
     harmless: set[str] = field(default_factory=set)
     on_cpu: bool | None = None  # whether a Trainer's model was there
+    after_restart: Counter[Aspect] = field(default_factory=Counter)
+    uncompared: Counter[str] = field(default_factory=Counter)
+    left_out: set[str] = field(default_factory=set)
 
     @property
     def is_vacuous(self) -> bool:
@@ -119,13 +125,17 @@ class Report:
         self.unstruck_cases += other.unstruck_cases
         self.exercised += other.exercised
         self.recovered += other.recovered
+        self.after_restart += other.after_restart
+        self.uncompared += other.uncompared
+        self.left_out |= other.left_out
+        self.unjudged = sorted({*self.unjudged, *other.unjudged})
         self.own_errors += other.own_errors
         self.failed |= other.failed
         self.unjudged_exports = sorted({*self.unjudged_exports, *other.unjudged_exports})
         self.reference += other.reference
 
     def line(self, aspect: Aspect) -> str:
-        """Return the report's text for one checked property, such as "FAILED" or "held in 12 steps"."""
+        """Return the text for one checked property, such as "FAILED" or "held in 9 of 12 steps"."""
         status = self.status(aspect)
         count = self.exercised[aspect]
         if status == "not compared":
@@ -133,10 +143,19 @@ class Report:
             return f"{status}: {_listed(self.unjudged_exports)}{others}"
         if status != "held":
             return status
-        if aspect not in UNITS and count < self.recovered:
-            return f"held in {count:,} of {self.recovered:,} steps; the others could not be compared"
-        plural = "s" if count > 1 else ""
-        return f"held in {count:,} {UNITS.get(aspect, 'step')}{plural}"
+        unit = UNITS.get(aspect, "step")
+        # Restarts and orders count only where there is something to check, and then all are checked.
+        total = max(count, {"step": self.recovered, "case": self.cases}.get(unit, 0))
+        return f"held in {count:,} of {total:,} {unit}{'s' if total > 1 else ''}"
+
+    def gaps(self) -> Iterator[str]:
+        """Yield a line for each thing that the verdict does not cover."""
+        for why, count in sorted(self.uncompared.items()):
+            yield f"{count:,} of {self.recovered:,} steps were not compared with {UNDISTURBED}, because {why}"
+        if self.unjudged:
+            names = _listed(self.unjudged)
+            yield f"not compared, because it cannot be read or differs without a fault: {names}"
+        yield from (f"not tested: {part}" for part in sorted(self.left_out))
 
     def table(self) -> Iterator[str]:
         return (f"{aspect:<22} {self.line(aspect)}" for aspect in Aspect if self.cases)
@@ -144,10 +163,7 @@ class Report:
     def __str__(self) -> str:
         lines = [line for failure in self.failures for line in (*failure.lines(), "")]
         lines += [*self.table(), *(f"allowed: {finding}" for finding in self.allowed)]
-        if self.unjudged:
-            names = _listed(self.unjudged)
-            lines.append(f"not compared, because it cannot be read or differs without a fault: {names}")
-        return "\n".join([*lines, *self.notes, self.summary()])
+        return "\n".join([*lines, *self.gaps(), *self.notes, self.summary()])
 
     def summary(self) -> str:
         """Return the last line of the report."""

@@ -46,7 +46,7 @@ def as_json(report: Report, error: str = "") -> str:
         "lines": lines,
         "cases": [_case(result) for result in _results(report)],
         "not_compared": report.unjudged + report.unjudged_exports,
-        "notes": report.notes,
+        "notes": [*report.gaps(), *report.notes],
     }
     return json.dumps(content, indent=2) + "\n"
 

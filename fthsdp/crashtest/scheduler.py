@@ -92,6 +92,7 @@ class Scheduler:
         self._servers = servers
         self._stopping = stopping
         self._seed = seed
+        self._is_first_baseline = not (faults or seed)
         self._saves_optimizer = saves_optimizer
         self._run = Run(folder, tuple(faults))
         self._work = folder / "files" / (job.folder.name or "root")
@@ -248,7 +249,7 @@ class Scheduler:
         server, hash_seed = self._servers.get(self._seed + len(self._run.submissions))
         program = submission.program_under_torchrun(self._job.command) or program_of(self._job.command)
         launcher = self._job.launcher if variables else None
-        if variables and launcher is None and not (self._run.faults or self._seed):
+        if variables and launcher is None and self._is_first_baseline:
             launcher = submission.run_as_shipped  # too slow for every case, since it imports torch anew
         request = Fork(
             main=partial(submission.supervise, command, launcher, self._settings.writable),
@@ -268,6 +269,8 @@ class Scheduler:
         if not self._launched:
             return command
         own = ["--folder", str(self._job_folder), *self._more_options]
+        if self._is_first_baseline:  # a script that cannot start would only repeat its error
+            own += ["--tries", "1"]
         return with_launch_options(command, ["--rest", "0.1"], own)
 
     def _resume_arguments(self) -> list[str]:

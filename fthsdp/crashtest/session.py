@@ -29,6 +29,7 @@ from .judge import Judge, Verdict, replica_left_out, why_unfinished
 from .records import (
     SAVING,
     Configured,
+    LeftOut,
     Operation,
     ProbeFailed,
     Read,
@@ -239,6 +240,7 @@ class CrashTest:
 
     def _execute_undisturbed(self, job: CrashTestJob, **settings: Any) -> Run:
         run = self.execute(job, **settings)
+        self.report.left_out |= _left_out(run)
         why = why_unfinished(run)
         history = history_of(run.records)
         if not why and history.trainer is None and len(history.steps) < len(history.all_steps):
@@ -385,6 +387,10 @@ class CrashTest:
         report.unstruck_cases += bool(idle and not outcome.aspects)
         verdict = outcome.verdict
         report.recovered += verdict.steps_recovered
+        report.after_restart += verdict.after_restart
+        if not outcome.aspects:  # or else its findings say why
+            report.uncompared += verdict.uncompared
+        report.left_out |= _left_out(outcome.run)
         report.allow(verdict.allowed)
         report.note_harmless(verdict.harmless)
         replay = self.replay_command(outcome.case)
@@ -433,6 +439,10 @@ class CrashTest:
         given += [f"--allow={shlex.quote(pattern)}" for pattern in job.allow]
         there = "" if job.folder == Path.cwd() else f"cd {shlex.quote(str(job.folder))} && "
         return f"{there}fthsdp crashtest {' '.join(given)} -- {shlex.join(job.command)}"
+
+
+def _left_out(run: Run) -> set[str]:
+    return {record.part for record in run.records if isinstance(record, LeftOut)}
 
 
 def _own_error(run: Run) -> str:

@@ -11,20 +11,26 @@ from .history import Step, Whole, whole_of
 
 FLOAT32: Final = 1e-4  # the tolerance, relative to the norms of the addends
 ROUNDED: Final = 3e-2  # where the all-reduce sends 16 bits
+NO_OVERFLOW: Final = 1e4  # addends of a smaller norm have a finite sum, even in float16
 
 
 def wrong_sums(steps: Sequence[Step], is_rounded: bool, held: set[Step]) -> Iterator[Finding]:
     """Yield a finding for each step whose all-reduce was wrong, and add the correct steps to ``held``.
 
-    Steps whose gradients were not observed are skipped. ``is_rounded`` says that the all-reduce sends 16-bit
-    values, which need a wider tolerance.
+    Steps whose gradients were not observed, are all zero or are not finite prove nothing. ``is_rounded`` says
+    that the all-reduce sends 16-bit values, which need a wider tolerance.
     """
-    tolerance = ROUNDED if is_rounded else FLOAT32
     for step in filter(_is_observed, steps):
+        tolerance = ROUNDED if is_rounded or _adds_in_16_bits(step) else FLOAT32
         if text := _wrong_bucket(step, tolerance) or _wrong_mean(step):
             yield Finding(Aspect.SUMS, step.number, text)
-        else:
+        elif 0 < sum(bucket.norm for each in step.addends for bucket in each.buckets) < math.inf:
             held.add(step)
+
+
+def _adds_in_16_bits(step: Step) -> bool:
+    """Return whether a rank may have added a retry's gradients to its earlier ones in bfloat16."""
+    return step.view.first.coarse and len({each.attempt.pid for each in step.addends}) < len(step.addends)
 
 
 def _is_observed(step: Step) -> bool:
@@ -50,7 +56,8 @@ def _wrong_bucket(step: Step, tolerance: float) -> str:
             expected = Whole((), tuple(map(sum, zip(*(each.sketch for each in addends), strict=True))))
             scale = sum(each.norm for each in addends)
             got = whole_of([total])
-            if math.isfinite(scale + got.norm) and got.distance(expected) > scale * tolerance:
+            is_comparable = math.isfinite(scale + got.norm) or scale < NO_OVERFLOW
+            if is_comparable and got.distance(expected) > scale * tolerance:
                 norms = f"norm about {got.norm:.3g}, not {expected.norm:.3g}"
                 return (
                     f"bucket {bucket} at rank {position} is not the sum of the replicas' gradients ({norms})"

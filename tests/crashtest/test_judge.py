@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from faultinject import vocabulary as v
+from fthsdp.crashtest._schedules import GUARANTEES, _verdict
 from fthsdp.crashtest.faults import FOLDERS, ORDERS, Menu, as_json, read_case
 from fthsdp.crashtest.findings import Aspect
 from fthsdp.crashtest.history import View, history_of
@@ -19,6 +20,7 @@ from fthsdp.crashtest.records import (
     LOG,
     Attempt,
     Batch,
+    Computed,
     Configured,
     Exported,
     Reached,
@@ -93,6 +95,57 @@ def test_rollback_to_the_newest_checkpoint_holds(judged):
     verdict = judged(records, Submission(137, [KILLED]), Submission())
     assert verdict.findings == [] and verdict.steps_redone == 2
     assert verdict.exercised[Aspect.WEIGHTS] == 4 and verdict.exercised[Aspect.LOSS] == 1
+
+
+def report_on(folder, records):
+    """Judge ``records`` as the one case of a report, after giving each update a gradient."""
+    runs = [[TRAINER, *steps(range(STEPS))], [TRAINER, *records]]
+    for update in (record for run in runs for record in run if isinstance(record, Update)):
+        update.gradients = {"w": summarise(1.0)}
+    (folder / "output.txt").touch()
+    found = Judge(Run(folder, (), [Submission()], runs[0])).judge(
+        Run(folder, (KILLED,), [Submission()], runs[1])
+    )
+    counts = {name: getattr(found, name) for name in ("exercised", "after_restart", "uncompared")}
+    return Report(cases=1, recovered=found.steps_recovered, **counts)
+
+
+def restarted(records):
+    """Give the records of replica 1 to a new process."""
+    for record in (record for record in records if record.replica == 1):
+        record.pid, record.start = 2, "0/1/1"
+        if isinstance(record, Update):
+            record.index -= 5
+    return records
+
+
+def test_a_guarantee_has_not_held_unless_it_was_checked(tmp_path):
+    report = report_on(tmp_path, [*steps(range(2)), STRUCK, *steps(range(2, STEPS))])
+    verdicts = [_verdict(report, name).partition(":")[0] for name in GUARANTEES]
+    assert verdicts == ["partly checked", "not exercised", "held in 6 of 6 steps"]
+    report = report_on(tmp_path, [*steps(range(5)), STRUCK, *restarted(steps(range(5, STEPS)))])
+    assert _verdict(report, "catch-up convergence") == "held in 3 of 3 steps" and not report.uncompared
+
+
+def test_steps_of_a_shrunk_batch_are_counted_and_the_remedy_is_named(tmp_path):
+    later = [*step(3), *step(4, replicas=(0,)), *restarted(steps(range(5, STEPS)))]
+    report = report_on(tmp_path, [*steps(range(3)), STRUCK, *later])
+    (line,) = report.gaps()
+    assert line.startswith("4 of 5 steps") and 'batch="constant"' in line and line in str(report)
+    assert _verdict(report, "catch-up convergence").startswith("partly checked")
+
+
+@pytest.mark.parametrize(
+    ("addend", "total", "checks", "is_wrong"),
+    [(1, 2, 1, False), (1, -2, 0, True), (1, "nan", 0, True), ("nan", "nan", 0, False), (0, 0, 0, False)],
+)
+def test_a_sum_counts_as_checked_only_if_its_addends_are_numbers(judged, addend, total, checks, is_wrong):
+    *attempts, first, second = step(STEPS - 1)
+    first.sums = second.sums = [summarise(float(total))]
+    computed = [Computed(pid=pid, buckets=[summarise(float(addend))]) for pid in range(2)]
+    verdict = judged([*steps(range(STEPS - 1)), STRUCK, *attempts, *computed, first, second])
+    assert verdict.exercised[Aspect.SUMS] == checks
+    assert [finding.aspect for finding in verdict.findings] == [Aspect.SUMS] * is_wrong
 
 
 def test_noisy_gradients_may_flip_a_move_of_adam_that_neither_undisturbed_run_has_shown():
@@ -394,7 +447,7 @@ def test_export_must_have_the_same_weights_unless_they_vary_anyway(tmp_path):
     wrong = plain_run(tmp_path, (KILLED,), exported=2.0)
     assert "the content of final.pt differs" in judge.judge(wrong).findings[0].text
     right = judge.judge(plain_run(tmp_path, (KILLED,)))
-    assert Report(exercised=right.exercised).line(Aspect.EXPORTS) == "held in 1 case"
+    assert Report(exercised=right.exercised).line(Aspect.EXPORTS) == "held in 1 of 1 case"
     judge.learn_from(plain_run(tmp_path, exported=3.0))
     assert judge.judge(wrong).findings == [] and not judge.judge(wrong).exercised[Aspect.EXPORTS]
     assert Report(unjudged_exports=judge.unjudged_exports).line(Aspect.EXPORTS) == "not compared: final.pt"

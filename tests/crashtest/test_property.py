@@ -80,6 +80,22 @@ def test_the_sound_script_passes_a_schedule(crashtest, mock_gpu):
 
 
 @pytest.mark.slow
+def test_a_script_that_cannot_start_is_started_once_and_fails_with_its_error(
+    crashtest, tmp_path, monkeypatch
+):
+    script = f"import fthsdp\nprint('it starts', flush=True)\nopen('{tmp_path}/train.log', 'a')"
+    (tmp_path / "train.py").write_text(script)
+    monkeypatch.chdir(tmp_path)
+    test = runpy.run_path(str(EXAMPLE / "test_faults.py"))["test_training_keeps_the_guarantees"]
+    with pytest.raises(ConfigError, match=r"train\.log.*relative path") as failure:
+        test(crashtest, "")
+    folder = Path(re.search(r"output: (.*)\)", str(failure.value))[1]).parents[1]
+    (output,) = folder.glob("*/output.txt")
+    assert 1 <= output.read_text().count("it starts\n") <= SHAPE.replicas
+    shutil.rmtree(output.parent)
+
+
+@pytest.mark.slow
 @pytest.mark.nightly
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_the_example_reduces_a_planted_mistake(crashtest, tmp_path, monkeypatch, mistake):

@@ -241,6 +241,43 @@ def case_a_sharded_and_compiled_layer_trains_without_a_refusal():
     assert said == ["Inductor planned the buffers, and its kernels were skipped"] and not machine.races, said
 
 
+def case_cuda_graphs_that_compilation_leaves_out_are_named():
+    said = []
+    machine.substitute = lambda part, instead: said.append(part)
+    for options in ({}, {"mode": "max-autotune-no-cudagraphs"}, {"mode": "reduce-overhead", "disable": True}):
+        torch.compile(torch.sin, **options)
+    assert not said
+    for options in (
+        {"mode": "max-autotune"},
+        {"options": {"triton.cudagraphs": True}},
+        {"backend": "cudagraphs"},
+    ):
+        torch.compile(torch.sin, **options)
+    assert said == ["CUDA graphs"] * 3
+
+
+def case_the_crash_tests_copy_of_a_bucket_hides_no_race_of_the_all_reduce():
+    from fthsdp.crashtest.probe._all_reduce import AllReduceProbe
+    from ftruntime.driver import Work
+    from ftruntime.train.model.accelerator import OnDevice
+
+    def all_reduce(work, bucket, event):
+        with torch.cuda.stream(torch.cuda.Stream()):
+            if waits:
+                torch.cuda.current_stream().wait_event(event)
+            work.grads[bucket].record_stream(torch.cuda.current_stream())
+            work.grads[bucket].clone()
+
+    place = OnDevice(torch.device("cuda", 0))
+    for waits in (True, False):
+        work = Work("", 0, (), 1, [place.take(16).zero_()], all_reduce)
+        work.scales = {0: torch.ones((), device="cuda")}
+        with AllReduceProbe(recorder=None).watching(work, place, [16]):
+            work.ready(0, place.mark())
+        assert len(machine.races) == (not waits), machine.races
+    machine.races.clear()
+
+
 def case_a_checkpointed_block_with_flex_attention_is_compiled_whole():
     from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
     from torch.nn.attention.flex_attention import create_block_mask, flex_attention

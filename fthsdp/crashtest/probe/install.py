@@ -41,13 +41,16 @@ def install() -> Injector | None:
     """Observe this process and those that it forks, if it belongs to a crash test. Returns its injector."""
     if (settings := probe_settings()) is None:
         return None
+    recorder = Recorder(settings)
     if settings.mock_gpu:
         from emulator import gpu
         from emulator.gpu.own_errors import own_error
 
         machine = gpu.installed() or gpu.install(settings.mock_gpu, compute_bytes=ALL_VALUES, eager=True)
         atexit.register(lambda: record_failure(own_error(machine, getattr(sys, "last_value", None))))
-    recorder = Recorder(settings)
+        machine.on_skip = lambda name: recorder.leave_out(
+            f"the kernel {name}, for which mock GPUs compute no numbers, so placeholders were compared"
+        )
     injector = Injector(recorder)
     training = TrainingProbe(recorder, injector)
     files = FileProbe(recorder, injector, training)

@@ -9,7 +9,7 @@ import torch.distributed as dist
 
 from faultinject.live.injector import struck_file
 
-from ..records import LOG, ProbeSettings, Record, append
+from ..records import LOG, LeftOut, ProbeSettings, Record, append
 
 
 class Recorder:
@@ -26,6 +26,7 @@ class Recorder:
         self._log = os.open(self.folder / LOG, os.O_WRONLY | os.O_APPEND)
         self._position = 0
         self._world = 1
+        self._left_out: set[str] = set()
         self.replica = 0
         self.whole_ranks = 0
         self.struck_before = any(struck_file(self.folder, 0).parent.iterdir())
@@ -39,6 +40,12 @@ class Recorder:
         elif "FTHSDP_REPLICA" in os.environ:
             self._position = int(os.environ.get("RANK", "0"))
         return int(replica), self._position
+
+    def leave_out(self, part: str) -> None:
+        """Make the verdict say that ``part`` was not tested."""
+        if part not in self._left_out:
+            self._left_out.add(part)
+            append(self._log, LeftOut(part=part))
 
     def write(self, record: Record) -> None:
         record.pid = os.getpid()

@@ -26,23 +26,16 @@ from ftruntime.train.arguments import Arguments
 from ftruntime.train.execution import Execution
 from ftruntime.train.job import Job
 from ftruntime.train.membership.standalone import launched
+from ftruntime.train.model.accelerator import as_tensor
+from ftruntime.train.model.bucket_groups import floats_of
 from ftruntime.train.shrink import shrunk
 
-from ..records import (
-    READ_FAILED,
-    Attempt,
-    Computed,
-    Configured,
-    Ended,
-    Range,
-    Saved,
-    Summary,
-    Update,
-)
+from ..records import READ_FAILED, Configured, Ended, Range, Saved, Update
+from ._all_reduce import AllReduceProbe, numbers_in, summarise_scaled
 from .files import FileProbe
 from .injector import Injector
 from .recorder import Recorder
-from .tensors import norm, random_state_digest, summarise
+from .tensors import norm, random_state_digest
 from .training import TrainingProbe, wrap
 
 # A test's steps take milliseconds, so the others would finish before a replica returns. While one is away or
@@ -68,6 +61,7 @@ class TrainerProbe:
     ) -> None:
         self.recorder = recorder
         self.injector = injector
+        self.all_reduce = AllReduceProbe(recorder)
         self._training = training
         self._files = files
         self._draws = False
@@ -84,6 +78,7 @@ class TrainerProbe:
         wrap(Job, "steps", self._steps)
         wrap(Job, "_run_body", self._run_body)
         wrap(StateCopy, "make", self._copy_late)
+        self.all_reduce.install()
 
     def _create(self, create: Callable[..., None], job: Job, given: Arguments) -> None:
         if self._has_looped:
@@ -99,7 +94,7 @@ class TrainerProbe:
         config = job.config
         # With the other settings, the divisor is rightly not the weight.
         is_mean = config.divisor == "contributors" and job.trainee.more_bucket_bytes and not given.losses
-        if is_mean and job.trainee.place.on_cpu and not job.me.missing:
+        if is_mean and not job.me.missing:
             wrap(job.trainee, "_set_gradients", partial(self._set_gradients, job.trainee))
         self.recorder.whole_ranks = config.ranks_per_replica
         configured = Configured(
@@ -139,7 +134,7 @@ class TrainerProbe:
 
     def record_attempt(self, work: Work) -> None:
         base = "" if work.discarded or work.plan is None else work.base
-        self.recorder.write(Attempt(base=base, ranges=_plain(work.ranges)))
+        self.all_reduce.record_attempt(base, _plain(work.ranges))
 
     def _state_of(self, job: Job, update: Update) -> Update:
         """Add the state to ``update``. It is read from the script's own objects, and not from the Trainer's
@@ -171,9 +166,9 @@ class TrainerProbe:
             draws=self._draws,
             coarse=self._training.coarse,
         )
-        if job.trainee.place.on_cpu:
-            sizes = job.config.ftar.buckets
-            update.sums = [_summarise_bucket(job.trainee, *each) for each in zip(sums, sizes, strict=False)]
+        for bucket, (block, size) in enumerate(zip(sums, job.config.ftar.buckets, strict=False)):
+            scale = job.trainee.scale if bucket < len(job.trainee.groups) else 1.0
+            update.sums.append(summarise_scaled(numbers_in(block, size), scale))
         self._training.applying = self._state_of(job, update)
         self._updating.set()
         try:
@@ -189,13 +184,14 @@ class TrainerProbe:
     ) -> None:
         """Call ``set_gradients``, and record two norms that must agree: that of the parameters' gradients
         before any hook sees them, and that of the all-reduced ``sums`` after averaging and clipping."""
-        set_gradients(sums, divisor, clip)
-        blocks = [trainee.place.tensor(block).view(torch.float32) for block in sums]
-        weight = blocks[len(trainee.groups)][WEIGHT].item()
-        buckets = zip(blocks, trainee.groups, strict=False)
-        pieces = [(block, piece) for block, group in buckets for piece in group.pieces]
-        got = math.hypot(*(norm(piece.param.grad) for _, piece in pieces))
-        summed = math.hypot(*(norm(block[start : start + numel]) for block, (_, start, numel) in pieces))
+        weight = as_tensor(sums[len(trainee.groups)]).view(torch.float32)[WEIGHT].item()
+        norms = []
+        for block, group in zip(sums, trainee.groups, strict=False):
+            values = floats_of(as_tensor(block), group).cpu()
+            norms += [norm(values[start : start + numel]) for _, start, numel in group.pieces]
+        summed = math.hypot(*norms) * float(trainee.scale)
+        set_gradients(sums, divisor, clip)  # which may overwrite the sums
+        got = math.hypot(*(norm(piece.param.grad) for group in trainee.groups for piece in group.pieces))
         assert self._training.applying is not None, "gradients are set in an update"
         self._training.applying.mean = got, summed / weight * clip
 
@@ -203,10 +199,6 @@ class TrainerProbe:
         if self._updating.wait(COPYING_S[0]):
             time.sleep(COPYING_S[1])
         return make(copy)
-
-
-def _summarise_bucket(trainee: Any, block: Any, size: int) -> Summary:
-    return summarise(trainee.place.tensor(block).view(torch.uint8)[:size].view(torch.float32))
 
 
 def _objects_of(given: Arguments) -> dict[str, Any]:
@@ -296,32 +288,13 @@ class ObservedExecution(Execution):
             plan = None if work.discarded else work.plan
             ObservedDriver.probe.record_attempt(work)
             if plan is not None:
-                if self.trainee.place.on_cpu:
-                    self._record_buckets(work)
                 self._pace(plan)
                 work.began_s = time.monotonic()  # it has not computed slowly
-            yield work
-
-    def _record_buckets(self, work: Work) -> None:
-        """Hook ``work`` to record this rank's gradient buckets before the all-reduce adds to them."""
-        sizes = self.config.ftar.buckets
-        found: dict[int, Summary] = {}
-
-        def ready(report: Callable[..., None], bucket: int, *args: Any, **kwargs: Any) -> None:
-            if bucket not in found:
-                found[bucket] = _summarise_bucket(self.trainee, work.grads[bucket], sizes[bucket])
-                if len(found) == len(sizes):
-                    ObservedDriver.probe.recorder.write(Computed(buckets=[found[n] for n in sorted(found)]))
-            report(bucket, *args, **kwargs)
-
-        def withdraw(take_back: Callable[[], object]) -> None:
-            found.clear()
-            take_back()
-
-        if not self.me.missing:  # a shrunk replica cuts its gradients otherwise
-            wrap(work, "ready", ready)
-        if work.withdraw is not None:
-            wrap(work, "withdraw", withdraw)
+            if plan is None or self.me.missing:  # a shrunk replica cuts its gradients otherwise
+                yield work
+                continue
+            with ObservedDriver.probe.all_reduce.watching(work, self.trainee.place, self.config.ftar.buckets):
+                yield work
 
     def _pace(self, plan: Plan) -> None:
         self._start_s = self._start_s or time.time() - psutil.Process().create_time()

@@ -83,6 +83,7 @@ class TrainingProbe:
         """Seed this process, and hook into torch."""
         seed_generators(self._recorder.settings.seed, os.environ.get("RANK"))
         wrap(nn.Module, "__call__", self._call)
+        wrap(torch, "compile", self._compile)
         wrap(torch.autograd, "backward", self._backward)
         wrap(torch.autograd, "grad", self._backward)
         wrap(torch.optim.Optimizer, "zero_grad", self._zero_grad)
@@ -106,9 +107,16 @@ class TrainingProbe:
         if not (self.managed or warms_up) and self.step >= 0:
             self._injector.reached(point, self.step)
 
+    def _compile(self, compile_: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        if not options.get("disable"):
+            self._recorder.leave_out("torch.compile and any CUDA graphs of it, because the test runs eagerly")
+        return compile_(*args, **options)
+
     # -- batches -------------------------------------------------------------------------------
 
     def _call(self, call: Callable[..., Any], module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
+            return call(module, *args, **kwargs)  # reading a tensor would end the capture with an error
         if torch.is_grad_enabled() and not self.managed:
             self.finder.note_buffers(module)
         if getattr(self._inside, "module", False) or not torch.is_grad_enabled():

@@ -1,0 +1,30 @@
+"""Sums up the runs of the fixture ``dry_run`` for the last lines of pytest."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+
+from emulator.rehearsal.summary import FILE, MAIN_SUBSTITUTES
+
+
+def tally(folder: Path) -> Iterator[str]:
+    """Yield lines that say for each command in how many of its runs in ``folder`` each guarantee has held."""
+    by_command = defaultdict(list)
+    for file in folder.glob(f"*/job/{FILE}"):
+        run = json.loads(file.read_bytes())
+        if run.get("check"):  # or else it has failed its test
+            by_command[f"{shlex.join(run['command'])} on mock GPUs ({run['gpus']})"].append(run)
+    for command, runs in sorted(by_command.items()):
+        yield command
+        for name in runs[0]["check"]["guarantees"]:
+            verdicts = Counter(run["check"]["guarantees"][name]["verdict"] for run in runs)
+            counts = (
+                f"{verdict} ({count} of {len(runs)} runs)" for verdict, count in sorted(verdicts.items())
+            )
+            yield f"  {name:<25}{', '.join(counts)}"
+        parts = {each["part"] for run in runs for each in run["substituted"]}
+        yield f"  substituted, and so not tested: {', '.join(p for p in MAIN_SUBSTITUTES if p in parts)}"
