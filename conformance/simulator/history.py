@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 
 from faultinject.vocabulary.kinds import AnyFault, JobFault
 
-FORMAT: Final = 3
+FORMAT: Final = 4
 
 Script = Literal["driver", "trainer"]
 Way = Literal["launcher", "nodes", "alone"]
@@ -23,6 +23,8 @@ Habit = Literal[
     "teacher",
     "overlap",
     "second_pass",
+    "scarce_memory",
+    "late_metric",
     "accumulation",
     "epochs",
     "stream",

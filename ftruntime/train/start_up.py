@@ -146,7 +146,7 @@ class StartUp:
         data_digest = self.config.initial_digest
         tell_trainee(trainee, me, self.config, script.ramp)
         if is_only_replica(me) and takes_scales(trainee.place, self.config):
-            trainee.in_place = body.gradients.has_one_scale = True
+            trainee.in_place = body.gradients.job_buckets.has_one_scale = True
         trainee.norm_of_buckets = SquareNorm(trainee.groups, trainee.place, self._layout)
         self._execution = execution(me, trainee, self.config)
         self._execution.watch(body, self._layout, self._feed)

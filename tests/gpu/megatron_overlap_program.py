@@ -15,16 +15,22 @@ import torch
 from benchmarks.frameworks.megatron_layouts import compare
 from examples import megatron_gpt as example
 from fthsdp.adapters import _megatron_overlap
+from ftruntime.train.loop._buckets import StepBuckets
 from ftruntime.train.loop.submitted import SubmittedGradients
 from ftruntime.train.model import bucket_groups
 
 
-def noted(self, work, bucket, send=SubmittedGradients._send):
-    sent.add("withdrawn" if self.is_stale else "early" if torch._C._current_graph_task_id() >= 0 else "late")
-    send(self, work, bucket)
+def noted_send(self, bucket, send=StepBuckets.send):
+    sent.add("early" if torch._C._current_graph_task_id() >= 0 else "late")
+    send(self, bucket)
 
 
-SubmittedGradients._send = noted
+def noted_withdrawal(self, withdraw=SubmittedGradients.withdraw):
+    sent.add("withdrawn")
+    withdraw(self)
+
+
+StepBuckets.send, SubmittedGradients.withdraw = noted_send, noted_withdrawal
 bucket_groups.PLAIN_BYTES = 1000
 _megatron_overlap.job_size = lambda: SimpleNamespace(replicas=2)
 example.DistributedDataParallelConfig = partial(example.DistributedDataParallelConfig, bucket_size=400)

@@ -18,7 +18,7 @@ from fthsdp.validate.sizes import gpu_bytes, sizes
 from ftruntime.driver.handlers import rounds
 from ftruntime.ftar import backends
 from ftruntime.rank_memory import slot_bytes
-from ftruntime.train.loop._overlap import OverlappedGradients
+from ftruntime.train.loop._overlap import Overlap
 from ftruntime.train.model import bucket_groups
 from ftruntime.train.state.optimizers import Optimizers
 
@@ -83,7 +83,9 @@ def peak_without_fsdp(widths, rows, accumulation):
     trainer = Trainer(model, optimizer, data, accumulation=accumulation, config={"compare_every": 0})
     torch.cuda.reset_peak_memory_stats()
     sent = []
-    with model[0].bias.register_hook(lambda grad: sent.append(len(trainer._body.gradients._sent))):
+    with model[0].bias.register_hook(
+        lambda grad: sent.append(len(trainer._body.gradients.step.buckets.sent))
+    ):
         for step in trainer.steps(until=2):
             for _ in step:
                 step.backward(model(torch.ones(rows, widths[0], device="cuda")).mean())
@@ -97,7 +99,7 @@ def case_buckets_that_leave_during_backward_take_at_most_a_copy_of_the_gradients
     large_head = [256] * 12 + [1024, 1024, 8]
     for shape in [([512] * 9, 64, 1), ([512] * 9, 2048, 2), (large_head, 512, 1)]:
         peak_bytes, sent = peak_without_fsdp(*shape)
-        with patch.object(OverlappedGradients, "suits", return_value=False):
+        with patch.object(Overlap, "suits", return_value=False):
             usual_bytes, _ = peak_without_fsdp(*shape)
         gradient_bytes = sum(4 * (inputs + 1) * outputs for inputs, outputs in pairwise(shape[0]))
         assert sent and peak_bytes <= usual_bytes + gradient_bytes

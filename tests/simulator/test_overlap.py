@@ -10,8 +10,8 @@ from .jobs import check, fault, job
 pytestmark = pytest.mark.slow
 
 
-def overlapping(*faults, **more):
-    return job(*faults, script="trainer", habits=["overlap", "second_pass"], replicas=2, samples=240, **more)
+def overlapping(*faults, habits=("second_pass",), **more):
+    return job(*faults, script="trainer", habits=["overlap", *habits], replicas=2, samples=240, **more)
 
 
 @pytest.mark.parametrize(("sums", "mode", "ranks"), [("ring", "tap", 2), ("ftar", "zeros", 1)])
@@ -23,10 +23,16 @@ def test_a_replica_returns_to_a_job_that_has_reordered_its_buckets(simulator, su
     check(simulator, overlapping(crash, settings=settings, ranks=ranks, until=14))
 
 
+def test_a_replica_returns_while_ranks_lack_memory_and_free_their_buckets(simulator):
+    crash = fault("crash", rank=[0, 1], point="compute.bucket", step=3)
+    check(simulator, overlapping(crash, habits=["scarce_memory", "late_metric"], ranks=2, until=12))
+
+
 @pytest.mark.parametrize(
     ("module", "take", "put"),
     [
-        ("train.loop._overlap", "return bool(stale)", "return False"),
+        ("train.loop._overlap", "stale and not self._has_made_room", "stale and self._has_made_room"),
+        ("train.loop._overlap", "self._buckets.sent.clear()", "pass"),
         ("driver.device.round_sums", "by_number(sums, self._orders[round])", "sums"),
     ],
 )

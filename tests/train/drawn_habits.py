@@ -27,7 +27,7 @@ from torch.utils.data import DataLoader
 from fthsdp import Trainer, job_size, replica_mesh
 from ftruntime.driver.device import round_sums
 from ftruntime.train.loop import gradients as collection
-from ftruntime.train.loop._overlap import OverlappedGradients
+from ftruntime.train.loop._overlap import Overlap
 from ftruntime.train.model import bucket_groups
 
 WIDTH, LAYERS, STEPS, SURPRISE = 6, 5, 7, 3
@@ -181,7 +181,7 @@ def train(habits, loader, accumulation, name, norms):
     gradients = job._body.gradients
 
     def near_the_end_of_backward(param):
-        counts["early"] += bool(getattr(gradients, "_early", ()))
+        counts["early"] += bool(gradients.overlap and gradients.step.overlap.early)
         if "--kill" in sys.argv and (job.me.replica, job.me.position) == (1, 0):
             if step.number == SURPRISE and is_last and not Path("killed").exists():
                 Path("killed").touch()
@@ -204,8 +204,9 @@ def train(habits, loader, accumulation, name, norms):
             seen += [
                 param.grad.to("cpu", copy=True) for param in model.parameters() if param.grad is not None
             ]
-    counts["withdrawals"] = getattr(gradients, "_withdrawals", 0)
-    counts["overlaps"] = getattr(gradients, "_overlaps", False)  # and so uses a group without a timeout
+    if gradients.overlap:
+        counts["withdrawals"] = gradients.overlap.queue.withdrawals
+        counts["overlaps"] = not gradients.overlap.queue.is_off
     return [param.cpu() for param in model.parameters()], seen, counts
 
 
@@ -226,7 +227,7 @@ def main(name):
         weights, expected, rtol=rtol, atol=atol, check_dtype=False, msg=lambda text: f"{habits}: {text}"
     )
     if "--twice" in sys.argv:
-        with patch.object(OverlappedGradients, "suits", return_value=False):
+        with patch.object(Overlap, "suits", return_value=False):
             without_overlap, own, _ = train(habits, loader, accumulation, f"b{name}", {})
         assert all(map(torch.equal, weights, without_overlap)), habits
         assert len(seen) == len(own) and all(map(torch.equal, seen, own)), habits

@@ -69,9 +69,9 @@ def train(name):
             step.due(2)
         if "sudden" in name and differs and step.number % 2 and step.first_attempt:
             # It leaves less than one bucket free beside the rank's own gradients.
-            evaluate(free_bytes() + (len(gradients._early) - 1) * BUCKET_BYTES)
+            evaluate(free_bytes() + (len(gradients.step.overlap.early) - 1) * BUCKET_BYTES)
         if step.first_attempt:
-            early.append(len(gradients._early))
+            early.append(len(gradients.step.overlap.early))
             reasons.append(gradients.why_late())
     assert ["memory" in reason for reason in reasons] == [count < 6 for count in early], (name, reasons)
     if name == "sudden collective":

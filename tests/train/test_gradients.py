@@ -16,6 +16,7 @@ from ftruntime.driver import Work
 from ftruntime.driver.compute_memory import OnHost
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train import replica_mesh
+from ftruntime.train.loop._buckets import JobBuckets
 from ftruntime.train.loop.gradients import Gradients
 from ftruntime.train.model.bucket_groups import groups_of, local
 from ftruntime.train.model.layout import ReplicaLayout
@@ -55,7 +56,9 @@ class Rank:
             tie(model)
             tie(self.plain)
         self.groups = groups_of(model)
-        self.gradients = Gradients(model, self.groups, OnHost(), ReplicaLayout(model, None, 0, 1))
+        self.gradients = Gradients(
+            model, JobBuckets(self.groups, OnHost(), ReplicaLayout(model, None, 0, 1), None)
+        )
 
     def step(self, body, tolerance=1e-5):
         """Checks the buckets as they were when sent. Returns how many were sent during ``body``."""
@@ -65,7 +68,7 @@ class Rank:
         self.gradients.begin(work)
         body(self.model)
         early = len(sent)
-        self.gradients.complete(work)
+        self.gradients.complete()
         self.plain.zero_grad()
         body(self.plain)
         found = {p: sent[i][at : at + n] for i, group in enumerate(self.groups) for p, at, n in group.pieces}
@@ -231,5 +234,7 @@ def test_gradients_that_fsdp_packs_by_type_reach_their_own_places():
     rank.model.second.weight.grad_dtype = torch.float64
     fully_shard(rank.model, mesh=replica_mesh(), mp_policy=MixedPrecisionPolicy(torch.float32, torch.float32))
     rank.groups = groups_of(rank.model)
-    rank.gradients = Gradients(rank.model, rank.groups, OnHost(), ReplicaLayout(rank.model, None, 0, 1))
+    rank.gradients = Gradients(
+        rank.model, JobBuckets(rank.groups, OnHost(), ReplicaLayout(rank.model, None, 0, 1), None)
+    )
     rank.step(once)

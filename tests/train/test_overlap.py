@@ -29,16 +29,18 @@ def counts_of(folder, *command):
 
 def test_overlap_changes_no_bit_and_only_a_surprise_repeats_an_all_reduce(tmp_path):
     steady = [
-        "unused+tied+branches+collective+weights+hook+reentrant",
-        "reversed+checkpoint+chunks+own_backward",
+        "unused+tied+collective+weights+hook+reentrant",
+        "reversed+checkpoint",
         "bfloat16+weights+unused",
         "mixed+weights+unused",
     ]
+    seldom_early = ["unused+branches+collective+weights+reentrant", "reversed+chunks+own_backward"]
     surprises = [f"weights+{habit}" for habit in (*SURPRISES, "late_nan")]
-    counts = counts_of(tmp_path, *TORCHRUN, SCRIPT, "--twice", *steady, *surprises, "write")
+    counts = counts_of(tmp_path, *TORCHRUN, SCRIPT, "--twice", *steady, *seldom_early, *surprises, "write")
     assert all(row["bodies"] == STEPS for row in counts.values())
     assert [(counts[name]["early"], counts[name]["withdrawals"]) for name in steady] == [(STEPS, 0)] * 4
     assert all(counts[name]["withdrawals"] for name in surprises)
+    assert not any(counts[name]["withdrawals"] for name in seldom_early)
     assert counts["write"]["early"] == counts["write"]["withdrawals"] == 0
     assert not (counts["write"]["overlaps"] or counts["weights+late_write"]["overlaps"])
 

@@ -10,6 +10,8 @@ The history's ``habits`` add to the script:
     accumulation  two microbatches in a step
     overlap       three gradient buckets, which the backward pass does not finish by number
     second_pass   from some steps on, each microbatch has one more backward pass, which withdraws buckets
+    scarce_memory each rank draws anew how many buckets fit beside its backward pass, as on a full GPU
+    late_metric   from some step on, ``no_grad`` follows the pass, for which the first rank frees its buckets
     epochs        three epochs of the map-style data
     stream        iterable data over many epochs; with ``shards`` the script splits it
     evaluation    a regular pause, in which the script swaps other weights in
@@ -30,7 +32,13 @@ from ftruntime.driver import Driver, Settings
 from ftruntime.train import Job, Sharded, Trainer, Update
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 from ftruntime.train.execution import Execution
+from ftruntime.train.feeds import Feed
+from ftruntime.train.loop._devices import CpuAllocator
+from ftruntime.train.loop._pass_memory import PassMemory
+from ftruntime.train.loop.body import Body
+from ftruntime.train.loop.gradients import Gradients
 from ftruntime.train.model import bucket_groups
+from ftruntime.train.model.layout import ReplicaLayout
 
 from ..plain_loops import MOMENTUM, RATE, Weights, first_model, schedule, slopes
 from ..probe import BATCH, InjectedError, Probe, ProbedDriver
@@ -40,6 +48,7 @@ FROZEN_ELEMENTS: Final = 1 << 16  # fewer would be saved like any other weights
 AUDITED_SAMPLES: Final = 256  # each start hashes the data, which for more takes longer than the history
 EVALUATE_EVERY: Final = 11
 MORE_PASSES_FROM: Final = (2, 7)  # steps
+METRIC_FROM: Final = 1  # step
 BUCKET_S: Final = 1e-3  # between two gradients, in which earlier buckets travel
 
 
@@ -124,6 +133,16 @@ class Model(torch.nn.Module):
         self._probe.updated(update.step, before, samples, self.values())
 
 
+class ScarceAllocator(CpuAllocator):
+    """Has room for anything between no gradient of ``model`` and all."""
+
+    def __init__(self, model: Model) -> None:
+        self._most_bytes = 3 * model.values().nbytes // 2
+
+    def capacity_bytes(self) -> int:
+        return int.from_bytes(os.urandom(4)) % self._most_bytes
+
+
 def _data(probe: Probe) -> Any:
     if "shards" in probe.history.habits:
         return Sharded(lambda *shard: DataLoader(Stream(*shard), BATCH), BATCH, bookmark_every=2)
@@ -134,6 +153,11 @@ def _data(probe: Probe) -> Any:
 
 def _trainer(probe: Probe, model: Model) -> Trainer:
     class Probed(Execution):
+        def watch(self, body: Body, layout: ReplicaLayout, feed: Feed) -> None:
+            assert isinstance(body.gradients, Gradients)
+            if "scarce_memory" in probe.history.habits and body.gradients.overlap:
+                body.gradients.overlap.memory = PassMemory(ScarceAllocator(model))
+
         def driver(self, settings: Settings, shelf: TorchShelf | None) -> Driver:
             return ProbedDriver(probe, settings, self.trainee, shelf, self.trainee.place)
 
@@ -200,4 +224,7 @@ def main(probe: Probe) -> None:
             passes = 1 + sum(step.number >= first for first in MORE_PASSES_FROM if "second_pass" in habits)
             for _ in range(passes):
                 step.backward(model(samples), step.batch_samples / passes if passes > 1 else None)
+        if "late_metric" in habits and step.number >= METRIC_FROM and job.me.position == 0:
+            with torch.no_grad():
+                model(samples)
     probe.export(job.step, model.values(), job.is_main)

@@ -217,6 +217,8 @@ def install() -> None:
         (torch.autograd, "backward"),
         (clip_grad, "_clip_grads_with_norm_"),
         (torch.nn.utils, "clip_grads_with_norm_"),
+        *((mode, "__enter__") for mode in (torch.no_grad, torch.inference_mode, torch.set_grad_enabled)),
+        (torch.nn.Module, "eval"),
     )
     torch.manual_seed(0)
     np.random.seed(0)

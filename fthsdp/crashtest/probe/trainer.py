@@ -127,7 +127,7 @@ class TrainerProbe:
     def _run_body(self, run: Callable[..., Any], job: Job, work: Work, guards: Any) -> Any:
         """Record another attempt if the body runs again for ``work``, since only its last run counts."""
         gradients = job._body.gradients
-        self._training.has_own_unit = lambda: getattr(gradients, "_apart", None) is not None
+        self._training.has_own_unit = lambda: gradients.has_per_rank_scale
         if gradients.must_repeat:
             self.record_attempt(work)
         return run(job, work, guards)

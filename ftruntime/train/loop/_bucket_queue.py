@@ -1,4 +1,4 @@
-"""Predicts when a backward pass has finished each bucket, and in which order all ranks reduce the buckets.
+"""Keeps what earlier steps have shown about when the all-reduce of each bucket can start.
 
 Collectives are matched by their order. So, as in DDP's reducer, a bucket that is full waits for all that come
 before it, and the order is the one in which earlier passes have finished them. Unlike DDP, this does not
@@ -11,88 +11,67 @@ checkpointing runs further passes that the graph does not show. Those are known 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from operator import itemgetter
-from typing import Any, Final
-
-from torch import Tensor
-from torch.autograd.function import BackwardCFunction
+from itertools import accumulate, takewhile
+from typing import Final
 
 from ftruntime.train.model.bucket_groups import Group
-from ftruntime.train.torch_internals import tree_leaves
+from ftruntime.train.model.replica_collectives import largest_each
 
-CUSTOM: Final = -1
+MAX_WITHDRAWALS: Final = 4  # each costs an all-reduce
+NEVER: Final = 1 << 40  # a tick that no pass reaches
 
 
 class BucketQueue:
-    """Counts the gradients that the buckets ``groups`` still await in a backward pass.
+    """Holds the predictions for the buckets ``groups``. ``_watched_pass`` says what a tick is.
 
-    numbers:      the number of each parameter by its ``id``, which is much quicker to hash than a tensor
-    bucket_of:    the bucket of each such number
-    uses:         the numbers in the order of all their uses in the pass's graph, with ``CUSTOM`` for each
-                  custom function. Other operators may differ with the input, as attention does with a mask
-    order:        the buckets in the order of their all-reduces
-    finished_at:  for each bucket, the most gradients that any pass had computed when it last added to it
+    numbers:       the number of each parameter by its ``id``, which is much quicker to hash than a tensor
+    bucket_of:     the bucket of each such number
+
+    This rank's passes add to these:
+
+    operators:     the names of all nodes of their graphs
+    finished_at:   for each bucket, the most gradients that any pass had computed when it last added to it
+    nested:        the most gradients that each parameter has had from nested passes
+    nested_ticks:  by which tick nested passes have finished each bucket
+
+    All ranks agree on these:
+
+    order:         the buckets in the order of their all-reduces
+    most_passes:   the most passes that any rank has run for the last microbatch of a step
+    withdrawals:   in how many steps a prediction was wrong
+    is_off:        whether all later steps reduce their buckets after the body
+    first_ticks:   the earliest tick of each bucket that fits into the free memory, in their order
     """
 
     def __init__(self, groups: Sequence[Group]) -> None:
         params = (piece.param for group in groups for piece in group.pieces)
         self.numbers = {id(param): number for number, param in enumerate(params)}
         self.bucket_of = [bucket for bucket, group in enumerate(groups) for _ in group.pieces]
-        self.uses: list[int] = []
-        self.order = list(range(len(groups)))
+        self.operators: set[str] = set()
         self.finished_at = [0] * len(groups)
-        self._operators: set[str] = set()
-        self._nested = [0] * len(self.numbers)  # the most gradients that each has had from nested passes
-        self._awaited: list[int] = []
-        self._awaited_in: list[int] = []
-        self._arrivals = 0
+        self.nested = [0] * len(self.numbers)
+        self.nested_ticks = [0] * len(groups)
+        self.order = list(range(len(groups)))
+        self.most_passes = 0
+        self.withdrawals = 0
+        self.is_off = False
+        self.first_ticks: dict[int, int] = {}
+        self.bucket_bytes: Sequence[int] = ()  # that each takes if it starts early
 
-    def begin_pass(self, root: Any) -> bool:
-        """Await the gradients of ``root``. Returns whether earlier passes have had all of its operators."""
-        known = len(self._operators)
-        self.uses = self._walk(root)
-        used = set(self.uses)
-        self._awaited = [count + (number in used) for number, count in enumerate(self._nested)]
-        self._awaited_in = [0] * len(self.order)
-        for bucket, count in zip(self.bucket_of, self._awaited, strict=True):
-            self._awaited_in[bucket] += count
-        self._arrivals = 0
-        return len(self._operators) == known
-
-    def _walk(self, root: Any) -> list[int]:
-        """Return ``uses``, and note the operators. This visits every node in every step."""
-        roots = (one.grad_fn for one in tree_leaves(root) if isinstance(one, Tensor))
-        nodes: list[Any] = list(dict.fromkeys(filter(None, roots)))
-        seen = {None, *nodes}
-        uses = []
-        for node in nodes:
-            if isinstance(node, BackwardCFunction):
-                uses.append((node._sequence_nr(), CUSTOM))
-            for child, _ in node.next_functions:
-                if child in seen:
-                    continue
-                if type(child).__name__ != "AccumulateGrad":
-                    seen.add(child)
-                    nodes.append(child)
-                elif (number := self.numbers.get(id(child.variable))) is not None:
-                    uses.append((node._sequence_nr(), number))
-        self._operators.update([node.name() for node in nodes])
-        return [number for _, number in sorted(uses, key=itemgetter(0))]
-
-    def arrived(self, number: int) -> None:
-        """Count a gradient of a parameter. If it was not awaited, later passes await one more."""
-        bucket = self.bucket_of[number]
-        if self._awaited[number]:
-            self._awaited[number] -= 1
-            self._awaited_in[bucket] -= 1
-        else:
-            self._nested[number] += 1
-        self._arrivals += 1
-        self.finished_at[bucket] = max(self.finished_at[bucket], self._arrivals)
-
-    def is_full(self, bucket: int) -> bool:
-        return not self._awaited_in[bucket]
-
-    def reorder(self, finished_at: Sequence[int]) -> None:
-        """Sort the buckets by the largest ``finished_at`` of all ranks."""
+    def learn(self, finished_at: Sequence[int], passes: int, was_wrong: bool, is_written: bool) -> None:
+        """Take what the ranks have agreed on after a step."""
         self.order = sorted(range(len(finished_at)), key=finished_at.__getitem__)
+        self.most_passes = max(self.most_passes, passes)
+        self.withdrawals += was_wrong
+        self.is_off = is_written or self.withdrawals == MAX_WITHDRAWALS
+
+    def plan(self, bucket_bytes: Sequence[int], free_bytes: int) -> None:
+        """Agree on the buckets that fit at all ranks, and on their first ticks."""
+        self.bucket_bytes = bucket_bytes
+        held = zip(self.order, accumulate(bucket_bytes[bucket] for bucket in self.order), strict=True)
+        ticks = largest_each(*(self.nested_ticks[at] if size <= free_bytes else NEVER for at, size in held))
+        self.first_ticks = dict(zip(self.order, takewhile(lambda tick: tick < NEVER, ticks), strict=False))
+
+    @property
+    def planned_bytes(self) -> int:
+        return sum(self.bucket_bytes[bucket] for bucket in self.first_ticks)

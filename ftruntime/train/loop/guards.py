@@ -2,7 +2,7 @@
 
 The loop's body may run twice, or not at all in a replica that catches up, so it must only compute gradients.
 Changes are detected by tensor version counters. Writes through ``.data`` bypass the counters, so gradient
-norms are compared too (``Gradients.is_checked``). In a process's first steps, the norms of the state tensors
+norms are compared too (``StepChecks.reads_all``). In a process's first steps, the norms of the state tensors
 are also compared. Any other change is left to the comparison of replicas (design 3.10). What only looks like
 a mistake gets a warning.
 """
@@ -29,13 +29,16 @@ from torch.optim.swa_utils import AveragedModel
 
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.model import bucket_groups
 from ftruntime.train.model.bucket_groups import TYPES, WRAPPERS, local
 from ftruntime.train.state.optimizers import not_in_the_model
 from ftruntime.train.state.trainee import TorchTrainee
+from ftruntime.train.torch_internals import graphs_cut_at
 
+from ._gradient_checks import elements_of, sample_of
 from .body import Body
 from .forgotten import ForgottenState
-from .gradients import Gradients, elements_of, sample_of
+from .gradients import Gradients
 from .loss_graphs import around_backward, before_backward, is_mean
 from .pipeline_loss import pipeline_means_noticed
 from .step import Step, WeightedStep
@@ -257,9 +260,9 @@ class Guards(StateGuards):
             # Its foreach kernels leave the version of a DTensor as it is.
             stack.enter_context(_clipping_refused(clip_grad, "_clip_grads_with_norm_", self._names))
             stack.enter_context(_clipping_refused(nn.utils, "clip_grads_with_norm_", self._names))
-            stack.enter_context(around_backward(self._gradients.own_backward))
-            if not self._alone:
-                stack.enter_context(self._gradients.compiling())
+            stack.enter_context(around_backward(self._gradients.any_backward))
+            if self._gradients.overlap and not self._alone:
+                stack.enter_context(graphs_cut_at(bucket_groups.PLAIN_BYTES))
             if self._forgotten is not None:
                 stack.enter_context(self._forgotten.watching(step.first_attempt))
             if self._attempts < ATTEMPTS_COMPARED:
@@ -278,7 +281,7 @@ class Guards(StateGuards):
 
     def _after_last_loss(self, rest_of_body: ExitStack) -> None:
         self._take_norms()
-        if self._gradients.can_make_room and not self._alone:
+        if self._gradients.overlap and not self._alone:
             rest_of_body.close()  # the last microbatch may have had a loss before
             for owner, name in EVALUATION_STARTS:
                 rest_of_body.enter_context(_calls_announced(owner, name, self._gradients.make_room))
@@ -343,8 +346,9 @@ class Guards(StateGuards):
         for key in self._collected.intersection(self._grads):
             if self._grads[key][0].grad is None:
                 del self._grads[key]
-        self._is_sampled = self._gradients.is_sampled  # a later pass may change it
-        is_due = self._compares_norms and (self._gradients.is_checked or self._is_sampled)
+        checks = self._gradients.outcome.checks
+        self._is_sampled = checks.reads_samples  # a later pass may change it
+        is_due = self._compares_norms and (checks.reads_all or self._is_sampled)
         self._norms = self._present_norms() if is_due and self._grads else None
 
     def _present_norms(self) -> Tensor:
@@ -367,7 +371,8 @@ class Guards(StateGuards):
         if self._norms is not None:
             params = [param for param, _, _ in self._grads.values()]
             changed = self._norms != self._present_norms()
-            self._gradients.refuse_if(changed, lambda index: self._changed_gradient(params[index]))
+            checks = self._gradients.outcome.checks
+            checks.refuse_if(changed, lambda index: self._changed_gradient(params[index]))
         self._norms = None
         self._grads.clear()
         for tensor, name in self._trainee.outside.items():
@@ -383,7 +388,6 @@ class Guards(StateGuards):
     def close(self) -> None:
         for handle in self._handles:
             handle.remove()
-        self._gradients.close()
 
 
 def _is_part(grad: Tensor) -> bool:

@@ -26,10 +26,10 @@ from ftruntime.train.model.replica_collectives import replica_digest
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.torch_internals import has_compiled
 
+from ._collector import Collector
 from .loss_graphs import before_backward, has_coarse_nodes
 from .loss_scale import Number
 from .step import Step, WeightedStep
-from .submitted import SubmittedGradients
 
 STRIDE: Final = 61  # a prime, since the gradients of a row or column often add up to zero
 LANES: Final = 16  # the sums of a stride are folded into so many, which give a distance to about a fifth
@@ -125,7 +125,7 @@ class Sketch:
         Return the index of the parameter's group in the summary, and those sums."""
         return self._part_of[param], strided_sums(flat) * factor
 
-    def report_microbatch(self, gradients: SubmittedGradients, ranges: Ranges, is_separate: bool) -> bool:
+    def report_microbatch(self, gradients: Collector, ranges: Ranges, is_separate: bool) -> bool:
         """Send the drivers a sketch of the gradient of the first microbatch, whose samples are ``ranges``.
 
         ``is_separate`` says that this rank has not mixed that gradient with those of later microbatches.

@@ -190,7 +190,7 @@ class FsdpGroup:
             if param not in self._start_of:
                 raise changed_requires_grad(param._param_fqn, "thawed")
             whole.narrow(0, self._start_of[param], len(part)).add_(part)  # tied weights share a place
-        self._being_read = flat  # see ``Gradients._reduced``
+        self._being_read = flat  # see ``FsdpReductions.newest``
         return whole
 
 

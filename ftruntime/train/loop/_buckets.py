@@ -1,0 +1,127 @@
+"""Writes gradients into their buckets, and hands each full bucket to the driver."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from ftruntime.driver import Work
+from ftruntime.driver.compute_memory import ComputeMemory
+from ftruntime.train.model.bucket_groups import Group, Piece, floats_of
+from ftruntime.train.model.layout import ReplicaLayout
+from ftruntime.train.model.unused import UNUSED, UsedMarks, mark_used
+from ftruntime.train.state.named_losses import NamedLosses
+from ftruntime.train.torch_internals import views_like
+
+from .loss_scale import Number, copy_scaled, is_one, multiply
+
+
+class JobBuckets:
+    """Describes this rank's buckets of gradients, for the whole job.
+
+    count:          their number, which exceeds that of ``groups`` if named ``losses`` share parameters
+    marked:         the parameters whose zeros say that they are unused
+    has_one_scale:  whether all buckets of a step must have the same factor in ``Work.scales``, because they
+                    serve as the reduced gradients of the only replica
+    """
+
+    def __init__(
+        self, groups: Sequence[Group], place: ComputeMemory, layout: ReplicaLayout, losses: NamedLosses | None
+    ) -> None:
+        self.groups = groups
+        self.place = place
+        self.layout = layout
+        self.losses = losses
+        self.count = len(groups) + (len(losses.bucket_bytes) if losses else 0)
+        self.marked: set[Tensor] = set()
+        self.has_one_scale = False
+        self._marks = UsedMarks()
+
+    def group(self, bucket: int) -> Group:
+        return self.groups[bucket % len(self.groups)]
+
+    def fill(self, flat: Tensor, gradients: Sequence[tuple[Piece, Tensor | None]], factor: Number) -> None:
+        """Set the pieces of ``flat`` to their ``gradients`` times ``factor``."""
+        pieces = []
+        sources = []
+        end = 0  # of the pieces that follow each other from the start
+        for piece, gradient in gradients:
+            if gradient is None:
+                flat.narrow(0, piece.start, piece.numel).fill_(UNUSED if piece.param in self.marked else 0.0)
+            elif piece.numel:
+                pieces.append(piece)
+                sources.append(gradient)
+                end += piece.numel if piece.start == end else 0
+        if not sources:
+            return
+        if is_whole := end == flat.numel():
+            targets = views_like(flat, sources)
+        else:
+            spans = (flat.narrow(0, start, numel) for _, start, numel in pieces)
+            targets = list(map(Tensor.view_as, spans, sources))
+        if flat.is_cpu and all(source.is_cpu for source in sources):  # one pass instead of two
+            if not is_one(factor) and flat.dtype == torch.float32:  # or each call would convert it
+                factor = torch.as_tensor(factor, dtype=flat.dtype, device=flat.device)
+            for target, source in zip(targets, sources, strict=True):
+                copy_scaled(target, source, factor)
+        else:
+            torch._foreach_copy_(targets, sources)
+            if is_whole:
+                multiply(flat, factor)
+            elif not is_one(factor):
+                torch._foreach_mul_(targets, factor)
+        mark = self._marks.mark if is_whole and not flat.is_cpu else mark_used
+        mark(flat, [piece.start for piece in pieces])
+
+
+class StepBuckets:
+    """Holds the buckets of ``work`` during one run of the loop's body. The driver has the ``sent`` ones."""
+
+    def __init__(self, job: JobBuckets, work: Work) -> None:
+        self.job = job
+        self.work = work
+        self.sent: set[int] = set()
+
+    def floats(self, bucket: int) -> Tensor:
+        """Return the numbers of ``bucket``. A GPU allocates it at the first call."""
+        block = self.work.grads[bucket]
+        if not isinstance(block, Tensor):
+            block = self.job.place.tensor(block)
+        return floats_of(block, self.job.group(bucket))
+
+    def clear(self, bucket: int) -> None:
+        """Fill ``bucket`` as if none of its parameters had a gradient."""
+        flat = self.floats(bucket).fill_(UNUSED)
+        for param, start, numel in self.job.group(bucket).pieces:
+            if param not in self.job.marked:
+                flat[start : start + numel].zero_()
+
+    def send(self, bucket: int) -> None:
+        self.sent.add(bucket)
+        self.work.ready(bucket, self.job.place.mark())
+
+    @property
+    def has_totals(self) -> bool:
+        """Whether a bucket of loss totals follows the gradients (``totals.py``). It is sent after the step's
+        checks, and the round cannot commit without it."""
+        return len(self.work.grads) > self.job.count
+
+    @property
+    def scales(self) -> dict[int, Number] | None:
+        """``work.scales`` if ``param.grad`` is allowed to be a view of its bucket, and otherwise None.
+
+        Such views avoid a second copy of all gradients on the GPU. The bucket must then keep FSDP's usual
+        scale, so the weight is applied later. ``work.scales`` holds that pending factor for each bucket: the
+        weight of the bucket's first backward pass.
+
+        A script could modify a bucket through such a view, so no round may commit before that is checked.
+        """
+        return self.work.scales if self.has_totals else None
+
+    def pending_scale(self, bucket: int, own: Number) -> Number:
+        """Return the factor of ``bucket`` in ``scales``, which is ``own`` unless an earlier one applies."""
+        scales = self.scales
+        assert scales is not None
+        return scales.setdefault(bucket, next(iter(scales.values()), own) if self.job.has_one_scale else own)
