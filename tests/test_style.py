@@ -332,10 +332,10 @@ GUESSING = {
     "train/model/layout_checks launch/ranks/warm_generators observe/activity "
     "driver/handlers/slow_rank_reports",
     "has an audit hook": "resume_check train/runs/written_files",
-    "replaces a library's code": "train/loop/loss_graphs train/loop/pipeline_loss train/state/optimizers "
-    "train/loop/gradients train/feeds/datasets_state train/membership/failure_report",
+    "replaces a library's code": "train/_torch_patches train/feeds/datasets_state "
+    "train/membership/failure_report",
     "watches or tries calls of torch": "step_count train/state/optimizer_trial train/shrink/hooks "
-    "train/torch_internals",
+    "train/torch_internals train/loop/_pass_collectives train/loop/loss_graphs train/loop/pipeline_loss",
 }
 GUESSING_FILES = {f"ftruntime/{name}.py" for names in GUESSING.values() for name in names.split()}
 INSPECTING = re.compile(

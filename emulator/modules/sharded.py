@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -67,13 +68,7 @@ class Bucket:
 
     # -- what the trainer asks of an FSDP module -------------------------------------------------
 
-    def set_gradient_divide_factor(self, factor: float) -> None:
-        self._module.set_gradient_divide_factor(factor)
-
-    def set_force_sum_reduction_for_comms(self, enable: bool) -> None:
-        self._module.set_force_sum_reduction_for_comms(enable)
-
-    def set_all_reduce_hook(self, hook: Callable[[Tensor], object]) -> None:
+    def hooked(self, hook: Callable[[Tensor], object]) -> AbstractContextManager[None]:
         """Register ``hook`` with FSDP. It receives the reduced gradients of the small stand-in parameters,
         since the full-size gradients have no values."""
 
@@ -82,7 +77,10 @@ class Bucket:
                 raise ConfigError(f"some parameter of {self.names[0]} ... {self.names[-1]} has no gradient")
             hook(self._sum)
 
+        self._module.set_gradient_divide_factor(1.0)
+        self._module.set_force_sum_reduction_for_comms(True)
         self._module.set_all_reduce_hook(reduced)
+        return nullcontext()
 
 
 class _Gather(DefaultAllGather):

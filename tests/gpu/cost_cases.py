@@ -15,9 +15,9 @@ from emulator.rehearsal.mock_ftar import MockPlatform
 from emulator.timing.recording import LAUNCH
 from fthsdp import ConfigError, RandomBatches, Trainer, replica_mesh
 from ftruntime.ftar import backends
+from ftruntime.train._torch_patches import fused_on_shards
 from ftruntime.train.loop import gradients
 from ftruntime.train.model._device_checksums import checksums_of
-from ftruntime.train.state.optimizers import fused_on_shards
 
 from .cases import run_cases, sum_as_several_replicas_do
 

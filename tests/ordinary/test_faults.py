@@ -16,9 +16,10 @@ pytestmark = pytest.mark.real_time
 
 @pytest.mark.parametrize("replicas", [1, 2])
 @pytest.mark.parametrize("name", ARGUMENTS)
-def test_a_job_trains_as_its_stock_run_through_faults(name, replicas, tmp_path):
+def test_a_job_trains_as_its_stock_run_through_faults(name, replicas, tmp_path, monkeypatch):
     stock = tmp_path / "stock"
     run_stock(name, replicas, stock)
+    monkeypatch.setenv("WITNESS_BUCKETS", "1")
     with ConvertedJob(name, replicas, tmp_path / "converted") as job:
         job.launch()
         costs = {fault: job.cost_of(fault) for fault in ("stall", "hang", "requeue", "kill")}
@@ -33,6 +34,9 @@ def test_a_job_trains_as_its_stock_run_through_faults(name, replicas, tmp_path):
     # A kill loses steps only without another replica, and only unsaved ones.
     restored = [end for start, end in job.rollbacks if end < start]
     assert restored == ([job.requeued_at] if replicas == 1 else [])
+
+    if name in ("pretraining", "finetuning"):  # which have no FSDP
+        assert len(set((job.folder / "early").read_text().split())) > STEPS // 2
 
     rows = rows_by_step(stock)
     assert sorted(rows) == list(range(STEPS))

@@ -14,6 +14,24 @@ from pathlib import Path
 FOLDER = Path(os.environ["WITNESS"]) if "WITNESS" in os.environ else None
 
 
+def _use_small_buckets():
+    """Give a small model the several buckets of a large one, and note the steps in which they start early."""
+    from ftruntime.train.loop._reducer import Reducer
+    from ftruntime.train.model import bucket_groups
+
+    def start_early(self, *arguments, start=Reducer.start_early):
+        with (FOLDER / "early").open("a") as file:
+            file.write(f"{self.buckets.work.step}\n")
+        return start(self, *arguments)
+
+    bucket_groups.PLAIN_BYTES = 16 << 10
+    Reducer.start_early = start_early
+
+
+if "WITNESS_BUCKETS" in os.environ:
+    _use_small_buckets()
+
+
 def microbatch(step, rows):
     """Call this before the forward pass over ``rows``. ``step`` counts from 0."""
     if FOLDER is None:

@@ -66,7 +66,8 @@ class Rank:
         grads = [block.view(torch.uint8).numpy() for block in blocks]
         work = Work("", 0, (), 0, grads, lambda work, at, event: sent.setdefault(at, blocks[at].clone()))
         self.gradients.begin(work)
-        body(self.model)
+        with self.gradients.hook_fsdp():
+            body(self.model)
         early = len(sent)
         self.gradients.complete()
         self.plain.zero_grad()

@@ -15,7 +15,7 @@ from ftruntime.train import torch_internals
 
 RUNTIME = Path(torch_internals.__file__).parents[1]
 SOURCES = {file: file.read_text() for file in RUNTIME.rglob("*.py")}
-BY_NAME = ("getattr", "hasattr", "_clipping_refused")
+BY_NAME = ("getattr", "hasattr")
 OF_OTHERS = {"_asdict", "_bindings", "_distributed", "_exit", "_fields", "_indices", "_replace"}
 OF_OTHERS |= {"_ex_iterable", "_starting_state_dict"}  # of datasets
 OF_OTHERS |= {"_datasets"}  # of litdata; those below are of mosaicml-streaming

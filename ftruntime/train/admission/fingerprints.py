@@ -15,8 +15,9 @@ from torch import Tensor
 
 from ftruntime.driver import Work
 from ftruntime.protocol.proof import Result, packed_sketch
+from ftruntime.train._torch_patches import before_backward
 from ftruntime.train.loop.body import Body
-from ftruntime.train.loop.loss_graphs import before_backward, has_coarse_nodes
+from ftruntime.train.loop.loss_graphs import has_coarse_nodes
 from ftruntime.train.loop.sketch import STRIDE, folded, strided_sums
 from ftruntime.train.model.bucket_groups import floats_of
 from ftruntime.train.runs.script_program import parts_of

@@ -8,32 +8,17 @@ Torch counts the collectives of each process group, but NCCL's count leaves out 
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import cache
-from typing import Any, Final
+from typing import Any
 
 import torch.distributed as dist
 
 from ftruntime.observe import inform
 from ftruntime.observe.activity import CHECKPOINT_GROUP
+from ftruntime.train._torch_patches import before_send
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.replica_collectives import largest
-
-_SENDS: Final = Counter[int]()  # by the ``id`` of the process group
-
-
-@cache
-def _count_sends(group_class: Any) -> None:
-    """Wrap the method in which ``send``, ``isend`` and ``batch_isend_irecv`` all end."""
-    original = group_class.send
-
-    def send(self: Any, *args: Any, **kwargs: Any) -> Any:
-        _SENDS[id(self)] += 1
-        return original(self, *args, **kwargs)
-
-    group_class.send = send
 
 
 class PassCollectives:
@@ -51,7 +36,8 @@ class PassCollectives:
     def watching(self) -> Iterator[None]:
         """Wrap a backward pass."""
         before = self._count()
-        yield
+        with before_send({group.__class__ for group in self._groups()}, self._note_send):
+            yield
         self.is_found |= before is None or self._count() != before
 
     def agree(self) -> bool:
@@ -63,19 +49,22 @@ class PassCollectives:
             )
         return self.is_found
 
-    def _count(self) -> int | None:
-        """Return the number of the script's collectives so far, or None if a back end does not count."""
-        groups: list[Any] = [
+    def _note_send(self, group: Any) -> None:
+        self.is_found = self.is_found or group in self._groups()
+
+    def _groups(self) -> list[Any]:
+        return [
             group
             for group, ranks in list(dist.distributed_c10d._world.pg_group_ranks.items())
             if isinstance(group, dist.ProcessGroup)
             and not self._alike.issuperset(ranks)
             and group.group_desc != CHECKPOINT_GROUP
         ]
-        for group in groups:
-            _count_sends(group.__class__)
+
+    def _count(self) -> int | None:
+        """Return the number of the script's collectives so far, or None if a back end does not count."""
         try:
-            total: int = sum(group._get_sequence_number_for_group() + _SENDS[id(group)] for group in groups)
+            total: int = sum(group._get_sequence_number_for_group() for group in self._groups())
         except RuntimeError:
             return None
         return total - self._ignored

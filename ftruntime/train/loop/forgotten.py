@@ -24,13 +24,14 @@ from torch.overrides import TorchFunctionMode
 from ftruntime.observe import say
 from ftruntime.protocol.description import some
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train._torch_patches import before_backward
 from ftruntime.train.model.bucket_groups import local, sampled_elements
 from ftruntime.train.state.buffers import Buffers
 from ftruntime.train.state.reachable import reachable_tensors
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.torch_internals import has_compiled, tree_leaves
 
-from .loss_graphs import before_backward, nodes_of
+from .loss_graphs import nodes_of
 
 FOLLOWED: Final = 2  # the step of a life in which old values are followed, once two steps have changed them
 LATE_LOOKS: Final = (16, 128)  # steps of a life, for an average that is not updated in every step

@@ -13,9 +13,8 @@ import dis
 import functools
 import gc
 import inspect
-import threading
 import traceback
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
@@ -24,33 +23,32 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
-from torch.nn.utils import clip_grad
 from torch.optim.swa_utils import AveragedModel
 
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train._torch_patches import (
+    around_backward,
+    before_backward,
+    before_clipping,
+    before_evaluation,
+    graphs_cut_at,
+)
 from ftruntime.train.model import bucket_groups
 from ftruntime.train.model.bucket_groups import TYPES, WRAPPERS, local
 from ftruntime.train.state.optimizers import not_in_the_model
 from ftruntime.train.state.trainee import TorchTrainee
-from ftruntime.train.torch_internals import graphs_cut_at
 
 from ._gradient_checks import elements_of, sample_of
 from .body import Body
 from .forgotten import ForgottenState
 from .gradients import Gradients
-from .loss_graphs import around_backward, before_backward, is_mean
+from .loss_graphs import is_mean
 from .pipeline_loss import pipeline_means_noticed
 from .step import Step, WeightedStep
 
 PLAIN_TYPES: Final = (nn.Parameter, DTensor)  # quantised parameters may have no norm
 ATTEMPTS_COMPARED: Final = 2  # the warm-up and one step
-EVALUATION_STARTS: Final = (
-    (torch.no_grad, "__enter__"),
-    (torch.inference_mode, "__enter__"),
-    (torch.set_grad_enabled, "__enter__"),
-    (nn.Module, "eval"),
-)
 NO_DDP: Final = (
     "the model is wrapped in DistributedDataParallel: remove the wrapper, the Trainer sums gradients over "
     "all ranks and replicas"
@@ -180,7 +178,9 @@ class Guards(StateGuards):
         self._find_helpers()
         self.check_state()
         trained: list[Any] = [piece.param for group in groups for piece in group.pieces]
-        self._handles = [param.register_post_accumulate_grad_hook(self._arrived) for param in trained]
+        self._hooks = self._gradients.hook_fsdp()
+        for param in trained:
+            self._hooks.enter_context(param.register_post_accumulate_grad_hook(self._arrived))
 
     def _find_helpers(self) -> None:
         """Search the heap for gradient scalers, averaged models and DDP wrappers that the Trainer was not
@@ -258,8 +258,7 @@ class Guards(StateGuards):
         step.after_loss = self._check_second_loss
         with _before_steps(self._trainee, _refuse_step) as stack:
             # Its foreach kernels leave the version of a DTensor as it is.
-            stack.enter_context(_clipping_refused(clip_grad, "_clip_grads_with_norm_", self._names))
-            stack.enter_context(_clipping_refused(nn.utils, "clip_grads_with_norm_", self._names))
+            stack.enter_context(before_clipping(self._refuse_clipping))
             stack.enter_context(around_backward(self._gradients.any_backward))
             if self._gradients.overlap and not self._alone:
                 stack.enter_context(graphs_cut_at(bucket_groups.PLAIN_BYTES))
@@ -283,8 +282,17 @@ class Guards(StateGuards):
         self._take_norms()
         if self._gradients.overlap and not self._alone:
             rest_of_body.close()  # the last microbatch may have had a loss before
-            for owner, name in EVALUATION_STARTS:
-                rest_of_body.enter_context(_calls_announced(owner, name, self._gradients.make_room))
+            rest_of_body.enter_context(before_evaluation(self._make_room))
+
+    def _make_room(self) -> None:
+        lines = traceback.walk_stack(inspect.currentframe())
+        self._gradients.make_room(hash(tuple((frame.f_code.co_filename, line) for frame, line in lines)))
+
+    def _refuse_clipping(self, params: list[Tensor]) -> None:
+        if any(param in self._names for param in params):
+            raise ConfigError(
+                "the loop clips gradients before replicas sum them: replace that line by max_norm="
+            )
 
     @contextmanager
     def _norms_of_state_kept(self, number: int) -> Iterator[None]:
@@ -386,8 +394,7 @@ class Guards(StateGuards):
         )
 
     def close(self) -> None:
-        for handle in self._handles:
-            handle.remove()
+        self._hooks.close()
 
 
 def _is_part(grad: Tensor) -> bool:
@@ -406,44 +413,6 @@ def _refuse_step(*unused: object) -> None:
 def _has_stepped(scaler: GradScaler) -> bool:
     """Return whether ``scaler`` has stepped an optimizer, which cannot have been the Trainer's."""
     return scaler._scale is not None and bool(scaler.state_dict()["_growth_tracker"])
-
-
-@contextmanager
-def _clipping_refused(module: Any, name: str, trained: Container[Tensor]) -> Iterator[None]:
-    original = getattr(module, name)
-
-    def clip(parameters: Any, *args: Any, **kwargs: Any) -> None:
-        listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-        if any(param in trained for param in listed):
-            raise ConfigError(
-                "the loop clips gradients before replicas sum them: replace that line by max_norm="
-            )
-        original(listed, *args, **kwargs)
-
-    setattr(module, name, clip)
-    try:
-        yield
-    finally:
-        setattr(module, name, original)
-
-
-@contextmanager
-def _calls_announced(owner: type, name: str, announce: Callable[[int], None]) -> Iterator[None]:
-    """Give ``announce`` a hash of the stack, before each call of a method in this thread."""
-    original, thread = getattr(owner, name), threading.get_ident()
-
-    @functools.wraps(original)
-    def method(self: object) -> Any:
-        if not torch.compiler.is_compiling() and threading.get_ident() == thread:
-            lines = traceback.walk_stack(inspect.currentframe())
-            announce(hash(tuple((frame.f_code.co_filename, line) for frame, line in lines)))
-        return original(self)
-
-    setattr(owner, name, method)
-    try:
-        yield
-    finally:
-        setattr(owner, name, original)
 
 
 @contextmanager

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Iterator
 from typing import Any, Final
 
 import torch
@@ -15,27 +14,6 @@ MEAN: Final = 1  # at::Reduction::Mean
 SUM: Final = 2  # at::Reduction::Sum
 COMBINING: Final = ("AddBackward0", "SubBackward0", "NegBackward0", "ToCopyBackward0")
 MAX_NODES: Final = 1000
-
-
-def before_backward(callback: Callable[[Any], object]) -> AbstractContextManager[None]:
-    """Call ``callback`` with the root of each backward pass inside the block."""
-    return around_backward(lambda root: nullcontext(callback(root)))
-
-
-@contextmanager
-def around_backward(context: Callable[[Any], AbstractContextManager[object]]) -> Iterator[None]:
-    """Run each backward pass of the block inside ``context(root)``. torch has no hook for that."""
-    backward = torch.autograd.backward
-
-    def announced(tensors: Any, *args: Any, **kwargs: Any) -> None:
-        with context(tensors):
-            backward(tensors, *args, **kwargs)
-
-    torch.autograd.backward = announced
-    try:
-        yield
-    finally:
-        torch.autograd.backward = backward
 
 
 def nodes_of(roots: Any) -> Iterator[Any]:

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from ftruntime.observe import say
+from ftruntime.train._torch_patches import after_pipeline_loss
 
 from .loss_graphs import is_mean
 from .step import WeightedStep
@@ -34,21 +35,9 @@ def pipeline_means_noticed(step: WeightedStep) -> Iterator[None]:
     if pipelining is None:
         yield
         return
-    base = pipelining._PipelineSchedule
     losses = Losses()
-    compute = base._compute_loss
-
-    def examined(schedule: Any, output: Any, target: Any, *args: Any, **kwargs: Any) -> Any:
-        loss = compute(schedule, output, target, *args, **kwargs)
-        if schedule._has_backward:
-            losses.add(loss, target)
-        return loss
-
-    base._compute_loss = examined
-    try:
+    with after_pipeline_loss(pipelining, losses.add):
         yield
-    finally:
-        base._compute_loss = compute
     losses.check(step.weight)
 
 

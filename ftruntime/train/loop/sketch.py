@@ -20,6 +20,7 @@ from torch import Tensor
 from ftruntime.driver import Work
 from ftruntime.protocol.proof import Result, packed_sketch
 from ftruntime.seams import Ranges
+from ftruntime.train._torch_patches import before_backward
 from ftruntime.train.model.bucket_groups import floats_of, sampled_elements
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.replica_collectives import replica_digest
@@ -27,7 +28,7 @@ from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.torch_internals import has_compiled
 
 from ._collector import Collector
-from .loss_graphs import before_backward, has_coarse_nodes
+from .loss_graphs import has_coarse_nodes
 from .loss_scale import Number
 from .step import Step, WeightedStep
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from itertools import accumulate
 from typing import Any
 
@@ -18,6 +19,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train._torch_patches import fsdp_sums_hooked
 from ftruntime.train.torch_internals import TrainingState
 
 from .tensor_memory import local
@@ -53,8 +55,7 @@ def _is_uneven(param: Any) -> bool:
 
 
 class FsdpGroup:
-    """Wraps one FSDP parameter group, and offers the methods that ``FSDPModule`` has for a module of one
-    group.
+    """Wraps one FSDP parameter group.
 
     mesh:    the ranks over which FSDP sums the group's gradients
     params:  the sharded parameters that require gradients
@@ -92,21 +93,12 @@ class FsdpGroup:
         self._reducing = trained  # the parameters in the flat gradient that comes next
         self._total: Tensor | None = None  # see ``use_as_gradient``
 
-    def set_gradient_divide_factor(self, factor: float) -> None:
-        self._group.gradient_divide_factor = factor
-
-    def set_force_sum_reduction_for_comms(self, enable: bool) -> None:
-        self._group.force_sum_reduction_for_comms = enable
-
-    def set_all_reduce_hook(self, hook: Callable[[Tensor], int | None]) -> None:
-        """Call ``hook`` with each reduced flat gradient. That gradient always has the length ``elements``,
-        with zeros for parameters that got no gradient. If the hook returns a number, the gradient is divided
-        by it before it goes into ``param.grad``."""
+    def hooked(self, hook: Callable[[Tensor], int | None]) -> AbstractContextManager[None]:
+        """Within the block, call ``hook`` with each flat gradient, summed over the ranks. It always has the
+        length ``elements``, with zeros for parameters that got no gradient. If the hook returns a number, the
+        gradient is divided by it before it goes into ``param.grad``."""
         self._hook = hook
-        self._group._all_reduce_hook = self._reduced
-        self._group.post_backward = self._post_backward
-        # Its zeros have the wrong type beside accumulated gradients; ``_add_zeros`` does the same work.
-        self._group.reduce_scatter_unused_params = False
+        return fsdp_sums_hooked(self._group, self._post_backward, self._reduced)
 
     def use_as_gradient(self, total: Tensor) -> None:
         """Make each ``param.grad`` a view of ``total``, so that FSDP keeps no gradients of its own. Call it

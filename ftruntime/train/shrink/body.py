@@ -17,10 +17,11 @@ from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.seams import Ranges
+from ftruntime.train._torch_patches import before_backward
 from ftruntime.train.feeds import Batch
 from ftruntime.train.feeds.source import SourceFeed
 from ftruntime.train.loop.body import Body
-from ftruntime.train.loop.loss_graphs import before_backward, has_coarse_nodes
+from ftruntime.train.loop.loss_graphs import has_coarse_nodes
 from ftruntime.train.loop.step import Step
 from ftruntime.train.membership.failure_report import LayoutError
 from ftruntime.train.model.bucket_groups import Group, groups_of

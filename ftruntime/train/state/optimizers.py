@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
 from typing import Any, Final, TypeAlias
 
-import torch
 from torch import Tensor, nn, optim
-from torch.distributed.tensor import DTensor
 
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train._torch_patches import fused_on_shards
 from ftruntime.train.model.tensor_memory import local
 
 from ._split_step import SplitStep
 
 Options: TypeAlias = dict[str, Any]
 NUMBER: Final = (int, float, type(None))
-FUSED: Final = ("_fused_adam_", "_fused_adamw_")
 OBSERVERS: Final = (
     "ftruntime.train.loop.guards",
     "fthsdp.",
@@ -170,51 +167,6 @@ def by_parameter(optimizer: optim.Optimizer) -> bool:
     everywhere = (*module._global_optimizer_pre_hooks.values(), *module._global_optimizer_post_hooks.values())
     own = (*optimizer._optimizer_step_pre_hooks.values(), *optimizer._optimizer_step_post_hooks.values())
     return all(str(getattr(hook, "__module__", "")).startswith(OBSERVERS) for hook in (*everywhere, *own))
-
-
-def _on_shards(kernel: Callable[..., None]) -> Callable[..., None]:
-    def shards(argument: Any) -> Any:
-        if isinstance(argument, list | tuple):
-            return [one._local_tensor if type(one) is DTensor else one for one in argument]
-        return argument
-
-    def run(params: Sequence[Any], grads: Sequence[Any], *more: Any, **options: Any) -> None:
-        has_shards = not torch.compiler.is_compiling() and DTensor in map(type, params)
-        if has_shards and all(map(_are_sharded_alike, params, grads)):
-            kernel(shards(params), shards(grads), *map(shards, more), **options)
-        else:
-            kernel(params, grads, *more, **options)
-
-    return run
-
-
-def _are_sharded_alike(param: Tensor, grad: Tensor) -> bool:
-    if isinstance(param, DTensor) and isinstance(grad, DTensor):
-        return param._spec.placements == grad._spec.placements and param._spec.mesh is grad._spec.mesh
-    return not isinstance(param, DTensor) and not isinstance(grad, DTensor)
-
-
-_ON_SHARDS: Final = {name: _on_shards(getattr(torch, name)) for name in FUSED}
-_ADAM: Final[Any] = sys.modules[optim.Adam.__module__]
-_FOREACH_ON_SHARDS: Final = _on_shards(_ADAM._multi_tensor_adam)
-
-
-@contextmanager
-def fused_on_shards() -> Iterator[None]:
-    """Inside the block, pass the local shards of DTensors straight to Adam's fused and foreach kernels.
-
-    The kernels are elementwise, so the bits are the same. This skips DTensor's dispatch for each list of
-    tensors, which takes most of a step's host time. On the first call, that cost is quadratic in the list's
-    length.
-    """
-    kernels = {name: getattr(torch, name) for name in FUSED}
-    vars(torch).update(_ON_SHARDS)
-    foreach, _ADAM._multi_tensor_adam = _ADAM._multi_tensor_adam, _FOREACH_ON_SHARDS
-    try:
-        yield
-    finally:
-        vars(torch).update(kernels)
-        _ADAM._multi_tensor_adam = foreach
 
 
 def not_in_the_model(what: str) -> ConfigError:

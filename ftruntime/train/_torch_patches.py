@@ -1,0 +1,200 @@
+"""Holds all that a job replaces in torch, where torch has no hook. docs/train.md lists it for users.
+
+Each replacement is a context manager, which puts the original back.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from importlib import import_module
+from types import SimpleNamespace
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+from torch.nn.utils import clip_grad
+
+CLIPPING: Final = ((clip_grad, "_clip_grads_with_norm_"), (nn.utils, "clip_grads_with_norm_"))
+EVALUATION_STARTS: Final = (
+    (torch.no_grad, "__enter__"),
+    (torch.inference_mode, "__enter__"),
+    (torch.set_grad_enabled, "__enter__"),
+    (nn.Module, "eval"),
+)
+FUSED: Final = ("_fused_adam_", "_fused_adamw_")
+_INHERITED: Final = object()
+
+
+@contextmanager
+def _replaced(owner: Any, **values: object) -> Iterator[None]:
+    originals = {name: vars(owner).get(name, _INHERITED) for name in values}
+    for name, value in values.items():
+        setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        # A loop that was left may be closed only during a later job, whose replacement must then stay.
+        first = next(iter(values))
+        for name, original in originals.items() if vars(owner).get(first) is values[first] else ():
+            if original is _INHERITED:
+                delattr(owner, name)
+            else:
+                setattr(owner, name, original)
+
+
+@contextmanager
+def _wrapped(places: Iterable[tuple[Any, str]], wrap: Callable[[Any], object]) -> Iterator[None]:
+    with ExitStack() as stack:
+        for owner, name in places:
+            stack.enter_context(_replaced(owner, **{name: wrap(getattr(owner, name))}))
+        yield
+
+
+def around_backward(context: Callable[[Any], AbstractContextManager[object]]) -> AbstractContextManager[None]:
+    """Run each backward pass of the block inside ``context(root)``."""
+    backward = torch.autograd.backward
+
+    def announced(tensors: Any, *args: Any, **kwargs: Any) -> None:
+        with context(tensors):
+            backward(tensors, *args, **kwargs)
+
+    return _replaced(torch.autograd, backward=announced)
+
+
+def before_backward(callback: Callable[[Any], object]) -> AbstractContextManager[None]:
+    """Call ``callback`` with the root of each backward pass inside the block."""
+    return around_backward(lambda root: nullcontext(callback(root)))
+
+
+def before_clipping(callback: Callable[[list[Tensor]], object]) -> AbstractContextManager[None]:
+    """Call ``callback`` with the parameters whose gradients are about to be clipped by their norm."""
+
+    def wrap(original: Callable[..., None]) -> Callable[..., None]:
+        def clip(parameters: Any, *args: Any, **kwargs: Any) -> None:
+            listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+            callback(listed)
+            original(listed, *args, **kwargs)
+
+        return clip
+
+    return _wrapped(CLIPPING, wrap)
+
+
+def before_evaluation(callback: Callable[[], object]) -> AbstractContextManager[None]:
+    """Call ``callback`` before this thread changes the gradient mode or calls a module's ``eval``."""
+    thread = threading.get_ident()
+
+    def wrap(original: Callable[[Any], object]) -> Callable[[Any], object]:
+        @functools.wraps(original)
+        def method(self: object) -> object:
+            if not torch.compiler.is_compiling() and threading.get_ident() == thread:
+                callback()
+            return original(self)
+
+        return method
+
+    return _wrapped(EVALUATION_STARTS, wrap)
+
+
+def before_send(classes: Iterable[type], callback: Callable[[Any], object]) -> AbstractContextManager[None]:
+    """Call ``callback`` with the process group of each ``send``, ``isend`` and ``batch_isend_irecv``, if it
+    is of one of ``classes``."""
+
+    def wrap(original: Callable[..., object]) -> Callable[..., object]:
+        def send(group: Any, *args: Any, **kwargs: Any) -> object:
+            callback(group)
+            return original(group, *args, **kwargs)
+
+        return send
+
+    return _wrapped(((kind, "send") for kind in classes), wrap)
+
+
+def after_pipeline_loss(
+    schedules: Any, callback: Callable[[Any, Any], object]
+) -> AbstractContextManager[None]:
+    """Call ``callback`` with each loss that a class of the module ``schedules`` trains, and its target."""
+    compute = schedules._PipelineSchedule._compute_loss
+
+    def examined(schedule: Any, output: Any, target: Any, *args: Any, **kwargs: Any) -> Any:
+        loss = compute(schedule, output, target, *args, **kwargs)
+        if schedule._has_backward:
+            callback(loss, target)
+        return loss
+
+    return _replaced(schedules._PipelineSchedule, _compute_loss=examined)
+
+
+def fsdp_sums_hooked(
+    group: Any, post_backward: Callable[..., None], reduced: Callable[[Tensor], None]
+) -> AbstractContextManager[None]:
+    """Have a parameter group of FSDP sum its gradients without a divisor, and give them to ``reduced``."""
+    return _replaced(
+        group,
+        post_backward=post_backward,
+        _all_reduce_hook=reduced,
+        gradient_divide_factor=1.0,
+        force_sum_reduction_for_comms=True,
+        # Its zeros have the wrong type beside accumulated gradients; ``post_backward`` does the same work.
+        reduce_scatter_unused_params=False,
+    )
+
+
+@contextmanager
+def graphs_cut_at(bucket_bytes: int) -> Iterator[None]:
+    """Have ``torch.compile`` cut its graphs between buckets, as it does only within DDP's forward pass.
+    Otherwise all gradients of a graph arrive at its end. The script must ask for it by name, since the
+    splitter fails on some graphs, and ``optimize_ddp`` is True by default."""
+    if import_module("torch._dynamo.config").optimize_ddp != "ddp_optimizer":
+        yield
+        return
+    ddp = SimpleNamespace(bucket_bytes_cap=bucket_bytes)
+    with (
+        _replaced(nn.parallel.DistributedDataParallel, _active_ddp_module=ddp),
+        # DDP's first bucket is small. That would shift all cuts, and each bucket would wait for two graphs.
+        _replaced(torch.distributed, _DEFAULT_FIRST_BUCKET_BYTES=bucket_bytes),
+    ):
+        yield
+
+
+def _on_shards(kernel: Callable[..., None]) -> Callable[..., None]:
+    def shards(argument: Any) -> Any:
+        if isinstance(argument, list | tuple):
+            return [one._local_tensor if type(one) is DTensor else one for one in argument]
+        return argument
+
+    def run(params: Sequence[Any], grads: Sequence[Any], *more: Any, **options: Any) -> None:
+        has_shards = not torch.compiler.is_compiling() and DTensor in map(type, params)
+        if has_shards and all(map(_are_sharded_alike, params, grads)):
+            kernel(shards(params), shards(grads), *map(shards, more), **options)
+        else:
+            kernel(params, grads, *more, **options)
+
+    return run
+
+
+def _are_sharded_alike(param: Tensor, grad: Tensor) -> bool:
+    if isinstance(param, DTensor) and isinstance(grad, DTensor):
+        return param._spec.placements == grad._spec.placements and param._spec.mesh is grad._spec.mesh
+    return not isinstance(param, DTensor) and not isinstance(grad, DTensor)
+
+
+_ON_SHARDS: Final = {name: _on_shards(getattr(torch, name)) for name in FUSED}
+_ADAM: Final[Any] = import_module(torch.optim.Adam.__module__)
+_FOREACH_ON_SHARDS: Final = _on_shards(_ADAM._multi_tensor_adam)
+
+
+@contextmanager
+def fused_on_shards() -> Iterator[None]:
+    """Inside the block, pass the local shards of DTensors straight to Adam's fused and foreach kernels.
+
+    The kernels are elementwise, so the bits are the same. This skips DTensor's dispatch for each list of
+    tensors, which takes most of a step's host time. On the first call, that cost is quadratic in the list's
+    length.
+    """
+    with _replaced(torch, **_ON_SHARDS), _replaced(_ADAM, _multi_tensor_adam=_FOREACH_ON_SHARDS):
+        yield
