@@ -22,6 +22,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.train._torch_patches import fsdp_sums_hooked
 from ftruntime.train.torch_internals import TrainingState
 
+from ._own_memory import move_to_own_memory
 from .tensor_memory import local
 
 
@@ -91,6 +92,7 @@ class FsdpGroup:
             for inside in (set(module.modules()) for module in group.modules)
         ]
         self._reducing = trained  # the parameters in the flat gradient that comes next
+        self._moved: set[Any] = set()  # the parameters whose unreduced gradients have memory of their own
         self._total: Tensor | None = None  # see ``use_as_gradient``
 
     def hooked(self, hook: Callable[[Tensor], int | None]) -> AbstractContextManager[None]:
@@ -132,7 +134,17 @@ class FsdpGroup:
                 for param in self._reducing:
                     for gradient in _unreduced(param):
                         self.before_reduce(param.sharded_param, local(gradient), 1.0)
+            self._moved.clear()
+        else:
+            self._move_unreduced()
         type(self._group).post_backward(self._group)
+
+    def _move_unreduced(self) -> None:
+        """Give the gradients that FSDP keeps for a later pass their own memory, one at a time to spare it."""
+        for param in filter(_has_gradient, self._start_of):
+            if param not in self._moved:
+                self._moved.add(param)
+                move_to_own_memory(_unreduced(param))
 
     def _packed(self) -> list[Any]:
         """Return the parameters in the order of the flat gradient, which torch 2.16 sorts by type (!)."""
