@@ -174,13 +174,13 @@ def _with_replaced_launcher(r: Random, history: History) -> History:
 
 
 def _with_overlap(history: History) -> History:
-    """Give most Trainers several gradient buckets, and some of those habits that disturb their overlap."""
+    """Give most Trainers several gradient buckets, and some of those the habits of jobs on GPUs."""
     r = Random(history.seed)
     drawn = r.random()
     if history.script != "trainer" or drawn < 0.2:
         return history
     more: tuple[Habit, ...] = ("overlap",) if drawn < 0.6 else ("overlap", "second_pass")
-    rare: tuple[Habit, ...] = ("scarce_memory", "late_metric")
+    rare: tuple[Habit, ...] = ("scarce_memory", "late_metric", "scaler")
     return replace(history, habits=(*history.habits, *more, *(one for one in rare if r.random() < 0.35)))
 
 

@@ -25,6 +25,7 @@ Habit = Literal[
     "second_pass",
     "scarce_memory",
     "late_metric",
+    "scaler",
     "accumulation",
     "epochs",
     "stream",

@@ -14,6 +14,8 @@ ELEMENTS: Final = 8
 MODULUS: Final = 65_521  # float32 adds up to 256 such integers exactly, in any order
 RATE: Final = 0.05
 MOMENTUM: Final = 0.5
+FIRST_SCALE: Final = 2.0**10  # of a GradScaler; from here on, some samples overflow
+GROWTH_INTERVAL: Final = 2
 
 
 def sample_gradient(weights: Weights, sample: int) -> Weights:
@@ -43,6 +45,27 @@ def schedule(step: int) -> float:
 def slopes(weights: Weights) -> Weights:
     """Return the gradient that each sample's loss gives its own parameter."""
     return np.asarray(1 / (1 + np.exp(-weights[:-1] - weights[-1])), np.float32)
+
+
+def overflows(samples: Sequence[int], scale: float) -> bool:
+    return scale >= FIRST_SCALE and any(sample % 4 == 0 for sample in samples)
+
+
+def scale_after(batches: Sequence[Sequence[int]]) -> float:
+    """Return the scale of a GradScaler after the steps with the samples ``batches``."""
+    scale, streak = FIRST_SCALE, 0
+    for samples in filter(None, batches):
+        streak += 1
+        if overflows(samples, scale):
+            scale, streak = scale / 2, 0
+        elif streak == GROWTH_INTERVAL:
+            scale, streak = scale * 2, 0
+    return scale
+
+
+def marked(state: Weights, samples: Sequence[int]) -> Weights:
+    """Return what the script's hook makes of ``state`` after an overflow, so that it shows its samples."""
+    return np.asarray(state + RATE * np.bincount(samples, minlength=len(state)), np.float32)
 
 
 def model_after(state: Weights, samples: Sequence[int], factor: float = 1.0) -> Weights:

@@ -176,6 +176,10 @@ class Witness:
     def _after(self, base: State, samples: Sequence[int]) -> Weights:
         if self._history.script == "driver":
             return plain_loops.shard_after(base.expected, samples)
+        if "scaler" in self._history.habits and plain_loops.overflows(
+            samples, plain_loops.scale_after(base.batches)
+        ):
+            return plain_loops.marked(base.expected, samples)
         factor = plain_loops.schedule(base.step) if "scheduler" in self._history.habits else 1.0
         return plain_loops.model_after(base.expected, samples, factor)
 

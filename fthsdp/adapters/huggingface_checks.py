@@ -17,7 +17,6 @@ LEAVE_OUT = "leave it out"
 KEEPS_SAMPLES = "means that samples are generated and kept between steps: use SFT or DPO"
 # Arguments that must be false or absent, each with the reason and the remedy.
 REFUSED = {
-    "fp16": "needs a loss scale, which would differ between replicas: use bf16",
     "deepspeed": "keeps gradients and updates to itself: use FSDP2",
     "auto_find_batch_size": "would give replicas different batches: set per_device_train_batch_size",
     "enable_jit_checkpoint": f"is not needed, since a job saves when it gets SIGTERM: {LEAVE_OUT}",
@@ -135,8 +134,6 @@ def _of_parallelism(trainer: Any) -> Iterator[str]:
     accelerator = trainer.accelerator
     if trainer.is_deepspeed_enabled:
         yield f"deepspeed {REFUSED['deepspeed']}"
-    if accelerator.scaler is not None:
-        yield f"fp16 {REFUSED['fp16']}"
     if trainer.is_fsdp_enabled and not accelerator.is_fsdp2:
         yield 'fsdp_config has version 1, which hides the gradient shards: set {"version": 2}'
     if trainer.get_tp_size() * trainer.get_cp_size() * trainer.get_sp_size() > 1:

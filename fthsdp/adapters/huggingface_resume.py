@@ -134,6 +134,8 @@ class Resume:
         )
         trainer._load_from_checkpoint(str(checkpoint))
         trainer._load_optimizer_and_scheduler(str(checkpoint))
+        if trainer.accelerator.scaler is not None:
+            trainer._load_scaler(str(checkpoint))
         self._loaded(self._state["global_step"])
 
 

@@ -129,6 +129,11 @@ def after_pipeline_loss(
     return _replaced(schedules._PipelineSchedule, _compute_loss=examined)
 
 
+def scaler_calls_refused(scaler: object, refuse: Callable[..., None]) -> AbstractContextManager[None]:
+    """Call ``refuse`` in place of the methods of ``scaler`` that a plain loop uses."""
+    return _replaced(scaler, scale=refuse, unscale_=refuse, step=refuse, update=refuse)
+
+
 def fsdp_sums_hooked(
     group: Any, post_backward: Callable[..., None], reduced: Callable[[Tensor], None]
 ) -> AbstractContextManager[None]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, TypedDict
 
 from torch import nn
+from torch.amp.grad_scaler import GradScaler
 from torch.distributed.device_mesh import DeviceMesh
 
 from ftruntime.protocol.config import CatchUp, Ftar, Timeouts
@@ -104,6 +105,7 @@ class Arguments:
     mesh: DeviceMesh | None = None
     offload: bool = False
     losses: Mapping[str, TrainedBy] | None = None
+    scaler: GradScaler | None = None  # only an enabled one
 
     @final_refusals()
     def __post_init__(self) -> None:
@@ -117,6 +119,10 @@ class Arguments:
             raise ConfigError("the Trainer needs its data once: write Trainer(model, optimizer, loader)")
         if not isinstance(self.config, Mapping | None):
             raise ConfigError(f"config is a {type(self.config).__name__}: give a dict of settings")
+        if self.scaler is not None and (self.config or {}).get("not_finite") == "exclude":
+            raise ConfigError(
+                "not_finite is exclude, which would blame a replica for each overflow of scaler=: use skip"
+            )
 
         if not isinstance(self.losses, Mapping | None):
             raise ConfigError(

@@ -12,22 +12,29 @@ replica that catches up does not run it at all.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from torch import nn
+from torch.amp.grad_scaler import GradScaler
 from torch.distributed.device_mesh import DeviceMesh
+
+from ftruntime.protocol.errors import ConfigError
 
 from .arguments import Arguments, Config
 from .job import Inspected, Job
 from .loop.forgotten import ForgottenState
 from .loop.forms import DataForm, SourceForm
 from .loop.guards import Guards, StateGuards, refuse_ddp
+from .loop.step import needs_data
+from .membership.failure_report import final_refusals
 from .model.bucket_groups import check_distinct_names, device_of, one_module
 from .model.layout import ReplicaLayout
 from .model.stand_in import trained
 from .process import RankProcess
 from .shrink import RecordingProcess, ShrunkProcess
 from .start_up import Script
+from .state._grad_scaler import enabled_scaler
 from .state.buffers import Buffers
 from .state.named_losses import TrainedBy
 from .state.objects import Stateful
@@ -73,6 +80,7 @@ class Trainer(Job):
     metrics:           The names for ``step.log`` and ``job.share``.
     losses:            The names for ``step.backward(name=)``, each with the module or parameters that it
                        trains.
+    scaler:            A ``torch.amp.GradScaler``, for float16. The Trainer scales, unscales and updates it.
 
     ``source``, ``others`` and ``samples_per_step`` are older spellings (docs/train.md).
     """
@@ -108,7 +116,10 @@ class Trainer(Job):
         audit: bool = False,
         metrics: Sequence[str] = (),
         losses: Mapping[str, TrainedBy] | None = None,
+        scaler: GradScaler | None = None,
     ) -> None:
+        with final_refusals():
+            scaler = enabled_scaler(scaler)
         given = Arguments(
             model=model,
             optimizer=optimizer,
@@ -138,6 +149,7 @@ class Trainer(Job):
             audit=audit,
             metrics=metrics,
             losses=losses,
+            scaler=scaler,
         )
         self._begin(given)
 
@@ -152,7 +164,14 @@ class Trainer(Job):
             check_distinct_names(model)
         buffers = Buffers(model, given.buffers or {}, device_of(model))
         form = SourceForm if callable(getattr(given.source, "tokens", None)) else DataForm
-        return Inspected(model, optimizers, layout, buffers, form, TorchTrainee)
+        if given.scaler is not None and layout.stages > 1:
+            raise ConfigError(
+                "scaler= does not work in a pipeline, whose schedule runs backward: use bfloat16"
+            )
+        if given.scaler is not None and form is SourceForm:
+            raise needs_data("scaler=")
+        make_form = form if given.scaler is None else partial(DataForm, scaler=given.scaler)
+        return Inspected(model, optimizers, layout, buffers, make_form, TorchTrainee)
 
     def _process_of(self, script: Script) -> RankProcess:
         me = self.me

@@ -201,12 +201,41 @@ int cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
   return SUCCESS;
 }
 
-int cudaStreamIsCapturing(void* stream, int* status) {
-  *status = 0;
+// One stream at a time can be captured. The replay of its graph counts as one kernel.
+static void* captured;
+static long capture_id;
+
+int cudaStreamBeginCapture(void* stream) {
+  captured = stream;
+  capture_id++;
   return SUCCESS;
 }
 
-int cudaStreamGetCaptureInfo(void* stream, int* status) { return cudaStreamIsCapturing(stream, status); }
+int cudaStreamEndCapture(void* stream, void** graph) {
+  captured = 0;
+  return new_marker(graph);
+}
+
+int cudaStreamIsCapturing(void* stream, int* status) {
+  *status = captured && stream == captured;
+  return SUCCESS;
+}
+
+int cudaStreamGetCaptureInfo(void* stream, int* status, long* id) {
+  if (id) *id = capture_id;
+  return cudaStreamIsCapturing(stream, status);
+}
+
+int cudaGraphGetNodes(void* graph, void* nodes, size_t* count) {
+  *count = 1;
+  return SUCCESS;
+}
+
+int cudaGraphLaunch(void* graph, void* stream) { return queue_kernel(stream, 0); }
+int cudaGraphInstantiateWithFlags(void** out) { return new_marker(out); }
+int cudaGraphDestroy() { return SUCCESS; }
+int cudaGraphExecDestroy() { return SUCCESS; }
+
 int cudaStreamCreateWithPriority(void** out) { return new_marker(out); }
 int cudaEventCreate(void** out) { return new_marker(out); }
 int cudaEventCreateWithFlags(void** out) { return new_marker(out); }

@@ -38,7 +38,7 @@ STEADY = (
 SURPRISES = ["late_pass", "late_own_pass", "late_reentry", "late_write"]
 HABITS = [*STEADY, *SURPRISES, "collective", "write"]
 # These are only given by name: bfloat16, idle_expert, inner_branches, late_collective, late_nan, layer_drop,
-# and mixed, which has bfloat16 weights and float32 biases.
+# graphed, late_metric, and mixed, which has bfloat16 weights and float32 biases.
 
 
 class Synchronized(torch.autograd.Function):
@@ -66,6 +66,24 @@ class Expert(torch.autograd.Function):
     @staticmethod
     def backward(context, grad):
         return grad, grad.sum(0) if context.has_tokens else None, None
+
+
+class Replayed(torch.autograd.Function):
+    """Returns a weight's gradient in ``static``, which each call overwrites, as a graph's replay may."""
+
+    @staticmethod
+    def forward(context, weight, static):
+        context.static = static.data.fill_(torch.nan)
+        return weight.clone()
+
+    @staticmethod
+    def backward(context, grad):
+        return context.static.copy_(grad).detach(), None
+
+
+def graph(layer):
+    static = torch.empty_like(layer.weight)
+    layer.forward = lambda x: nn.functional.linear(x, Replayed.apply(layer.weight, static), layer.bias)
 
 
 class Model(nn.Module):
@@ -168,6 +186,8 @@ def train(habits, loader, accumulation, name, norms):
         for layer in model.layers:
             layer.weight.data = layer.weight.data.bfloat16()
             layer.forward = lambda x, layer=layer: x.float() @ layer.weight.float().T + layer.bias
+    for layer in model.layers if "graphed" in habits else ():
+        graph(layer)
     seen = []
     job = Trainer(
         model,
@@ -200,6 +220,9 @@ def train(habits, loader, accumulation, name, norms):
                     step.record(loss * weight, weight)
                 else:
                     step.backward(loss, weight)
+        if "late_metric" in habits and step.number >= SURPRISE:
+            with torch.no_grad():
+                list(model.losses(step.number, 0))
         if step.number > SURPRISE:
             seen += [
                 param.grad.to("cpu", copy=True) for param in model.parameters() if param.grad is not None

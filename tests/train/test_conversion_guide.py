@@ -17,6 +17,7 @@ from unittest import mock
 
 import pytest
 import torch
+from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader
 
 from fthsdp import Sharded, Trainer, job_size
@@ -162,6 +163,33 @@ def test_a_compiled_model_trains_as_its_plain_loop(whole):
             for x in step:
                 step.backward(model(x).square().mean())
     torch.testing.assert_close(list(model.parameters()), list(plain.parameters()))
+
+
+def test_the_recipe_for_float16_trains_as_its_plain_loop():
+    plain, optimizer = network()
+    loader, scaler = (
+        DataLoader(list(zip(*5 * torch.randn(2, 120, 4), strict=True)), 4),
+        torch.amp.GradScaler("cpu"),
+    )
+    for x, y in loader:
+        with torch.autocast("cpu", torch.float16):
+            loss = mse_loss(plain(x), y)
+        scaler.scale(loss).backward()
+        scaler.unscale_(optimizer)
+        torch.nn.utils.clip_grad_norm_(plain.parameters(), 1.0)
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+    model, optimizer = network()
+    script = globals() | {
+        "model": model,
+        "optimizer": optimizer,
+        "loader": loader,
+        "device": torch.device("cpu"),
+    }
+    run_recipe("scaler = ", script)
+    assert script["scaler"].state_dict() == scaler.state_dict() and scaler.get_scale() < 65536
+    torch.testing.assert_close(list(model.parameters()), list(plain.parameters()), rtol=0, atol=1e-3)
 
 
 def test_a_tracker_that_cannot_start_ends_no_job_and_gets_its_points_later(tmp_path, capsys):

@@ -45,6 +45,11 @@ def test_overlap_changes_no_bit_and_only_a_surprise_repeats_an_all_reduce(tmp_pa
     assert not (counts["write"]["overlaps"] or counts["weights+late_write"]["overlaps"])
 
 
+def test_a_graphs_replay_overwrites_no_gradient_that_a_withdrawal_needs(tmp_path):
+    counts = counts_of(tmp_path, *TORCHRUN, SCRIPT, "graphed+late_pass", "graphed+weights+late_metric")
+    assert all(row["early"] for row in counts.values()) and counts["graphed+late_pass"]["withdrawals"]
+
+
 def test_the_ranks_of_a_replica_communicate_as_under_ddp(tmp_path):
     with Processes(tmp_path, PYTHONPATH=str(Path(__file__).parents[2])) as job:
         job.start(sys.executable, *TORCHRUN, "-m", "tests.train.replica_traffic")
@@ -56,7 +61,10 @@ def test_drawn_models_train_like_the_plain_loop(tmp_path):
     assert sum(bool(row["withdrawals"]) for row in counts.values()) > 5
 
 
-@pytest.mark.parametrize(("seed", "ranks", "sums"), [(20, 1, "ring"), (11, 2, "ring"), (22, 1, "nccl")])
+@pytest.mark.parametrize(
+    ("seed", "ranks", "sums"),
+    [(20, 1, "ring"), (11, 2, "ring"), (22, 1, "nccl"), ("graphed+late_pass", 1, "ring")],
+)
 def test_drawn_models_train_like_the_plain_loop_through_a_kill(tmp_path, monkeypatch, seed, ranks, sums):
     monkeypatch.setenv("FTHSDP_SUMS", sums)
     counts_of(

@@ -12,6 +12,7 @@ The history's ``habits`` add to the script:
     second_pass   from some steps on, each microbatch has one more backward pass, which withdraws buckets
     scarce_memory each rank draws anew how many buckets fit beside its backward pass, as on a full GPU
     late_metric   from some step on, ``no_grad`` follows the pass, for which the first rank frees its buckets
+    scaler        a GradScaler, under which some samples overflow at the one rank that trains them
     epochs        three epochs of the map-style data
     stream        iterable data over many epochs; with ``shards`` the script splits it
     evaluation    a regular pause, in which the script swaps other weights in
@@ -26,6 +27,7 @@ from typing import Any, Final
 
 import numpy as np
 import torch
+from torch.amp.grad_scaler import GradScaler
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from ftruntime.driver import Driver, Settings
@@ -40,7 +42,18 @@ from ftruntime.train.loop.gradients import Gradients
 from ftruntime.train.model import bucket_groups
 from ftruntime.train.model.layout import ReplicaLayout
 
-from ..plain_loops import MOMENTUM, RATE, Weights, first_model, schedule, slopes
+from ..plain_loops import (
+    FIRST_SCALE,
+    GROWTH_INTERVAL,
+    MOMENTUM,
+    RATE,
+    Weights,
+    first_model,
+    marked,
+    overflows,
+    schedule,
+    slopes,
+)
 from ..probe import BATCH, InjectedError, Probe, ProbedDriver
 
 STREAM_ROWS: Final = 23  # so the last batch is short, and shards are unequal
@@ -89,6 +102,11 @@ class Model(torch.nn.Module):
             part.register_post_accumulate_grad_hook(lambda part: time.sleep(BUCKET_S))
         self.counts = {"updates": 0, "samples": 0, "frozen": 0}  # state that is no tensor
         self._before: tuple[Weights, list[int]] | None = None
+        self.scaler = GradScaler(
+            "cpu", FIRST_SCALE, growth_interval=GROWTH_INTERVAL, enabled="scaler" in self._habits
+        )
+        if "scaler" in self._habits:  # a gradient that overflows does not show its samples
+            self.visits = torch.nn.Buffer(torch.zeros(len(weights)))
         if "dropout" in self._habits:
             self.dropout = torch.nn.Dropout()
         if "buffers" in self._habits:
@@ -113,11 +131,22 @@ class Model(torch.nn.Module):
             times = np.maximum(shares != 0, np.rint(shares * update.weight)).astype(int)
             self._before = self.values(), np.repeat(np.arange(len(times)), times).tolist()
 
+    def _mark_overflow(self) -> list[int]:
+        """Return the samples of a step that has overflowed, and mark them in the weights."""
+        samples: list[int] = torch.repeat_interleave(self.visits.long()).tolist()
+        weights = torch.from_numpy(marked(self.values(), samples))
+        for part, values in zip(self.parts, weights.split(list(map(len, self.parts))), strict=True):
+            part.data.copy_(values)
+        return samples
+
     def after_update(self, update: Update) -> None:
         """Report the update, and check that the rest of the state has followed the weights."""
         # Near the end of the data, a step may have no samples.
         before, samples = self._before or (self.values(), [])
         self._before = None
+        if "scaler" in self._habits:
+            samples = self._mark_overflow() if update.skipped and update.weight else samples
+            self.visits.zero_()
         counts = self.counts
         counts["updates"] += 1
         counts["samples"] += len(samples)
@@ -176,7 +205,8 @@ def _trainer(probe: Probe, model: Model) -> Trainer:
         epochs=None if history.has_stream else history.epochs,
         scheduler=scheduler,
         accumulation=2 if "accumulation" in history.habits else 1,
-        buffers={"seen": "sum"} if "buffers" in history.habits else None,
+        buffers={name: "sum" for name, _ in model.named_buffers()},
+        scaler=model.scaler,
         state={"counts": model.counts},
         batch=settings.pop("batch", "elastic"),
         save_every=settings.pop("checkpoint_every", 0),
@@ -221,9 +251,14 @@ def main(probe: Probe) -> None:
                 probe.drew(step.number, samples.tolist(), model.dropout(torch.ones(64)).numpy().tobytes())
             if "buffers" in habits:
                 model.seen.add_(step.batch_samples)
+            if "scaler" in habits and step.batch_samples:
+                model.visits.index_add_(0, samples, torch.ones(len(samples)))
             passes = 1 + sum(step.number >= first for first in MORE_PASSES_FROM if "second_pass" in habits)
             for _ in range(passes):
-                step.backward(model(samples), step.batch_samples / passes if passes > 1 else None)
+                loss = model(samples)
+                if step.batch_samples and overflows(samples.tolist(), model.scaler.get_scale()):
+                    loss.register_hook(lambda gradient: gradient * torch.inf)
+                step.backward(loss, step.batch_samples / passes if passes > 1 else None)
         if "late_metric" in habits and step.number >= METRIC_FROM and job.me.position == 0:
             with torch.no_grad():
                 model(samples)

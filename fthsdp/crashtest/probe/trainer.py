@@ -205,7 +205,7 @@ def _objects_of(given: Arguments) -> dict[str, Any]:
     """Return the schedulers and other objects that belong to a Trainer's state, by name."""
     schedulers = given.scheduler if isinstance(given.scheduler, list | tuple) else [given.scheduler]
     found = dict(given.state or {})
-    for one in (one for one in (*schedulers, *given.others) if one is not None):
+    for one in (one for one in (*schedulers, *given.others, given.scaler) if one is not None):
         name = type(one).__name__
         found[f"{name} {len(found) + 1}" if name in found else name] = one
     return found

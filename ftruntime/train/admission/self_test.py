@@ -21,7 +21,7 @@ from ftruntime.checkpoints.request_counts import MOST_PEERS
 from ftruntime.driver import Driver, Work
 from ftruntime.driver.process import AGAIN, FOR_GOOD, exit_at_once
 from ftruntime.failure_record import COMPUTES_DIFFERENTLY, FailureRecord, write_failure
-from ftruntime.observe import say, say_error
+from ftruntime.observe import inform, say, say_error
 from ftruntime.observe.report import host_name
 from ftruntime.protocol.admission import UNDO
 from ftruntime.protocol.description import Differences, compared, packed, part_name, some
@@ -85,6 +85,16 @@ class SelfTest:
     def watching(self, work: Work) -> Iterator[Work]:
         """Yield the warm-up ``work``, and keep its fingerprints."""
         self._passes.append((yield from fingerprinted(work, self._body, self._trainee)))
+        if self._trainee.scaler is None or self._is_over:
+            return
+        # Rounding may decide whether a gradient overflows, so that is no evidence against a host.
+        matmul, *gradients = self._passes[-1]
+        if not largest(not matmul.sketch) and largest(not all(stage.sketch for stage in gradients)):
+            self._is_over = True
+            if self._me.position == 0:
+                inform(
+                    f"replica {self._me.replica} joins without a test of its warm-up, which has overflowed"
+                )
 
     def needs_second_pass(self) -> bool:
         """Return whether to repeat the warm-up, which measures the script's own noise."""

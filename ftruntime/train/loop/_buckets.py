@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import torch
 from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
 
 from ftruntime.driver import Work
 from ftruntime.driver.compute_memory import ComputeMemory
@@ -22,18 +23,25 @@ class JobBuckets:
     """Describes this rank's buckets of gradients, for the whole job.
 
     count:          their number, which exceeds that of ``groups`` if named ``losses`` share parameters
+    scaler:         the script's, whose scale is taken out of the gradients that enter the buckets
     marked:         the parameters whose zeros say that they are unused
     has_one_scale:  whether all buckets of a step must have the same factor in ``Work.scales``, because they
                     serve as the reduced gradients of the only replica
     """
 
     def __init__(
-        self, groups: Sequence[Group], place: ComputeMemory, layout: ReplicaLayout, losses: NamedLosses | None
+        self,
+        groups: Sequence[Group],
+        place: ComputeMemory,
+        layout: ReplicaLayout,
+        losses: NamedLosses | None,
+        scaler: GradScaler | None = None,
     ) -> None:
         self.groups = groups
         self.place = place
         self.layout = layout
         self.losses = losses
+        self.scaler = scaler
         self.count = len(groups) + (len(losses.bucket_bytes) if losses else 0)
         self.marked: set[Tensor] = set()
         self.has_one_scale = False

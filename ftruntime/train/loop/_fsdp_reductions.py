@@ -40,7 +40,7 @@ class FsdpReductions:
         self._norms: dict[int, Tensor] = {}  # of the unsent buckets in which ``param.grad`` lies
         self._changes: list[Tensor] = []  # whether such a norm had changed by the next pass
 
-    def add(self, bucket: int, flat: Tensor, unit: Number, divisor: int, is_last: bool) -> None:
+    def add(self, bucket: int, flat: Tensor, unit: Number, divisor: float, is_last: bool) -> None:
         """Add ``flat`` x ``unit`` to ``bucket``. Plain FSDP's gradient would be ``flat`` / ``divisor``."""
         buckets = self._buckets
         if bucket in buckets.sent:

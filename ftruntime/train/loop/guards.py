@@ -33,6 +33,7 @@ from ftruntime.train._torch_patches import (
     before_clipping,
     before_evaluation,
     graphs_cut_at,
+    scaler_calls_refused,
 )
 from ftruntime.train.model import bucket_groups
 from ftruntime.train.model.bucket_groups import TYPES, WRAPPERS, local
@@ -43,7 +44,7 @@ from ._gradient_checks import elements_of, sample_of
 from .body import Body
 from .forgotten import ForgottenState
 from .gradients import Gradients
-from .loss_graphs import is_mean
+from .loss_graphs import has_float16, is_mean
 from .pipeline_loss import pipeline_means_noticed
 from .step import Step, WeightedStep
 
@@ -209,6 +210,10 @@ class Guards(StateGuards):
             return
         if (grad := param.grad) is not None:
             if not self._gradients.in_backward:
+                if self._trainee.scaler is not None:
+                    raise ConfigError(
+                        "the loop runs a backward pass that scaler= does not scale: write step.backward(loss)"
+                    )
                 self._step.gradient_arrived()
                 if not self._gradients.in_unit_of_sums:
                     raise ConfigError(
@@ -256,12 +261,16 @@ class Guards(StateGuards):
         self._step = step
         step._warn = self._warn
         step.after_loss = self._check_second_loss
-        with _before_steps(self._trainee, _refuse_step) as stack:
+        with _before_steps(self._trainee, self._refuse_step) as stack:
             # Its foreach kernels leave the version of a DTensor as it is.
             stack.enter_context(before_clipping(self._refuse_clipping))
             stack.enter_context(around_backward(self._gradients.any_backward))
             if self._gradients.overlap and not self._alone:
                 stack.enter_context(graphs_cut_at(bucket_groups.PLAIN_BYTES))
+            if self._trainee.scaler is not None:
+                stack.enter_context(scaler_calls_refused(self._trainee.scaler, _refuse_scaler))
+            elif self._attempts < ATTEMPTS_COMPARED and self._trainee.address == (0, 0):
+                stack.enter_context(before_backward(self._warn_of_float16))
             if self._forgotten is not None:
                 stack.enter_context(self._forgotten.watching(step.first_attempt))
             if self._attempts < ATTEMPTS_COMPARED:
@@ -287,6 +296,20 @@ class Guards(StateGuards):
     def _make_room(self) -> None:
         lines = traceback.walk_stack(inspect.currentframe())
         self._gradients.make_room(hash(tuple((frame.f_code.co_filename, line) for frame, line in lines)))
+
+    def _warn_of_float16(self, root: Any) -> None:
+        if not self._is_scaler_used() and has_float16(root):
+            self._warn(
+                "the backward pass computes in float16, where small gradients become 0: give the Trainer "
+                "scaler=torch.amp.GradScaler(), or compute in bfloat16"
+            )
+
+    def _is_scaler_used(self) -> bool:
+        return any(scaler._scale is not None for scaler in self._scalers)
+
+    def _refuse_step(self, *unused: object) -> None:
+        self._check_helpers()  # it may be ``scaler.step``
+        _refuse_step()
 
     def _refuse_clipping(self, params: list[Tensor]) -> None:
         if any(param in self._names for param in params):
@@ -332,11 +355,8 @@ class Guards(StateGuards):
 
     def _check_helpers(self) -> None:
         self._scalers = [scaler for scaler in self._scalers if not _has_stepped(scaler)]
-        if any(scaler._scale is not None for scaler in self._scalers):
-            raise ConfigError(
-                "the loop uses a GradScaler, whose scale would differ between replicas: remove it, and "
-                "compute in bfloat16 or float32"
-            )
+        if self._is_scaler_used():
+            _refuse_scaler()
         if any(count._version != version for count, version in self._averages):
             raise ConfigError(
                 "an AveragedModel is no part of the state, so a returning replica would lack it: give the "
@@ -407,6 +427,13 @@ def _refuse_step(*unused: object) -> None:
     raise ConfigError(
         "the loop calls optimizer.step(), so each replica would train its own model: remove that line, the "
         "Trainer steps when all replicas have summed their gradients"
+    )
+
+
+def _refuse_scaler(*unused: object, **more: object) -> None:
+    raise ConfigError(
+        "the loop uses a GradScaler itself, whose scale would differ between replicas: give it to the "
+        "Trainer as scaler=, and replace its scale, unscale_, step and update by step.backward(loss)"
     )
 
 

@@ -37,6 +37,11 @@ def has_coarse_nodes(roots: Any) -> bool:
     return False
 
 
+def has_float16(roots: Any) -> bool:
+    """Return whether a gradient of float16 passes between two nodes of the autograd graph of ``roots``."""
+    return any(one.dtype == torch.float16 for node in nodes_of(roots) for one in node._input_metadata)
+
+
 def is_mean(node: Any) -> bool:
     """Return whether a node of the autograd graph is ``mean()``, or a loss function with that reduction."""
     return type(node).__name__ == "MeanBackward0" or getattr(node, "_saved_reduction", None) == MEAN

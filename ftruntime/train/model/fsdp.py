@@ -84,6 +84,7 @@ class FsdpGroup:
         self.tied = {param.sharded_param for param in trained if distinct[param.sharded_param] is not param}
         *self.starts, self.elements = accumulate(map(_padded, distinct.values()), initial=0)
         self.before_reduce: Callable[[Tensor, Tensor, float], None] | None = None  # gets unsharded gradients
+        self.predivisor = 1  # of each rank's gradients, before they are summed
         self.marked: set[Tensor] = set()
         starts = dict(zip(self.params, self.starts, strict=True))
         self._start_of = {param: starts[param.sharded_param] for param in trained}
@@ -95,12 +96,20 @@ class FsdpGroup:
         self._moved: set[Any] = set()  # the parameters whose unreduced gradients have memory of their own
         self._total: Tensor | None = None  # see ``use_as_gradient``
 
-    def hooked(self, hook: Callable[[Tensor], int | None]) -> AbstractContextManager[None]:
+    def hooked(self, hook: Callable[[Tensor], float | None]) -> AbstractContextManager[None]:
         """Within the block, call ``hook`` with each flat gradient, summed over the ranks. It always has the
         length ``elements``, with zeros for parameters that got no gradient. If the hook returns a number, the
         gradient is divided by it before it goes into ``param.grad``."""
         self._hook = hook
         return fsdp_sums_hooked(self._group, self._post_backward, self._reduced)
+
+    def predivide_float16(self) -> None:
+        """Divide gradients that are summed in float16 by the same power of two as plain FSDP does. Their sum
+        then overflows at the same scale of a ``GradScaler``."""
+        policy, ranks = self._group.mp_policy, self.mesh.size()
+        if (policy.reduce_dtype or policy.param_dtype) == torch.float16:
+            while ranks % self.predivisor == 0 and self.predivisor**2 < ranks:
+                self.predivisor *= 2
 
     def use_as_gradient(self, total: Tensor) -> None:
         """Make each ``param.grad`` a view of ``total``, so that FSDP keeps no gradients of its own. Call it
@@ -134,6 +143,9 @@ class FsdpGroup:
                 for param in self._reducing:
                     for gradient in _unreduced(param):
                         self.before_reduce(param.sharded_param, local(gradient), 1.0)
+            if self.predivisor > 1 and self._reducing:
+                unreduced = [local(gradient) for param in self._reducing for gradient in _unreduced(param)]
+                torch._foreach_mul_(unreduced, 1 / self.predivisor)
             self._moved.clear()
         else:
             self._move_unreduced()

@@ -60,6 +60,8 @@ def obstacles(script: Script, trainee: TorchTrainee, config: JobConfig) -> Itera
         yield "iterable data is split among a fixed number of ranks: use a map-style dataset"
     if trainee.losses is not None:
         yield "losses= keeps gradients in further buckets: add the losses up instead"
+    if trainee.scaler is not None:
+        yield "scaler= is given, and other layouts overflow at other scales: use bfloat16"
     if script.ramp is not None:
         yield "the batch ramps up: give accumulation= one number"
     if script.given.offload:

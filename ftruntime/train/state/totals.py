@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
 
 from ftruntime.ftar.device.flags import EXACT_BYTES
 from ftruntime.protocol.errors import ConfigError
@@ -31,6 +32,7 @@ class Totals(NamedTuple):
     damaged: float
     sums: Mapping[str, float] = {}  # of value x weight, for each metric
     weights: Mapping[str, float] = {}
+    is_scaled_up: bool = False  # whether a scaler has multiplied the losses by more than 1
 
 
 class Tally:
@@ -54,16 +56,19 @@ class TotalsFormat:
 
     ``bucket_bytes`` has the bucket's size. Buckets above ``EXACT_BYTES`` may be sent in lower precision, so
     the buffer changes get a second bucket if the first would exceed that.
+
+    With a ``scaler``, one more element says whether the step ``is_scaled_up``. A replica that catches up
+    needs that before its own scaler has reached the step.
     """
 
-    def __init__(self, buffers: Buffers, names: Sequence[str] = ()) -> None:
+    def __init__(self, buffers: Buffers, names: Sequence[str] = (), scaler: GradScaler | None = None) -> None:
+        self.scaler = scaler
         self.buffers = buffers
         self.names = names
-        self._head = HEAD + 2 * len(names)
+        self._head = HEAD + 2 * len(names) + (scaler is not None)
         if 4 * self._head > EXACT_BYTES:
-            raise ConfigError(
-                f"there are {len(names)} metrics: give at most {(EXACT_BYTES // 4 - HEAD) // 2}"
-            )
+            most = len(names) + (EXACT_BYTES // 4 - self._head) // 2
+            raise ConfigError(f"there are {len(names)} metrics: give at most {most}")
         sizes = [4 * self._head, 4 * buffers.elements]
         self.bucket_bytes = sizes if sum(sizes) > EXACT_BYTES else [sum(sizes)]
 
@@ -85,6 +90,8 @@ class TotalsFormat:
         for name, pair in tally.metrics.items():
             for at, value in enumerate(pair, HEAD + 2 * self.names.index(name)):
                 bucket[at].fill_(value)
+        if self.scaler is not None:
+            bucket[self._head - 1].fill_(self.scaler.get_scale() > 1)
         self.buffers.take_changes(bucket[self._head :])
         if layout.ranks > 1:
             dist.all_reduce(bucket)
@@ -99,6 +106,7 @@ class TotalsFormat:
         the device, unless ``head`` is a host copy of the result of ``head_of``."""
         bucket = torch.cat(list(blocks)).view(torch.float32)
         loss, weight, samples, damaged, *pairs = (self.head_of(blocks[0]) if head is None else head).tolist()
+        is_scaled_up = self.scaler is not None and pairs.pop() > 0
         sums = dict(zip(self.names, pairs[::2], strict=True))
         weights = dict(zip(self.names, pairs[1::2], strict=True))
-        return Totals(loss, weight, samples, damaged, sums, weights), bucket[self._head :]
+        return Totals(loss, weight, samples, damaged, sums, weights, is_scaled_up), bucket[self._head :]
