@@ -107,13 +107,16 @@ def job(folder):
     return reported | {"step": earlier.updates(folder)[-1]}
 
 
+def store(out, sources):
+    return {kind: job(out / kind) for kind in ADDED} | earlier.store(out, sources)
+
+
 def main(sources, here):
     out = STORED_ROOT
     out.mkdir()
     with ExitStack() as stack:
         stack.callback(shutil.rmtree, out)
-        reported = {kind: job(out / kind) for kind in ADDED}
-        earlier.pack(out, reported | earlier.store(out, sources), here / "stored-4d971896")
+        earlier.pack(out, store(out, sources), here / "stored-4d971896")
 
 
 if __name__ == "__main__":

@@ -170,14 +170,14 @@ def places_in(folder):
     return sorted([*folder.glob("run"), *folder.glob("checkpoints-*"), *folder.glob("output/_fthsdp")])
 
 
-def histories(folder):
+def histories(folder, numbers=range(HISTORIES)):
     """Store drawn histories as a search stores a failure. The release passes them, so no command would."""
     from conformance.simulator.client import Simulator
     from conformance.simulator.draw import numbered
     from conformance.simulator.reduce import write_failure
 
     with closing(Simulator()) as simulator:
-        for number in range(HISTORIES):
+        for number in numbers:
             history = numbered(0, number)
             outcome = simulator.run(history)
             assert not outcome.findings

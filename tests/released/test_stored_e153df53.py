@@ -1,5 +1,5 @@
-"""What the releases e153df53 and 4d971896 stored opens completely, and their jobs continue from the right
-step to the weights of a plain loop. ``store_e153df53.py`` and ``store_4d971896.py`` describe the jobs."""
+"""What the releases since e153df53 stored opens completely, and their jobs continue from the right step to
+the weights of a plain loop. The scripts ``store_RELEASE.py`` describe the jobs."""
 
 import json
 import shutil
@@ -20,6 +20,7 @@ from ftruntime.checkpoints.runs import read_run, write_run
 from ftruntime.protocol.proof import Result
 from tests.checkpoints.s3 import needs_s3
 from tests.released import store_4d971896 as added
+from tests.released import store_5e69d88e
 from tests.released import training_e153df53 as script
 from tests.released.store_2782de28 import updates
 from tests.released.store_e153df53 import (
@@ -34,9 +35,11 @@ from tests.released.store_e153df53 import (
 from tests.released.test_stored import said
 from tests.released.test_stored_4eab3f2 import HERE, read_json
 
-REPORTED = {release: read_json(HERE / f"stored-{release}.json") for release in ("e153df53", "4d971896")}
+ROOTS = {"4d971896": added.STORED_ROOT, "5e69d88e": store_5e69d88e.STORED_ROOT}
+REPORTED = {release: read_json(HERE / f"stored-{release}.json") for release in ("e153df53", *ROOTS)}
 SWEEPS = ("sweep", "penalties")
 STREAMS = 8  # of a job that began with one replica
+with_added_jobs = pytest.mark.parametrize("release", ROOTS, indirect=True)
 
 
 def unpack(release, folder):
@@ -44,6 +47,17 @@ def unpack(release, folder):
     with tarfile.open(HERE / f"stored-{release}.tar.xz") as archive:
         archive.extractall(folder, filter="data")
     return folder
+
+
+def unpack_where_stored(release, request):
+    """Extract the archive to the path that its jobs know, until the test ends."""
+    root = ROOTS[release]
+    lock = FileLock(root.with_suffix(".lock"))
+    lock.acquire()
+    request.addfinalizer(lock.release)
+    shutil.rmtree(root, ignore_errors=True)
+    request.addfinalizer(lambda: shutil.rmtree(root))
+    return unpack(release, root)
 
 
 @pytest.fixture(scope="module", params=REPORTED)
@@ -57,7 +71,7 @@ def stored(release, tmp_path_factory):
 
 
 def plain_loop(kind, penalty):
-    model = script.Model((COMMANDS | added.ADDED)[kind][-1])
+    model = script.Model((COMMANDS | added.ADDED | store_5e69d88e.COMMANDS)[kind][-1])
     optimizer, scheduler = script.optimizer_and_scheduler(model)
     two_epochs = torch.stack([script.sample(index) for index in range(script.ROWS)] * 2)
     replicas = 2 if kind == "unlisted" else 1
@@ -134,7 +148,7 @@ def test_the_status_of_a_stored_job_keeps_its_step_rollback_and_lost_time(releas
         assert now.get(key) == then.get(key), key
 
 
-def test_job_notes_are_read_with_all_their_values_and_written_in_format_3(release, stored, tmp_path):
+def test_job_notes_are_read_with_all_their_values_and_keep_a_format_from_3_on(release, stored, tmp_path):
     files = list(stored.rglob("job-*.json"))
     assert any("sweep" in file.parts for file in files)
     for file in files:
@@ -142,7 +156,9 @@ def test_job_notes_are_read_with_all_their_values_and_written_in_format_3(releas
         note_job(tmp_path, job_id, job_notes(file.parent)[job_id])
         then, now = read_json(file), read_json(tmp_path / file.name)
         assert_contains(now["value"], then["value"])
-        assert (then["format"], now["format"]) == (2 if release == "e153df53" else 3, 3)
+        assert now["format"] == max(3, then["format"])
+    formats = {"e153df53": {2}, "4d971896": {3}, "5e69d88e": {3, 4, 5}}
+    assert {read_json(file)["format"] for file in files} == formats[release]
 
 
 @pytest.mark.parametrize(
@@ -175,12 +191,13 @@ def test_stored_emulations_replay_to_the_same_traces(release, stored, monkeypatc
     assert trace in said("replay", "validation/seed-0", "-q")
 
 
-@pytest.mark.parametrize("number", range(HISTORIES))
-def test_a_stored_history_is_read_with_all_its_values(stored, number):
-    file = stored / f"histories/{number}/case.json"
-    then = read_json(file)
-    then.pop("format", None)
-    assert_contains(msgspec.to_builtins(read_case(file)), then)
+def test_stored_histories_are_read_with_all_their_values(stored):
+    files = list(stored.glob("histories/*/case.json"))
+    assert len(files) >= HISTORIES
+    for file in files:
+        then = read_json(file)
+        then.pop("format", None)
+        assert_contains(msgspec.to_builtins(read_case(file)), then)
 
 
 @pytest.mark.slow
@@ -204,14 +221,17 @@ def test_a_stored_job_that_has_lost_its_store_continues_from_the_same_step(relea
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["drawing", "decorated", "penalties"])
-def test_a_stored_job_with_random_draws_or_a_trial_step_continues(tmp_path, kind):
-    assert_continues("4d971896", unpack("4d971896", tmp_path) / kind, added.finish)
+@with_added_jobs
+def test_a_stored_job_with_random_draws_or_a_trial_step_continues(release, tmp_path, capfd, kind):
+    assert_continues(release, unpack(release, tmp_path) / kind, added.finish)
+    assert "has not tested whose job" not in capfd.readouterr().err  # as when a trial step cannot be read
 
 
 @pytest.mark.slow
-def test_a_stored_hugging_face_job_keeps_the_log_of_its_earlier_steps(tmp_path):
-    folder = unpack("4d971896", tmp_path) / "logging"
-    assert_continues("4d971896", folder, added.finish)
+@with_added_jobs
+def test_a_stored_hugging_face_job_keeps_the_log_of_its_earlier_steps(release, tmp_path):
+    folder = unpack(release, tmp_path) / "logging"
+    assert_continues(release, folder, added.finish)
     history = read_json(folder / "output/checkpoint-12/trainer_state.json")["log_history"]
     assert [entry["step"] for entry in history if "loss" in entry] == list(range(1, script.STEPS + 1))
 
@@ -219,15 +239,11 @@ def test_a_stored_hugging_face_job_keeps_the_log_of_its_earlier_steps(tmp_path):
 @needs_s3
 @pytest.mark.slow
 @pytest.mark.parametrize("disk", ["kept", "empty"])
-def test_a_launcher_continues_a_stored_job_from_its_bucket(request, disk):
-    lock = FileLock(added.STORED_ROOT.with_suffix(".lock"))
-    lock.acquire()
-    request.addfinalizer(lock.release)
-    shutil.rmtree(added.STORED_ROOT, ignore_errors=True)
-    request.addfinalizer(lambda: shutil.rmtree(added.STORED_ROOT))
-    folder = unpack("4d971896", added.STORED_ROOT) / "bucket"
+@with_added_jobs
+def test_a_launcher_continues_a_stored_job_from_its_bucket(release, request, disk):
+    folder = unpack_where_stored(release, request) / "bucket"
     if disk == "empty":
         shutil.rmtree(folder / "run")
     with added.empty_bucket() as bucket:
         bucket.put(str(folder / "objects"), added.PREFIX, recursive=True)
-        assert_continues("4d971896", folder, added.finish)
+        assert_continues(release, folder, added.finish)
