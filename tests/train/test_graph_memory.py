@@ -1,5 +1,7 @@
 """No gradient stays in memory that the replay of a graph overwrites. tests/cuda has torch's own graphs."""
 
+import sys
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -10,6 +12,7 @@ from torch.utils.data import DataLoader
 
 from fthsdp import Trainer, replica_mesh
 from ftruntime.train.model.bucket_groups import local
+from ftruntime.train.torch_internals import GRAPH_TREES
 
 from .drawn_habits import graph
 
@@ -63,3 +66,16 @@ def test_a_graphed_model_trains_as_the_eager_one(habit, request):
         if habit == "evaluation":
             model(ROWS)
     torch.testing.assert_close(list(map(local, model.parameters())), list(plain.parameters()))
+
+
+def test_only_gradients_that_do_not_own_their_memory_are_copied(monkeypatch):
+    monkeypatch.delitem(sys.modules, GRAPH_TREES, raising=False)
+    model, optimizer = network()
+    addresses, foreign = {}, bytearray(12)
+    model.bias.register_hook(lambda grad: torch.frombuffer(foreign, dtype=grad.dtype).copy_(grad))
+    for param in model.parameters():
+        param.register_post_accumulate_grad_hook(lambda one: addresses.update({one: one.grad.data_ptr()}))
+    for step in Trainer(model, optimizer, DataLoader(ROWS, 8)).steps(1):
+        for x in step:
+            step.backward(model(x).mean())
+        assert [param.grad.data_ptr() == addresses[param] for param in model.parameters()] == [True, False]

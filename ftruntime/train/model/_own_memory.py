@@ -1,8 +1,10 @@
-"""Moves gradients out of the memory in which a backward pass has returned them.
+"""Moves gradients out of memory that is not theirs alone.
 
 Autograd keeps a parameter's first gradient without a copy. If that is the output of a CUDA graph, then the
 next replay of any graph of the same memory pool may overwrite it, as in the next microbatch or an evaluation.
-A tensor does not show whose memory it has, so all gradients are moved, on any device.
+
+Whoever writes to a gradient again must hold its storage, or have lent it foreign memory. That shows on any
+device. To move all gradients would be simpler, but fragments the memory of jobs that have no graph.
 """
 
 from __future__ import annotations
@@ -13,14 +15,30 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
+from ftruntime.train.torch_internals import has_graph_trees
+
+
+def is_borrowed(gradient: Tensor | None) -> bool:
+    """Return whether something else may write to the memory of ``gradient``."""
+    shard = _shard_of(gradient)
+    if type(shard) is not Tensor or shard.layout != torch.strided:  # a graph returns no sparse tensor
+        return False
+    storage = shard.untyped_storage()
+    has_other_holders = torch._C._storage_Use_Count(storage._cdata) > 2  # than ``shard`` and ``storage``
+    # The graphs of torch.compile hold their outputs only weakly, and still take their memory back.
+    return has_other_holders or not storage.resizable() or has_graph_trees()
+
 
 def move_to_own_memory(gradients: Iterable[Tensor | None]) -> None:
-    """Give ``gradients`` new memory with the same values. They keep their identities and their versions."""
+    """Give borrowed ``gradients`` new memory. They keep their values, identities and versions."""
     by_type: dict[torch.dtype, list[Tensor]] = {}
-    for gradient in gradients:
-        shard = gradient._local_tensor if isinstance(gradient, DTensor) else gradient
-        if type(shard) is Tensor and shard.layout == torch.strided:  # a graph returns no sparse tensor
-            by_type.setdefault(shard.dtype, []).append(shard)
+    for shard in map(_shard_of, gradients):
+        assert shard is not None
+        by_type.setdefault(shard.dtype, []).append(shard)
     for shards in by_type.values():
         for shard, copy in zip(shards, torch._foreach_mul(shards, 1), strict=True):  # one launch for all
             shard.data = copy
+
+
+def _shard_of(gradient: Tensor | None) -> Tensor | None:
+    return gradient._local_tensor if isinstance(gradient, DTensor) else gradient

@@ -22,7 +22,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.train._torch_patches import fsdp_sums_hooked
 from ftruntime.train.torch_internals import TrainingState
 
-from ._own_memory import move_to_own_memory
+from ._own_memory import is_borrowed, move_to_own_memory
 from .tensor_memory import local
 
 
@@ -156,7 +156,7 @@ class FsdpGroup:
         for param in filter(_has_gradient, self._start_of):
             if param not in self._moved:
                 self._moved.add(param)
-                move_to_own_memory(_unreduced(param))
+                move_to_own_memory(filter(is_borrowed, _unreduced(param)))
 
     def _packed(self) -> list[Any]:
         """Return the parameters in the order of the flat gradient, which torch 2.16 sorts by type (!)."""
