@@ -18,7 +18,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 import fthsdp
 
-STEPS, REQUEUE_AT, KILL_AT = 12, 3, 9
+STEPS, REQUEUE_AT, KILL_AT = 12, 3, 7
 NAME, REPLICA = sys.argv[1], os.environ.get("FTHSDP_REPLICA")
 
 
@@ -89,7 +89,7 @@ def lora():
     first = weights_of(model)
     rows = [{"input_ids": row, "labels": row} for row in torch.randint(256, 2000, (2 * STEPS, 4))]
     arguments = partial(hf.TrainingArguments, "out" if REPLICA else "stock-out", fp16=True, max_steps=STEPS)
-    options = {"per_device_train_batch_size": 1, "save_steps": 4, "train_sampling_strategy": "sequential"}
+    options = {"per_device_train_batch_size": 1, "train_sampling_strategy": "sequential"}
     options |= {"optim": "adamw_torch"} if "without_fused" in NAME else {}
 
     class Scales(hf.TrainerCallback):
