@@ -9,9 +9,10 @@ import pytest
 import torch
 from torch import nn
 from torch.amp import GradScaler
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.utils.data import DataLoader
 
-from fthsdp import ConfigError, Trainer
+from fthsdp import ConfigError, Trainer, replica_mesh
 from ftruntime.train.state._grad_scaler import advance
 from tests.processes import Processes
 
@@ -47,6 +48,7 @@ def test_overflows_change_the_scale_as_in_the_plain_loop_and_warn_nobody(count, 
         optimizer.zero_grad()
 
     def before_update(update):
+        assert model[0].weight.grad.nan_to_num(0, 0, 0).abs().max() < 9, "unscaled, also after an overflow"
         seen = 0.0 if update.skipped else float(model[0].weight.grad.norm())
         found.append([scaler.get_scale(), update.loss, update.grad_norm, seen])
 
@@ -130,6 +132,71 @@ def test_what_cannot_work_with_a_scaler_is_refused_at_the_start():
         trained(torch.float16, scaler=1024.0)
     with pytest.raises(ConfigError, match=r"exclude.*use skip"):
         trained(torch.float16, scaler=GradScaler("cpu"), config={"not_finite": "exclude"})
+
+
+def test_a_hook_may_set_the_scale():
+    scaler = GradScaler("cpu")
+    trained(torch.float16, scaler=scaler, after_update=lambda update: scaler.update(128.0))
+    assert scaler.get_scale() == 128
+
+
+@pytest.mark.parametrize("weights", [(900, 0), (0, 900), (900, 1)])
+def test_unequal_weights_do_not_make_the_gradients_that_fsdp_holds_overflow(weights, request):
+    plain, model = network()[0][:1], network()[0][:1]
+    fully_shard(model, mesh=replica_mesh(), mp_policy=MixedPrecisionPolicy(torch.float16))
+    request.addfinalizer(torch.distributed.destroy_process_group)
+    job = Trainer(
+        model,
+        torch.optim.SGD(model.parameters()),
+        DataLoader(ROWS, 4),
+        accumulation=2,
+        scaler=GradScaler("cpu"),
+    )
+    for step in job.steps(1):
+        plain.zero_grad()
+        for index, x in enumerate(step):
+            model.set_requires_gradient_sync(index == 1)
+            step.backward(model(x).float().square().mean(), weights[index])
+            (plain(x).square().mean() * weights[index] / sum(weights)).backward()
+    assert job.last_update.grad_norm == pytest.approx(
+        float(nn.utils.clip_grad_norm_(plain.parameters(), 9)), 2e-3
+    )
+
+
+def test_an_adapter_that_counts_its_tokens_first_scales_them_all_alike():
+    model, roots = nn.Linear(1, 1), []
+    options = {"accumulation": 2, "scaler": GradScaler("cpu", 64.0), "warm_up": False}
+    job = Trainer(model, torch.optim.SGD(model.parameters()), DataLoader([63, 1]), **options)
+    for step in job.steps(1):
+        step._foresee(float)
+        for tokens in map(float, step):
+            loss = tokens * model.bias.sum()
+            loss.register_hook(lambda gradient: roots.append(float(gradient)))
+            step.backward(loss, tokens)
+    assert roots == [63, 1] and job.last_update.grad_norm == (63 * 63 + 1) / 64
+
+
+SCALED = """
+import torch, fthsdp
+torch.manual_seed(0)
+model, loader = torch.nn.Linear(8, 8).cuda(), torch.utils.data.DataLoader(torch.randn(400, 8), 2)
+scaler = torch.amp.GradScaler(init_scale=2.0**19, growth_interval=2)
+options = dict(scaler=scaler, batch="constant", max_norm=1.0, save_every=4, config=dict(max_skipped=1))
+for step in fthsdp.Trainer(model, torch.optim.AdamW(model.parameters()), loader, **options).steps(14):
+    for x in step:
+        with torch.autocast("cuda"):
+            loss = model(x).float().square().mean()
+        step.backward(loss)
+assert scaler.get_scale() < 2**22, "it has overflowed"
+"""
+
+
+@pytest.mark.slow
+def test_the_crash_test_spares_a_job_on_gpus_that_overflows(crashtest, tmp_path):
+    (tmp_path / "train.py").write_text(SCALED)
+    crash = {"kind": "crash", "step": 2, "point": "compute.bucket", "rank": [1, 0]}
+    command = "fthsdp launch --replicas 2 -- train.py"
+    assert crashtest(command, faults=[crash], mock_gpu="h100:8", folder=tmp_path).ok
 
 
 DIVERGING = """

@@ -1,12 +1,13 @@
 """Keeps the gradients outside FSDP from staying in a CUDA graph's memory (``model/_own_memory``).
 
-They are moved when their pass ends, one bucket at a time. The step's end needs room for one bucket anyway,
-whereas a copy at a gradient's arrival would add to the activations.
+They are moved when their pass ends, one bucket at a time. A copy at a gradient's arrival would cost a launch
+for each, and add to the memory of the activations.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 
 from torch import Tensor
 
@@ -28,8 +29,16 @@ class BorrowedGradients:
         if param.grad is not None and (bucket := self._without_gradient.pop(id(param), None)) is not None:
             self._new.setdefault(bucket, []).append(param)
 
-    def move_all(self) -> None:
-        while self._new:
-            params = [param for param in self._new.popitem()[1] if is_borrowed(param.grad)]
-            with self._checksums.own_write(params):  # a GPU's sum depends on the alignment
-                move_to_own_memory(param.grad for param in params)
+    @contextmanager
+    def moved_after(self) -> Iterator[None]:
+        """Wrap a backward pass. A nested one leaves the gradients of the outer pass alone, because autograd
+        has not waited for their streams yet."""
+        outer, self._new = self._new, {}
+        try:
+            yield
+        finally:
+            new, self._new = self._new, outer
+        for params in new.values():
+            borrowed = [param for param in params if is_borrowed(param.grad)]
+            with self._checksums.own_write(borrowed):  # a GPU's sum depends on the alignment
+                move_to_own_memory(param.grad for param in borrowed)

@@ -84,6 +84,7 @@ class FsdpGroup:
         self.tied = {param.sharded_param for param in trained if distinct[param.sharded_param] is not param}
         *self.starts, self.elements = accumulate(map(_padded, distinct.values()), initial=0)
         self.before_reduce: Callable[[Tensor, Tensor, float], None] | None = None  # gets unsharded gradients
+        self.sums_in_float16 = (group.mp_policy.reduce_dtype or group.mp_policy.param_dtype) == torch.float16
         self.predivisor = 1  # of each rank's gradients, before they are summed
         self.marked: set[Tensor] = set()
         starts = dict(zip(self.params, self.starts, strict=True))
@@ -106,10 +107,9 @@ class FsdpGroup:
     def predivide_float16(self) -> None:
         """Divide gradients that are summed in float16 by the same power of two as plain FSDP does. Their sum
         then overflows at the same scale of a ``GradScaler``."""
-        policy, ranks = self._group.mp_policy, self.mesh.size()
-        if (policy.reduce_dtype or policy.param_dtype) == torch.float16:
-            while ranks % self.predivisor == 0 and self.predivisor**2 < ranks:
-                self.predivisor *= 2
+        ranks = self.mesh.size()
+        while self.sums_in_float16 and ranks % self.predivisor == 0 and self.predivisor**2 < ranks:
+            self.predivisor *= 2
 
     def use_as_gradient(self, total: Tensor) -> None:
         """Make each ``param.grad`` a view of ``total``, so that FSDP keeps no gradients of its own. Call it

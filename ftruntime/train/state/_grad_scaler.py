@@ -15,6 +15,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 import numpy as np
+import torch
 from torch.amp.grad_scaler import GradScaler
 
 from ftruntime.protocol.errors import ConfigError
@@ -36,6 +37,8 @@ def enabled_scaler(given: Any) -> GradScaler | None:
         raise ConfigError(
             f"scaler is a {type(given).__name__}, with its own rules: give a torch.amp.GradScaler"
         )
+    # A hook's ``update(new_scale)`` needs the scale's tensor. On the host, it is read without a wait.
+    given.scale(torch.ones((), device="cpu"))
     return given if given.is_enabled() else None
 
 
