@@ -31,6 +31,7 @@ nav:
       - Run an unchanged script: docs/guides/unchanged-script.md
       - Convert a script: docs/guides/convert.md
       - Hugging Face: docs/guides/hugging-face.md
+      - First hour on a GPU host: docs/guides/gpu-host.md
       - Slurm and Kubernetes: docs/guides/cluster.md
       - Checkpoints and preemption: docs/guides/checkpoints.md
       - Monitoring and hangs: docs/guides/monitor.md

@@ -1,6 +1,6 @@
 """Train a small language model on made-up text, and survive whatever dies meanwhile (docs/tutorial.md).
 
-    fthsdp launch --replicas 3 -- examples/tutorial.py --steps 2000
+    CUDA_VISIBLE_DEVICES= fthsdp launch --replicas 3 -- examples/tutorial.py --steps 2000
 
 The lines that differ from a plain PyTorch script are marked with (ft).
 """

@@ -7,6 +7,7 @@ import atexit
 import gc
 import os
 import signal
+from pathlib import Path
 
 import pytest
 from hypothesis import settings
@@ -17,7 +18,7 @@ from tests import gate
 from tests.order import CpuRecorder, dealt, recorded
 
 # Before anything imports Triton, as torch may: its own library is made for the interpreter, or it is not.
-# TRITON_INTERPRET=0 is for tests that need a GPU.
+GIVEN_VARIABLES = {name: os.environ.get(name) for name in ("TRITON_INTERPRET", "CUDA_VISIBLE_DEVICES")}
 os.environ.setdefault("TRITON_INTERPRET", "1")
 if os.environ["TRITON_INTERPRET"] == "1":  # or a Trainer would take the machine's GPU
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
@@ -63,6 +64,13 @@ def _is_whole_suite(config):
     return config.args_source is config.ArgsSource.TESTPATHS
 
 
+def _show_gpus():
+    os.environ["TRITON_INTERPRET"] = GIVEN_VARIABLES["TRITON_INTERPRET"] or "0"
+    os.environ.pop("CUDA_VISIBLE_DEVICES", None)
+    if (visible := GIVEN_VARIABLES["CUDA_VISIBLE_DEVICES"]) is not None:
+        os.environ["CUDA_VISIBLE_DEVICES"] = visible
+
+
 def pytest_configure(config):
     """Tests marked ``slow`` run when asked for: by ``-m``, ``-k`` or ``--last-failed``, or by their path."""
     option = config.option
@@ -71,6 +79,10 @@ def pytest_configure(config):
         option.markexpr = "not slow"
     if config.getoption("record_cpu", default=False):
         config.pluginmanager.register(CpuRecorder())
+    if all(
+        Path(path).resolve().is_relative_to(Path(__file__).resolve().parent / "cuda") for path in config.args
+    ):
+        _show_gpus()
 
 
 @pytest.fixture(autouse=True)

@@ -50,6 +50,24 @@ def run_pytest(folder, files, *arguments):
     return done.stdout
 
 
+@pytest.mark.slow
+def test_the_summaries_of_both_fixtures_arrive_from_a_worker_of_xdist(tmp_path):
+    test = """
+import json
+
+def test_it(crashtest, dry_run):
+    crashtest.summary.append("a line of the crash test")
+    for number, verdict in enumerate(["held", "held", "not exercised"]):
+        check = {"guarantees": {"catch-up convergence": {"verdict": verdict}}}
+        run = {"command": ["a.py"], "gpus": "h100", "check": check, "substituted": [{"part": "CUDA graphs"}]}
+        (folder := dry_run._folder / f"{number}/job").mkdir(parents=True)
+        (folder / "rehearsal.json").write_text(json.dumps(run))
+"""
+    output = run_pytest(tmp_path, {"test_it.py": test}, "-pxdist.plugin", "-n1")
+    for text in ("a line of the crash test", "held (2 of 3 runs)", "not tested: CUDA graphs"):
+        assert output.count(text) == 1, output
+
+
 def test_the_plugin_knows_every_option_of_the_suites():
     assert set(pytest_plugin.OPTIONS) == set(OPTIONS)
     assert set(pytest_plugin.OPTIONS_WITH_VALUE) == {name for name in OPTIONS if "metavar" in OPTIONS[name]}

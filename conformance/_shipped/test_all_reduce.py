@@ -45,7 +45,11 @@ class TestNccl(_AllReduce):
         return machine.lacks_gpus(cls.members)
 
     @pytest.fixture
-    def join(self) -> Callable[..., AllReduce]:
+    def join(self, monkeypatch: pytest.MonkeyPatch) -> Callable[..., AllReduce]:
+        # Each member sets these around its calls. Here all are threads, and would undo each other's changes.
+        monkeypatch.setenv("TORCH_NCCL_BLOCKING_WAIT", "1")
+        monkeypatch.setenv("TORCH_NCCL_EXTRA_DUMP_ON_EXEC", "0")
+
         def on_its_own_gpu(me: MemberId, dtype: str, timeout_s: float) -> AllReduce:
             torch.cuda.set_device(me.replica)
             return Collective(me, Nccl(), dtype, host="127.0.0.1", patience=timeout_s)

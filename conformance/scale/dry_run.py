@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from emulator.rehearsal.faults import has_struck
 from faultinject import Schedule, dump, dumps
 from faultinject._schedule_runs import ScheduleRuns, inputs_of
 from ftruntime.launch.ranks.parent_death import bound
@@ -49,6 +50,7 @@ class DryRun:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._runs: ScheduleRuns[Outcome] | None = None
+        self._unprovoked: Outcome | None = None  # of a job that has failed before its first fault
 
     def __call__(
         self,
@@ -84,10 +86,11 @@ class DryRun:
         words = (*_flags(options), "--", *command)
         if self._runs is None or self._runs.is_over():
             self._runs = ScheduleRuns(_symptom)
+        self._unprovoked = None
         summary, failure = self._runs.result(
             (shape, words, inputs_of(words, Path.cwd())),
             tuple(schedule.faults),
-            lambda faults: self._run(replace(schedule, faults=faults), words),
+            lambda faults: self._unprovoked or self._run(replace(schedule, faults=faults), words),
         )
         if failure:
             raise AssertionError(failure)
@@ -107,4 +110,8 @@ class DryRun:
         summary = json.loads(file.read_bytes()) if file.exists() else {}
         lines = [*(summary.get("problems") or last), dumps(schedule), f"output: {log}"]
         lines.append(f"replay: fthsdp run {shlex.join(arguments)}")
-        return Outcome(summary, "\n".join(lines) if status else "")
+        outcome = Outcome(summary, "\n".join(lines) if status else "")
+        was_struck = any(has_struck(file.parent, index) for index in range(len(schedule.faults)))
+        if status and not (was_struck or summary.get("check")):
+            self._unprovoked = outcome  # so fewer faults need no job
+        return outcome

@@ -1,9 +1,6 @@
 """The conformance suite on torch's NCCL group. test_collectives.py runs it on a stand-in with values."""
 
-import warnings
-
 import pytest
-import torch
 
 from conformance.allreduce import AllReduceConformance
 from ftruntime.ftar import backends
@@ -11,17 +8,7 @@ from ftruntime.ftar.verified import Verified
 from ftruntime.protocol.config import Ftar, JobConfig, Timeouts
 from ftruntime.seams import AllReduceOptions
 
-# The stand-in runs no kernel of torch, so the few that matter here compute on the host.
-KERNELS = {
-    "fill_.Scalar": lambda x, value: x.copy_(torch.full(x.shape, value, dtype=x.dtype)),
-    "equal": lambda x, y: x.cpu().equal(y.cpu()),
-    "eq.Scalar": lambda x, value: x.cpu() == value,
-    "ne.Tensor": lambda x, y: x.cpu() != y.cpu(),
-}
-library = torch.library.Library("aten", "IMPL")
-with warnings.catch_warnings(action="ignore"):
-    for name, kernel in KERNELS.items():
-        library.impl(name, kernel, "CUDA")
+pytest_plugins = ["tests.cuda.host_kernels"]
 
 
 class TestNccl(AllReduceConformance):

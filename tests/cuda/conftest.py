@@ -17,6 +17,21 @@ def gpus(request):
     """The variables for two GPUs. The run on real ones settles what the stand-in only assumes."""
     if request.param == "stand_in":
         return request.getfixturevalue("stand_in")
-    if torch.cuda.device_count() < 2:
-        pytest.skip("needs two GPUs")
+    require_gpus(request, 2)
     return {}
+
+
+@pytest.fixture(params=["one_gpu"])
+def gpu(request):
+    """A GPU that computes, for a test in pytest's own process."""
+    require_gpus(request, 1)
+    return torch.device("cuda", 0)
+
+
+def require_gpus(request, count):
+    """Skip the test without so many GPUs. If ``-k`` has asked for them, fail, or pytest would exit with 0."""
+    if (found := torch.cuda.device_count()) < count:
+        reason = f"it needs {count} of this host's GPUs, and torch finds {found} (docs/guides/gpu-host.md)"
+        if request.param in request.config.option.keyword:
+            pytest.fail(reason, pytrace=False)
+        pytest.skip(reason)

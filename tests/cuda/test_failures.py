@@ -14,7 +14,7 @@ from fthsdp.doctor import waiting_kernel
 from ftruntime import gpu_health
 from ftruntime.failure_record import BROKEN_GPU
 from tests.driver import hangs
-from tests.processes import Processes, free_port
+from tests.processes import FTHSDP, ROOT, Processes, free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("stand_in")]
 
@@ -58,6 +58,15 @@ def test_broken_gpus_and_hangs_in_a_pipeline_are_attributed_to_their_hosts(tmp_p
     found = hangs.run("fsdp+pp", faults, tmp_path, nccl=True)
     assert [one.verdict for one in found] == ["right"] * 5, found
     assert [one.host in one.excluded for one in found] == [True, True, False, False, False]
+
+
+def test_the_tutorial_trains_on_a_host_whose_driver_is_too_old(stand_in, tmp_path):
+    command = re.search(r"^.*fthsdp launch .*", (ROOT / "docs/tutorial.md").read_text(), re.M)[0]
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    variables, _, arguments = command.partition("fthsdp ")
+    with Processes(tmp_path, **stand_in, STAND_IN_INIT_ERROR="35") as job:
+        launcher = job.start("env", *variables.split(), *FTHSDP, *arguments.split(), "--steps=3")
+        assert job.exit_status(launcher) == 0, job.output
 
 
 def test_a_host_whose_cuda_cannot_start_fails_with_its_error_and_a_spare_replaces_it(stand_in, tmp_path):

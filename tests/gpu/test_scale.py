@@ -294,3 +294,11 @@ class TestTheExample(ScaleConformance):
     @pytest.fixture
     def script(self):
         return [EXAMPLE]
+
+
+@pytest.mark.slow
+def test_a_script_that_cannot_start_is_not_tried_with_fewer_faults(tmp_path):
+    (tmp_path / "train.py").write_text("import fthsdp\nopen('missing/train.log', 'a')")
+    with pytest.raises(AssertionError, match=r"train\.log"):
+        DryRun(tmp_path)([tmp_path / "train.py"], Schedule(job=SMALL, faults=(CRASH,)))
+    assert len(list(tmp_path.glob("run-*"))) == 1

@@ -1,5 +1,4 @@
-"""Tests the device on which a rank trains. Tests that need a GPU are skipped without one, and have not been
-run yet."""
+"""Tests the device on which a rank trains."""
 
 from __future__ import annotations
 
@@ -21,8 +20,6 @@ from ftruntime.train.model import accelerator
 from . import far
 from .test_trainee import ENVIRONMENT, make
 from .test_warm_up import Samples
-
-GPU = pytest.mark.skipif(not torch.accelerator.is_available(), reason="needs a GPU")
 
 
 @pytest.fixture
@@ -114,21 +111,6 @@ def test_the_socket_ring_is_refused_on_a_gpu(device, monkeypatch):
     model = torch.nn.Linear(2, 3)
     with pytest.raises(ConfigError, match="FTHSDP_SUMS is ring, which sums on the CPU: on a GPU choose ftar"):
         Trainer(model, torch.optim.SGD(model.parameters()), Samples(), samples_per_step=4)
-
-
-@GPU
-def test_a_state_on_a_gpu_is_copied_to_pinned_memory_and_back():
-    place = accelerator.place_of(local_device())
-    parts = [torch.arange(7, dtype=torch.uint8, device=place.device), memoryview(bytearray(b"extras"))]
-    assert there_and_back(place, parts) == [list(range(7)), list(b"extras")]
-
-
-@GPU
-def test_a_norm_on_a_gpu_equals_that_on_the_host():
-    place = accelerator.place_of(local_device())
-    numbers = torch.arange(1000, dtype=torch.float32)
-    on_host = OnHost().norm([numbers.view(torch.uint8).numpy()], "float32")
-    assert place.norm([numbers.to(place.device).view(torch.uint8)], "float32") == pytest.approx(on_host)
 
 
 def test_threads_never_enter_the_same_stream(device, monkeypatch):

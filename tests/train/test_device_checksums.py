@@ -46,11 +46,8 @@ def test_changes_that_cancel_in_one_sum_are_found(change):
     assert checksum(changed) != checksum(weights())
 
 
-@pytest.mark.parametrize("device", ["cpu", "cuda"])
-def test_a_checksum_depends_on_neither_the_alignment_nor_the_device(device):
-    if device == "cuda" and not torch.cuda.is_available():
-        pytest.skip("needs a GPU")
-    shifted = torch.cat([torch.zeros(1, dtype=torch.uint8), weights().view(torch.uint8)]).to(device)
+def test_a_checksum_does_not_depend_on_the_alignment():
+    shifted = torch.cat([torch.zeros(1, dtype=torch.uint8), weights().view(torch.uint8)])
     assert checksum(shifted[1:]) == checksum(shifted[1:].clone()) == checksum(weights())
 
 
