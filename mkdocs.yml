@@ -136,6 +136,7 @@ nav:
           - ftruntime/checkpoints/README.md
           - fthsdp/doctor/README.md
       - Test harness:
+          - conformance/README.md
           - conformance/simulator/README.md
           - faultinject/README.md
           - emulator/README.md

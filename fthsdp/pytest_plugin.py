@@ -89,8 +89,9 @@ def crashtest(pytestconfig: pytest.Config) -> Iterator[CrashTester]:
 @pytest.fixture(scope="session")
 def dry_run(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> Iterator[DryRun]:
     """Run a job on mock GPUs and nodes, and check the guarantees: ``dry_run("train.py", schedule)``."""
-    from conformance.scale._tally import tally
     from conformance.scale.dry_run import DryRun
+
+    from ._dry_run_tally import tally
 
     folder = tmp_path_factory.mktemp("dry-run")
     yield DryRun(folder)

@@ -46,6 +46,7 @@ class TestNccl(_AllReduce):
 
     @pytest.fixture
     def join(self, monkeypatch: pytest.MonkeyPatch) -> Callable[..., AllReduce]:
+        """Give each member a GPU of its own."""
         # Each member sets these around its calls. Here all are threads, and would undo each other's changes.
         monkeypatch.setenv("TORCH_NCCL_BLOCKING_WAIT", "1")
         monkeypatch.setenv("TORCH_NCCL_EXTRA_DUMP_ON_EXEC", "0")

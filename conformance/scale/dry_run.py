@@ -15,9 +15,9 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from emulator.rehearsal.faults import has_struck
 from faultinject import Schedule, dump, dumps
 from faultinject._schedule_runs import ScheduleRuns, inputs_of
+from faultinject.live.injector import struck_file
 from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.protocol.errors import ConfigError
 
@@ -111,7 +111,9 @@ class DryRun:
         lines = [*(summary.get("problems") or last), dumps(schedule), f"output: {log}"]
         lines.append(f"replay: fthsdp run {shlex.join(arguments)}")
         outcome = Outcome(summary, "\n".join(lines) if status else "")
-        was_struck = any(has_struck(file.parent, index) for index in range(len(schedule.faults)))
+        was_struck = any(
+            struck_file(file.parent, n, "anywhere").exists() for n in range(len(schedule.faults))
+        )
         if status and not (was_struck or summary.get("check")):
             self._unprovoked = outcome  # so fewer faults need no job
         return outcome

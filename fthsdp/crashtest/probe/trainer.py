@@ -71,6 +71,7 @@ class TrainerProbe:
         self._objects: dict[str, Any] = {}
 
     def install(self) -> None:
+        """Hook into every Trainer that this process makes."""
         ObservedDriver.probe = self
         Job.execution = ObservedExecution
         vars(shrunk)["Driver"] = ObservedDriver  # a shrunk replica makes one driver for each position
