@@ -96,7 +96,8 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     clock:              "virtual", or "wall": workers are hosts that can be killed, each with whole replicas
     speed:              virtual seconds per second of wall-clock time
     revision:           the version of the protocol's rules; a run stored by an earlier release keeps its own
-    restart_rules:      2: the launcher gives up a job that gets no further; 1: it never does
+    restart_rules:      2: the launcher gives up a job that gets no further; 1: it never does; 0: nor do
+                        the leaders rely on it, as in a job that ``fthsdp launch`` has not started
     overrides:          any other key of JobConfig, nested as there; they win over the fields above
     """
 
@@ -156,8 +157,8 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     worker_timeout: float = 300.0
     clock: Literal["virtual", "wall"] = "virtual"
     speed: float = 1.0
-    revision: Literal[1, 2, 3, 4, 5, 6] = JOB.revision
-    restart_rules: Literal[1, 2] = 2
+    revision: Literal[1, 2, 3, 4, 5, 6, 7] = JOB.revision
+    restart_rules: Literal[0, 1, 2] = 2
     overrides: dict[str, Any] = {}
 
     def __post_init__(self) -> None:

@@ -61,7 +61,7 @@ class FingerprintDevice:
         "replica", "position", "shared", "step", "lineage", "state", "hbm", "host",
         "compute", "copy", "slow", "speed", "flip", "nan", "inf", "not_finite",
         "_grads", "_grad_bytes", "_retained", "_computing", "_ready", "compute_s",
-        "_rounds", "_served", "_frozen", "_staged", "_kept_sums", "flip_probability",
+        "_rounds", "_served", "_frozen", "_staged", "_kept_sums", "flip_probability", "flip_shift",
     )  # fmt: skip
 
     def __init__(self, replica: Replica, position: Position, shared: Shared, lineage: Lineage) -> None:
@@ -76,6 +76,7 @@ class FingerprintDevice:
         self.slow, self.flip, self.nan, self.inf = 1.0, -1, False, False
         self.speed = 1.0  # below 1 in a shrunk replica
         self.flip_probability = 0.0  # of each backward pass; 0: a flip strikes once
+        self.flip_shift = 0  # moves the bit that flips in a state
         self.not_finite = False  # the gradients that were computed last are not finite
         self.step, self.lineage = 0, lineage
         self.state: State = self.initial_state()
@@ -130,7 +131,7 @@ class FingerprintDevice:
 
     def flipped(self, state: State, part: str) -> State:
         """Return ``state`` with one bit flipped in ``part``, which is "parameter" or "optimizer"."""
-        return state ^ (1 << _PART_BIT[part])
+        return state ^ (1 << (_PART_BIT[part] + self.flip_shift) % 64)
 
     def spoilt(self, data: Any) -> Any:
         """Return the chunk ``data`` with one bit flipped."""

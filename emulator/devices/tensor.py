@@ -78,7 +78,7 @@ class TensorDevice(FingerprintDevice):
     def flipped(self, state: State, part: str) -> State:
         found: Tensor = state.clone()
         third = (len(state) - 1) // 3
-        place = 1 if part == "parameter" else 1 + third
+        place = (1 if part == "parameter" else 1 + third) + self.flip_shift % third
         _flip(found[place : place + 1])
         return found
 

@@ -8,6 +8,7 @@ from faultinject import vocabulary as v
 from faultinject.spares import broken_gpus
 
 from ..cluster.link_faults import LinkFaultKind
+from ..job.process import Process
 from ..job.process_faults import fail, faults_of
 from .injector import Effects, Injector
 from .network import hinder
@@ -82,9 +83,14 @@ def _spells(fault: v.Slow, now: float) -> list[tuple[float, float]]:
     return [(start, min(end, start + fault.period / 2)) for start in starts if start < end]
 
 
+def _shift(process: Process) -> int:
+    """Return by how much the flipped bit moves. Two replicas with one flip would outvote a healthy one."""
+    return process.address[0] if process.job.config.revision > 6 else 0
+
+
 def corrupt_gradient(i: Injector, fault: v.CorruptGradient, now: float) -> None:
     for process in i.registered(fault):
-        process.device.flip_bit(FLIPPED_BIT, fault.probability or 0.0)
+        process.device.flip_bit(FLIPPED_BIT + _shift(process), fault.probability or 0.0)
 
 
 def nan_gradient(i: Injector, fault: v.NanGradient, now: float) -> None:
@@ -107,6 +113,7 @@ def corrupt_optimizer(i: Injector, fault: v.CorruptOptimizer, now: float) -> Non
 
 def _corrupt_state(i: Injector, fault: v.AnyFault, part: str) -> None:
     for process in i.registered(fault):
+        process.device.flip_shift = _shift(process)
         process.device.flip_state(part)
     i.for_good(fault)
 

@@ -110,5 +110,13 @@ class Frozen(HubMessage, frozen=True, array_like=True, tag=True):
     is_frozen: bool
 
 
+class _Starved(HubMessage, frozen=True, array_like=True, tag=True):
+    """Reports that a process waits for its loader, so that its heartbeat shows no advance ``until`` then."""
+
+    life: Life
+    position: Position
+    until: float
+
+
 Command = Start | End | Inject | Detach | AskToLeave | AskToGrow | Forget
-Report = Died | Left | Frozen
+Report = Died | Left | Frozen | _Starved

@@ -11,6 +11,8 @@ from typing import Any
 
 import msgspec
 
+from ftruntime.launch.rules.stalls import LEAST_S
+from ftruntime.limits import HANG_S
 from ftruntime.protocol import events as e
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ids import Address, Incarnation, Position, Replica
@@ -30,6 +32,7 @@ from .commands import (
     Left,
     Life,
     Start,
+    _Starved,
 )
 from .earlier_saving import EarlierLeader
 from .interface import EmulatedJob
@@ -52,6 +55,7 @@ class Hosts:
         self.warm_up = [0.0] * job.config.replicas
         self._ended: list[Process] = []  # whose devices are not freed yet
         self._known: dict[Address, Incarnation] = {}  # the last life that was seen to end
+        self._is_launched = job.config.revision > 6 and job.settings.restart_rules > 0
 
     def hear(self, command: HubMessage, now: float) -> None:
         self._job.alike.settle_all()
@@ -76,6 +80,8 @@ class Hosts:
             if config.revision < 4 and position == 0:
                 rank.leader = EarlierLeader(config, replica, nonce, life, layout)
                 rank.leader.place = place
+            if self._is_launched and rank.leader is not None:
+                rank.leader.rely_on_launcher(HANG_S)
             process = Process(job, rank, job.make_device(replica, position), address, command.life)
             process.mates = team
             if layout is not None:
@@ -159,6 +165,11 @@ class Hosts:
         """Tell the launcher that ``process`` has frozen, or runs again."""
         if process.alive and self._job.config.revision > 4:
             self._job.report(Frozen(process.life, process.address[1], process.deaf), now)
+
+    def report_wait(self, process: Process, until: float, now: float) -> None:
+        """Tell the launcher that ``process`` gets no samples ``until`` then, if that is long."""
+        if self._is_launched and until - now >= LEAST_S:
+            self._job.report(_Starved(process.life, process.address[1], until), now)
 
     def kill(self, process: Process, now: float) -> None:
         """End ``process``. Its connections are reset, so the other ranks of its ring learn of it at once."""

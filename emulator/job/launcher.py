@@ -2,7 +2,7 @@
 rest of the replica, expire its lease, and restart it after a modelled delay.
 
 The real launcher's ``Supervisor`` decides whether a replica is stuck, whether and when it is restarted, and
-whether the job is given up. With ``restart_rules`` 1 it counts no failures, as in earlier releases' runs.
+whether the job is given up. With ``restart_rules`` below 2 it counts no failures.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from ftruntime.protocol.ids import Address, Incarnation, MemberId, Position, Rep
 from ..cluster.consensus_store import EmulatedStore
 from ..config.settings import RunSettings
 from ..engine.kernel import Kernel
-from .commands import COMMAND_S, Command, Died, End, Frozen, HubMessage, Left, Life, Start
+from .commands import COMMAND_S, Command, Died, End, Frozen, HubMessage, Left, Life, Start, _Starved
 
 LOOKS_EVERY_S = 30.0  # between checks of the replica's lease, by which revisions up to 4 found a hang
 RENEWALS_MISSED = 2  # tolerated: the store may lose leases, which live leaders soon renew
@@ -72,6 +72,7 @@ class Launcher:
         self.supervisor = Supervisor(range(replicas), BACKOFF, Limits())
         self._tells_all = hub.settings.restart_rules > 1
         self._frozen: dict[Life, set[Position]] = {}  # the lives that are being polled
+        self._starved_until: dict[Life, float] = {}
         self.given_up = ""
         self._delay = [0.0] * replicas
         self._start_up_s = [0.0] * replicas  # what the latest restart takes without any delay
@@ -291,26 +292,53 @@ class Launcher:
         if not report.is_frozen:
             self._frozen.get(report.life, set()).discard(report.position)
             return
-        if report.life not in self._frozen:
-            self._hub.kernel.at(now + POLL_S, self._poll, report.life)
-        self._frozen.setdefault(report.life, set()).add(report.position)
+        self._watch(report.life, now)
+        self._frozen[report.life].add(report.position)
+
+    def _starved(self, report: _Starved, now: float) -> None:
+        self._watch(report.life, now)
+        self._starved_until[report.life] = max(report.until, self._starved_until.get(report.life, 0.0))
+
+    def _watch(self, life: Life, now: float) -> None:
+        if life not in self._frozen:
+            self._frozen[life] = set()
+            self._hub.kernel.at(now + POLL_S, self._poll, life)
 
     def _poll(self, life: Life, now: float) -> None:
-        """Ask the supervisor about a life for as long as it has frozen processes. A healthy life is not
-        polled, since that would only cost time."""
+        """Ask the supervisor about a life for as long as a process is frozen or waits for samples. A healthy
+        life is not polled, since that would only cost time."""
         replica, hub, supervisor = life[0], self._hub, self.supervisor
-        if not (self._present(life) and self._frozen[life]):
+        if not (self._present(life) and (self._frozen[life] or now < self._starved_until.get(life, 0.0))):
             del self._frozen[life]
+            self._starved_until.pop(life, None)
             if self._present(life):
                 supervisor.poll(replica, Vitals(Condition.IDLE))
             return
         hub.kernel.at(now + POLL_S, self._poll, life)
         if now < self._away_until[replica]:
             return
-        vitals = Vitals(Condition.SUSPENDED, round_s=hub.config.timeouts.round)
-        if (found := supervisor.poll(replica, vitals)) is not None:
+        round_s = hub.config.timeouts.round
+        if self._frozen[life]:
+            found = supervisor.poll(replica, Vitals(Condition.SUSPENDED, round_s=round_s))
+        else:
+            vitals = Vitals(Condition.BUSY, round_s=round_s)
+            found = supervisor.stalls.poll(replica, vitals, lambda: self._is_expendable(replica))
+        if found is not None and not found.can_save:
             hub.reached("launcher.no_lease", (replica, 0), now)
             self.end(replica, found.reason, now, Ended.HUNG)
+
+    def _is_expendable(self, replica: Replica) -> bool:
+        """Whether the newest state is saved, or held by another replica that has not stalled. If not, a real
+        launcher would have the stalled replica save it, which is not emulated."""
+        head = self._hub.store.head
+        if head is None:
+            return False
+        healthy = {
+            MemberId(life[0], incarnation)
+            for life, incarnation in self._registered.items()
+            if life[0] != replica and self._present(life) and life not in self._frozen
+        }
+        return bool(head.stored(head.end.lineage) or healthy.intersection(head.end.contributors))
 
     def _look(self, replica: Replica, now: float) -> None:
         """Periodically check whether the leader hangs, and if so restart its replica. A leader counts as hung
@@ -341,6 +369,7 @@ HEAR: dict[type[HubMessage], Callable[[Launcher, Any, float], None]] = {
     Died: Launcher._died,
     Frozen: Launcher._froze,
     Left: Launcher._left,
+    _Starved: Launcher._starved,
 }
 
 

@@ -363,7 +363,10 @@ class Process(ProcessState):
         plan, task = effect.plan, effect.task
         if kernel_fails(self, now):
             return
-        begin = max(self.warm_at, samples_at(self, effect.reuse, now))
+        fed_at = samples_at(self, effect.reuse, now)
+        if fed_at > now:
+            self.job.hosts.report_wait(self, fed_at, now)
+        begin = max(self.warm_at, fed_at)
         try:
             ranges = task.ranges[effect.kept :]
             samples = self.job.read(ranges)
@@ -384,6 +387,8 @@ class Process(ProcessState):
             self.die_of("the gradient is not a number", now)
             return
         self._note_computed(plan, samples, launched.reused, now)
+        if self.rank.leader is not None and self.job.config.revision > 6:
+            self._began_at, self._step_s = now, max(launched.ready[-1] - now, self.device.compute_s)
         if self.leads:
             self.job.hub_of_leaders.computing(self, plan.round, launched.ready[0], now)
             if self.job.config.revision > 1 and not launched.reused:
@@ -468,6 +473,8 @@ class Process(ProcessState):
     def measure(self, effect: f.Measure, now: float) -> None:
         if self.leads:
             self.job.hub_of_leaders.reduced(self, effect.round, now)
+        if self._step_s is not None:
+            self._step_s = max(self._step_s, now - self._began_at)  # with the all-reduce
         self.lane.votes(now)
         self.lane.at(now, self.handler, e.Measured(effect.round, self.device.measure(effect.round)))
 
@@ -488,6 +495,9 @@ class Process(ProcessState):
         self.pending = [*head, *base, reduced, *numbers, *after]
         if not effect.keep:
             self.rings.pop(plan.round, None)
+        step_s, self._step_s = self._step_s, None
+        if contributing and step_s is not None:
+            self.job.kernel.at(done, self.handler, e.StepTimed(step_s))
         self.job.kernel.at(done, self.on_changed, e.Applied(plan.round))
 
     def abort(self, effect: f.Abort, now: float) -> None:

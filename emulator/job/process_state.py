@@ -51,7 +51,7 @@ class ProcessState(abc.ABC):
         "address", "alive", "backlog", "chunk_handler", "computing", "deaf", "device", "handler",
         "hear_chunk", "host_free", "job", "lane", "leads", "life", "mates", "no_at", "near", "faults",
         "pending", "rank", "reported", "rings", "sent", "source", "stall", "step", "stuck", "tapped",
-        "unsent", "warm_at", "weight", "ftar",
+        "unsent", "warm_at", "weight", "ftar", "_began_at", "_step_s",
     )  # fmt: skip
 
     def __init__(
@@ -81,6 +81,8 @@ class ProcessState(abc.ABC):
         self.source = ""  # where the staged state comes from
         self.host_free = 0.0
         self.warm_at = 0.0  # end of its warm-up: compiling, allocating, connecting
+        self._began_at = 0.0  # when a leader began its newest round
+        self._step_s: float | None = None  # how long that took, until its protocol is told
         self.no_at = 0.0  # arrival time of its last no vote
         self.sent, self.weight = 0, 1
         self.handler: Handler = self.handle
@@ -140,6 +142,7 @@ class HostsOfProcess(Protocol):
     def known(self, address: Address) -> Incarnation: ...
     def crashed(self, process: Any, cause: str, now: float) -> None: ...
     def report_heartbeat(self, process: Any, now: float) -> None: ...
+    def report_wait(self, process: Any, until: float, now: float) -> None: ...
     def left(self, process: Any, reason: str, restart: bool, now: float) -> None: ...
 
 

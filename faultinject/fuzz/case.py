@@ -24,6 +24,7 @@ HANGS = 360.0  # the same where somebody hangs: so long may it last until that i
 RETURN = (Phase.FETCH, Phase.JOIN)
 GPU_LOSS_EVERY = 10  # one case in so many has GPUs that stay broken
 CRASH_LOOP_EVERY = 20
+_WITHOUT_LAUNCHER = 0.25  # the share of cases whose leaders end a stuck replica themselves
 SHAPE = ("replicas", "ranks_per_replica", "min_replicas", "buildings")
 
 
@@ -52,7 +53,10 @@ def draw_case(seed: int, number: int) -> Case:
     if faults != case.faults:  # half of these jobs train on until the outage is over
         seconds = _last_onset(faults, job) + HANGS + r.choice((0.0, _longest(faults)))
         job = {**job, "steps": math.ceil(seconds / job["step_seconds"])}
-    return Case(number=number, job=draw_settings(r, job, faults), faults=faults)
+    job = draw_settings(r, job, faults)
+    if r.random() < _WITHOUT_LAUNCHER:
+        job["restart_rules"] = 0
+    return Case(number=number, job=job, faults=faults)
 
 
 def _longest(faults: tuple[AnyFault, ...]) -> float:

@@ -27,6 +27,7 @@ import msgspec
 
 from . import messages as m
 from .advice import rest, should_close, should_wait, time_to_spare
+from .batch import stretch
 from .blame import has_penalty
 from .config import JobConfig
 from .effects import Effect, Exit, Note, SetTimer
@@ -92,7 +93,7 @@ class Leader(Orders):
         self.bucket_order: tuple[int, ...] = ()
         self._timed: Round = 0  # the newest round whose timers were set
         self._due: Round = 0  # the newest round whose close timer has fired
-        self._expired: Round = 0  # the newest round that has timed out here under a launcher
+        self._expired: Round = 0  # the newest round that has timed out here
         self._grace_over: Round = 0
         self._rested: Round = 0  # the newest round whose retry backoff (``rest``) has elapsed
         self._prepared = False
@@ -266,7 +267,7 @@ class Leader(Orders):
         elif name == "rest":
             self._rested = max(self._rested, tag)
         elif name == "round":
-            self._expired = tag if self._is_watched else 0
+            self._expired = tag
             self._round_late(tag, "the round has not ended in time", out)
         elif name == "late":
             self._late(tag, out)
@@ -393,6 +394,9 @@ class Leader(Orders):
     def sketched(self, result: Result, tried: bool, out: list[Effect]) -> None:
         """Pass a gradient fingerprint to the admission test. It is from a test pass if ``tried``."""
         if tried:
+            # An order that has waited behind the trial begins only now.
+            self._excused |= self._trial_extensions > 0 and self._order is not None
+            self._trial_extensions = 0
             self.admission.computed(result, self.session.said, out)
         else:
             self.admission.attested(result)
@@ -550,7 +554,16 @@ class Leader(Orders):
         if order is not None:
             self.down.append(order)
             self._excused = True  # the next order waits behind it
+            if not self._is_replay:
+                self._trial_extensions = self._steps_of(order) - 1
         return order is not None
+
+    def _steps_of(self, trial: m.Prove) -> int:
+        """Return how many usual steps ``trial`` takes. It repeats the samples of another replica, which may
+        stand in for all absent ones."""
+        replica = self.session.me.replica
+        layouts = {} if self.layout is None else {replica: self.layout}
+        return math.ceil(trial.passes * stretch(self._config, {replica: trial.ranges}, layouts))
 
     def _head(self) -> Head:
         head = self.session.client.head
@@ -597,7 +610,7 @@ class Leader(Orders):
                 self._seal(run, without_fault(f"{member} said no"), out)
                 return
             # Without its own lease, this leader may only be seeing that the store has lost them all.
-            if not members.live(head, member) and self._is_watched and self.session.me in members.leased:
+            if not members.live(head, member) and self.session.me in members.leased and not self._is_replay:
                 self._seal(run, without_fault(f"{member} has ended"), out)
                 return
 
@@ -663,12 +676,12 @@ class Leader(Orders):
 
     def _is_suspect(self, head: Head) -> bool:
         """Whether plans should leave this replica out while it computes a dropped round. The only survivor
-        of a failure does that too, so where a launcher ends hangs, its step must first have timed out."""
+        of a failure does that too, so its step must first have timed out."""
         me = self.session.me
         if head.plan.contributors != (me,):
             return has_penalty(head, me)
         is_blamed = any(one.member == me and one.failed > head.end.round for one in head.penalties)
-        return is_blamed or self._expired > head.end.round or not self._is_watched
+        return is_blamed or self._expired > head.end.round or self._is_replay
 
     def _stance(self, head: Head) -> tuple[Stance, tuple[Replica, ...]]:
         run = self.run

@@ -66,6 +66,7 @@ class Orders:
         "_enlisted",
         "_excused",
         "_fetch_number",
+        "_is_replay",
         "_is_watched",
         "_lagging",
         "_last_resort_s",
@@ -83,6 +84,7 @@ class Orders:
         "_is_recheck",
         "_stalled",
         "_stalled_rolls",
+        "_trial_extensions",
         "_unreadable",
         "admission",
         "down",
@@ -107,6 +109,8 @@ class Orders:
         self._replay_lag = ReplayLag()
         self.step_times = StepTimes()
         self._is_watched = False
+        # Up to revision 6, some rules held only under a launcher, so stored emulations ran without them.
+        self._is_replay = config.revision < 7
         self._carried: tuple[Round, ErrorReport] | None = None  # an accusation for the next round
         self._last_resort_s = 0.0
         self._deferred: tuple[str, ...] = ()  # a timer's name for each extension since the ranks' last reply
@@ -128,6 +132,7 @@ class Orders:
         self._fetch_number = 0
         self._paused = False  # the script does other work, so the ranks neither compute nor change state
         self._excused = False  # the pending order spanned a pause or a trial, so its timeout restarts once
+        self._trial_extensions = 0  # further restarts, for a trial that has the work of several steps
         self._restoring = ""  # the checkpoint that the ranks restore, if they fetch from no donor
         self._unreadable: tuple[str, ...] = ()
         self._spoilt: tuple[SampleRange, ...] = ()  # samples whose gradient was not finite when last tried
@@ -143,7 +148,7 @@ class Orders:
     def rely_on_launcher(self, hang_s: float) -> None:
         """Note that a launcher ends this replica if it is stuck, at the latest after ``hang_s``. It can see
         whether ranks advance, so the timers here become one last resort, which comes later."""
-        self._is_watched = True
+        self._is_watched, self._is_replay = True, False
         self._last_resort_s = max(OUTAGE_S, hang_s)
         self.step_times = StepTimes(published_s=None)
 
@@ -204,7 +209,7 @@ class Orders:
             self._command(m.Verdict.DROP, run.round, (), None, out)
             return True
         if run.state in WHOLE:
-            if self._is_watched and run.state is RunState.KEPT and run.report is not None:
+            if run.state is RunState.KEPT and run.report is not None and not self._is_replay:
                 self._carried = run.round + 1, run.report
             run.move(RunState.APPLYING)
             if not all(map(math.isfinite, run.scalars)):
@@ -303,7 +308,7 @@ class Orders:
     def _await_answers(self, head: Head, run: Run, out: list[Effect]) -> None:
         """Give the other contributors time to answer this replica's no vote, from when they can see it."""
         members = self.session.client.members
-        if self._is_watched and not run.awaits_answers and members.said_no(self.session.me, run.round):
+        if not (run.awaits_answers or self._is_replay) and members.said_no(self.session.me, run.round):
             run.awaits_answers = True
             seconds = self._config.timeouts.seal + self._patience_s(head, run.plan)
             out.append(SetTimer("answers", run.round, seconds))
@@ -442,6 +447,9 @@ class Orders:
         if self._paused or self._excused:
             self._excused = False
             out.append(SetTimer("order", number, self._round_s))
+        elif self._trial_extensions:
+            self._trial_extensions -= 1
+            out.append(SetTimer("order", number, self._round_s))
         else:
             reason = f"a rank did not carry out order {number} ({self._order.what})"
             self._overdue("order", number, Exit(reason, restart=True, overdue=True), out)
@@ -579,9 +587,9 @@ class Orders:
         if config.stragglers == "ignore":
             return seconds
         found = Stragglers(config, plan.base.step, self.session.client.members.live_records(head))
-        if self._is_watched:
-            return max(seconds, found.measured_lateness_s(plan.ranges_by_replica()))
-        return max(seconds, found.lateness_s(plan.ranges_by_replica()))
+        if self._is_replay:
+            return max(seconds, found.lateness_s(plan.ranges_by_replica()))
+        return max(seconds, found.measured_lateness_s(plan.ranges_by_replica()))
 
     def _strict(self, head: Head, plan: Plan) -> bool:
         """Whether a rank with a non-finite gradient votes no in this round (design 3.11).

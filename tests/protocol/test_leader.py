@@ -204,7 +204,8 @@ def test_complete_sums_are_applied_when_the_head_shows_the_round_committed(state
     assert c.leader.held == held(CONFIG, 2), "only when every rank has"
     c.done()
     assert c.leader.held == held(CONFIG, 3) and ("apply", ROUND, "step 3") in c.notes()
-    assert [type(x) for x in c.down] == [m.Begin], "and only then the next plan"
+    given_up = [m.Seal] if state == "KEPT" else []  # the new ring has the peer that it has just accused
+    assert [type(x) for x in c.down] == [m.Begin, *given_up], "and only then the next plan"
     assert c.run.round == ROUND + 1
 
 

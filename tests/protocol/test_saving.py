@@ -74,6 +74,8 @@ class Leaders:
                 self.show(committed(self.config, self.head, plan))
                 for c in self.chairs:
                     c.yes(c.run.round)
+                    if c.state == "SEALING":  # a peer has died
+                        c.sealed(c.run.round, True)
                     c.done()
             self.talk()
 

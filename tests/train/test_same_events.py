@@ -20,7 +20,6 @@ ONLY_REAL = {
     "RangesLost": "it comes from real connections, which the simulator resets during a fetch",
     "Reading": "emulated ranks have no loader that must seek",
     "SelfTested": "emulated ranks have no script; tests/train/test_admission.py has real ones",
-    "StepTimed": "an emulation fits its timeouts to its steps beforehand; the simulator has long steps",
     "Stalled": "emulated ranks have no heartbeat; the simulator covers it",
     "TrainingStopped": "emulated ranks have no script; the explorer sends it",
     "Withdrawn": "emulated ranks have no script; the explorer sends it",

@@ -48,7 +48,8 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     turns:         with 1, leaders compare their update settings and one of them commits, as in a real job.
                    With 0, any leader commits as soon as it can, which covers a superset of the orders
     sums:          ``ftar``: the all-reduce runs beside the protocol, as on GPUs
-    max_states:    give up (the report says so) beyond this many states
+    max_states:    give up (the report says so) beyond this many states. A search of every order may have as
+                   many with a launcher, and then without one
     liveness_every:  liveness is checked from every state that is idle until a timer fires, and from
                    every n-th other state; 0 means from none of the others
     """

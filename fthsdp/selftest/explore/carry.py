@@ -329,7 +329,8 @@ class Carrier(UnderWay):
         layout = self.bounds.shrunk() if new[self.gpu_lost] and r == self.replicas - 1 else None
         wrong: Wrong = ()
         for i in self.ranks(r):
-            wrong += self._carry_out(new, i, self.nodes.start(self.places[i], life, layout))
+            started = self.nodes.start(self.places[i], life, layout, bool(new[self.launched]))
+            wrong += self._carry_out(new, i, started)
         return wrong
 
     def _succeed(self, row: Row, new: list[int], r: Replica, free: bool) -> Wrong:

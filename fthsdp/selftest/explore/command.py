@@ -54,7 +54,7 @@ HELP = {
     "pace": "quickest-first: messages arrive before devices finish, so that many rounds can be explored.",
     "turns": "1: leaders compare update settings and commit in turn. 0: any leader commits at once.",
     "sums": "ftar: the all-reduce runs beside the protocol. With --mode zeros, that is what GPUs run.",
-    "max_states": "Give up after this many states.",
+    "max_states": "Give up after this many states; they count anew for the job without a launcher.",
     "liveness_every": "Check that a commit can follow in one of so many states; 0: only in idle states.",
 }
 
@@ -84,7 +84,8 @@ def explore(walks: int, seed: int, as_json: bool, quiet: bool, **bounds: Any) ->
 
     Each state is visited once. In each the invariants are checked, and from those in which only time can
     pass a commit by all must follow. With --walks some long random orders are taken instead of all, which
-    reaches deep into jobs that have too many.
+    reaches deep into jobs that have too many. The job is searched under a launcher, and then without one;
+    walks take turns.
 
     Exit status: 0 no violation, and all was seen (or all walks taken); 1 a violation, with the moves that
     lead there; 2 bad input, or given up at --max-states; 130 interrupted with Ctrl-C (what was seen until

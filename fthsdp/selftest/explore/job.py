@@ -72,6 +72,7 @@ class ExploredJob(Carrier):
             row[self.lives + r] = world.lives.get(r, 0)
         row[self.register] = self.registers.first(world.register, self.bounds.older)
         row[self.cut] = self.queues.number(tuple(sorted(world.cut_off())))
+        row[self.launched] = int(world.is_launched)
         row[self.budget : self.cut] = self._budget()
         return tuple(row)
 

@@ -25,7 +25,8 @@ class Layout:
     of ranks; each leader's store requests, answers and watch events; dead leaders' requests that may still
     run; the store's content; starts per replica; the remaining fault budget; commits that were rolled back,
     or lost by the store; members that died, or finished; partitioned pairs of replicas; whether the operator
-    has confirmed a rebuild; whether the last replica lacks a GPU; and checkpoints saved without the store.
+    has confirmed a rebuild; whether the last replica lacks a GPU; checkpoints saved without the store; and
+    whether the leaders rely on a launcher.
     """
 
     def __init__(self, bounds: Bounds) -> None:
@@ -52,7 +53,8 @@ class Layout:
         self.gpu_lost = self.confirmed + 1
         self.ended = self.gpu_lost + 1
         self.unlisted = self.ended + 1
-        self.length = self.unlisted + 1
+        self.launched = self.unlisted + 1
+        self.length = self.launched + 1
 
     def ranks(self, seat: Seat) -> range:
         """Return where an encoded state keeps the ranks of the replica instance ``seat``, the leader

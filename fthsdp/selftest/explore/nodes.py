@@ -107,7 +107,7 @@ class Nodes:
         self.answers: Table[s.Answer] = Table()
         self.changes: Table[s.Change] = Table()
         self._steps: dict[tuple[int, Event], EventOutcome] = {}
-        self._started: dict[tuple[Address, int, ShrunkLayout | None], EventOutcome] = {}
+        self._started: dict[tuple[Address, int, ShrunkLayout | None, bool], EventOutcome] = {}
 
     @property
     def steps(self) -> int:
@@ -133,15 +133,17 @@ class Nodes:
             found = self._steps[number, event] = self._run(self.table[number], event)
         return found
 
-    def start(self, at: Address, life: int, layout: ShrunkLayout | None = None) -> EventOutcome:
+    def start(
+        self, at: Address, life: int, layout: ShrunkLayout | None = None, is_launched: bool = True
+    ) -> EventOutcome:
         """Return the outcome of starting the process at ``at`` for the ``life``-th time, counted from 0."""
-        found = self._started.get((at, life, layout))
+        found = self._started.get((at, life, layout, is_launched))
         if found is None:
             world = World(self.config)
-            world.until = self._until
+            world.until, world.is_launched = self._until, is_launched
             world.lives[at[0]] = life
             world.start(at[0], layout)
-            found = self._started[at, life, layout] = self._harvest(world, at, None, 0)
+            found = self._started[at, life, layout, is_launched] = self._harvest(world, at, None, 0)
         return found
 
     def _run(self, node: Node, event: Event) -> EventOutcome:

@@ -1,6 +1,8 @@
 """Searches a job's states breadth first, so the first violation found has a shortest path.
 
 Visited states are stored as 16-byte digests. The path to a state is rebuilt from parent pointers.
+
+Each job is searched with leaders that rely on a launcher, and then with leaders that have none.
 """
 
 from __future__ import annotations
@@ -29,39 +31,49 @@ class Search:
         self.began = time.perf_counter()
         self.bounds, self.job = bounds, ExploredJob(bounds)
         self.liveness = Liveness(self.job)
-        self.start = start_row(self.job)
+        self._starts = [start_row(self.job, is_launched) for is_launched in (True, False)]
+        self.start = self._starts[0]
         self.transitions = self.depth = self.beyond = self.at_rest = self.walks = 0
         self._found: dict[bytes, int] = {}
         self._from, self._by = array("I"), array("I")
         self._moves: dict[Move, int] = {}
         self._names: list[Move] = []
-        self._last = self._head_round(self.start) + bounds.rounds
+        self._last = 0
         self.violation: Violation | None = None
 
     def run(self, progress: Progress | None) -> bool:
         """Search breadth first. Return True if all states within the bounds were expanded and are valid."""
-        self._enter(self.start, 0, ("start",))
-        layer = [(self.start, 0)]
+        return all(self._run_from(start, progress) for start in self._starts)
+
+    def _begin(self, start: Row) -> None:
+        self.start, self._last = start, self._head_round(start) + self.bounds.rounds
+        self._enter(start, 0, ("start",))
+
+    def _run_from(self, start: Row, progress: Progress | None) -> bool:
+        most = len(self._found) + self.bounds.max_states
+        self._begin(start)
+        layer, depth = [(start, 0)], 0  # every path ends at 0, whichever start it has
         while layer and self.violation is None:
             if progress is not None:
-                progress(self.depth, len(self._found), len(layer))
+                progress(depth, len(self._found), len(layer))
             after: list[tuple[Row, int]] = []
             for row, number in layer:
                 self._expand(row, number, after)
-                if self.violation is not None or len(self._found) > self.bounds.max_states:
+                if self.violation is not None or len(self._found) > most:
                     return False
             layer = after
-            self.depth += bool(after)
+            depth += bool(after)
+            self.depth = max(self.depth, depth)
         return self.violation is None
 
     def walk(self, count: int, seed: int, progress: Progress | None) -> bool:
         """Try ``count`` long random orders of events. Stop and return False at a violation or after too many
         states; otherwise return True."""
-        self._enter(self.start, 0, ("start",))
         for number in range(count):
             if self.violation is not None or len(self._found) > self.bounds.max_states:
                 return False
             self.walks += 1
+            self._begin(self._starts[number % 2])
             self._walk(Walk(self.job, f"{seed}/{number}"))
             if progress is not None:
                 progress(self.depth, len(self._found), self.walks)
@@ -84,7 +96,7 @@ class Search:
         self.depth = max(self.depth, len(moves))
         violated, then = (wrong[0], ()) if wrong else self.liveness.check(row)
         if violated:
-            self.violation = Violation(violated, tuple(self._tell((*moves, *then), len(moves))))
+            self.violation = self._violation(violated, (*moves, *then), len(moves))
 
     @property
     def states(self) -> int:
@@ -144,7 +156,11 @@ class Search:
         while number:
             path.append(self._names[self._by[number]])
             number = self._from[number]
-        self.violation = Violation(invariant, tuple(self._tell((*reversed(path), *then), len(path))))
+        self.violation = self._violation(invariant, (*reversed(path), *then), len(path))
+
+    def _violation(self, invariant: str, moves: tuple[Move, ...], explored: int) -> Violation:
+        mode = "" if self.start[self.job.launched] else " (in a job without a launcher)"
+        return Violation(invariant + mode, tuple(self._tell(moves, explored)))
 
     def _tell(self, moves: tuple[Move, ...], explored: int) -> list[str]:
         """Describe each transition in a line. The first ``explored`` transitions come from the search, and

@@ -36,10 +36,10 @@ class NoWay(Exception):
     """The job did not reach the requested start state."""
 
 
-def start_world(bounds: Bounds) -> World:
+def start_world(bounds: Bounds, is_launched: bool = True) -> World:
     """Build a ``World``, and run it to the start of the exploration. Raises NoWay on failure."""
     world, everybody = World(bounds.config()), range(bounds.replicas)
-    world.until = bounds.until
+    world.until, world.is_launched = bounds.until, is_launched
     if bounds.start == "cut":
         _cut(world, everybody)
         return world
@@ -57,10 +57,10 @@ def start_world(bounds: Bounds) -> World:
     return world
 
 
-def start_row(job: ExploredJob) -> Row:
+def start_row(job: ExploredJob, is_launched: bool = True) -> Row:
     """Return the model checker's encoded start state, with its full fault budget. Starts in which a replaced
     process still runs are completed after encoding, as a ``World`` cannot represent them. Raises NoWay."""
-    row = job.row(start_world(job.bounds))
+    row = job.row(start_world(job.bounds, is_launched))
     if job.bounds.start == "abandoned":
         row = _abandon(job, row)
     elif job.bounds.start == "succeeded":

@@ -11,6 +11,7 @@ from __future__ import annotations
 import copy
 from typing import NamedTuple
 
+from ftruntime.limits import HANG_S
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
@@ -59,6 +60,7 @@ class World:
 
     def __init__(self, config: JobConfig) -> None:
         self.config = config
+        self.is_launched = False  # whether the leaders that start rely on a launcher
         self.until: Step = 0
         self.over: tuple[tuple[Address, Step], ...] = ()
         self.register = Register()
@@ -107,6 +109,8 @@ class World:
         for position in range(self.config.ranks_per_replica):
             at = (replica, position)
             self.ranks[at] = Rank(self.config, replica, position, f"{replica}/{life}", life, layout)
+            if self.is_launched and (leader := self.ranks[at].leader) is not None:
+                leader.rely_on_launcher(HANG_S)
             self.devices[at] = WorldDevice(self.config, replica, (0, root))
             self.timers[at] = ()
         for position in range(self.config.ranks_per_replica):

@@ -159,7 +159,7 @@ def _crashes_without_progress(case: Case, entries: list[Any]) -> int:
     """Return the most lives that one replica has lost between two highest steps. It is 0 unless all faults
     crash replicas: a lost host costs no retry, and no other drawn case may be given up."""
     is_loop = all(isinstance(fault, Crash) and fault.replica is not None for fault in case.faults)
-    if not is_loop or settings_of(case).restart_rules == 1:
+    if not is_loop or settings_of(case).restart_rules < 2:
         return 0
     lost: dict[tuple[int, int], set[int]] = {}  # incarnations, by the highest step and the replica
     highest = 0
