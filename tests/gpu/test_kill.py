@@ -1,0 +1,76 @@
+"""Launched jobs on mock GPUs, with default settings, train like the plain loop through a kill."""
+
+import json
+import math
+
+import pytest
+import torch
+
+from tests.processes import Processes
+
+pytestmark = pytest.mark.slow
+TOLERANCES = {"float32": 1e-3, "bfloat16": 0.1}
+
+
+@pytest.fixture
+def program():
+    return pytest.importorskip("tests.gpu.killed_program")  # FTAR needs Triton and nixl
+
+
+def plain_loop(program, dtype, size, replicas, notes):
+    """Repeat the job's steps in one process, and check each rank's losses and norms on the way. Return the
+    first weights and the last state."""
+    model = program.build_model(dtype, size)
+    first = torch.nn.utils.parameters_to_vector(model.parameters()).detach()
+    optimizer = torch.optim.AdamW(model.parameters())
+    samples = {(n["step"], n["replica"], n["rank"]): n["sample"] for n in notes if "sample" in n}
+    contributors = {note["update"]: note["replicas"] for note in notes if "update" in note}
+    trained = []
+    for step in range(len(contributors)):
+        own = [samples[step, replica, rank] for replica in range(contributors[step]) for rank in range(2)]
+        trained += own
+        rows = torch.cat([program.batch_of(sample) for sample in own])
+        loss = program.loss_of(model(rows.to(first.dtype)), rows)
+        loss.backward()
+        norm = math.hypot(*(float(param.grad.double().norm()) for param in model.parameters()))
+        for note in (note for note in notes if note.get("update") == step):
+            assert [note["loss"], note["norm"]] == pytest.approx([loss.item(), norm], TOLERANCES[dtype]), step
+        optimizer.param_groups[0]["lr"] = optimizer.defaults["lr"] * math.sqrt(contributors[step] / replicas)
+        optimizer.step()
+        optimizer.zero_grad()
+    assert len(set(trained)) == len(trained)
+    assert step < program.MOST_STEPS - 1, "the restarted replica has not trained again"
+    return first, program.state_of(model, optimizer)
+
+
+def check_job(program, folder, layout, dtype, size, replicas):
+    with Processes(folder) as job:
+        shape = [f"--replicas={replicas}", "--ranks=2", "--folder=job"]
+        job.fthsdp("launch", *shape, "--", program.__file__, layout, dtype, size)
+        assert job.statuses() == [0], job.diagnosis()
+    notes = [json.loads(line) for line in (folder / "notes.jsonl").read_text().splitlines()]
+    assert not [note for note in notes if "finding" in note]
+    assert replicas == 1 or {"has_overlapped": True} in notes
+    again = [note for note in notes if note.get("again")]
+    assert {note["replica"] for note in again} == {replicas - 1} and again[0]["step"] > 0
+
+    first, expected = plain_loop(program, dtype, size, replicas, notes)
+    state = torch.load(folder / "state-0-0.pt")
+    for file in (folder / f"state-{replica}-{rank}.pt" for replica in range(replicas) for rank in range(2)):
+        assert all(map(torch.equal, torch.load(file), state)), file
+        file.unlink()
+    for found, wanted, start in zip(state, expected, (first, 0, 0), strict=True):
+        distance = (found.double() - wanted).norm() / (wanted.double() - start).norm()
+        print(float(distance))
+        assert distance < TOLERANCES[dtype]
+
+
+def test_a_job_of_small_buckets_trains_like_the_plain_loop(program, tmp_path):
+    check_job(program, tmp_path, "plain", "float32", "small", replicas=2)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+@pytest.mark.parametrize("layout", ["plain", "fsdp"])
+def test_a_job_of_real_buckets_trains_like_the_plain_loop(program, tmp_path, layout, dtype, replicas):
+    check_job(program, tmp_path, layout, dtype, "real", replicas)
