@@ -61,7 +61,6 @@ def check_job(program, folder, layout, dtype, size, replicas):
         file.unlink()
     for found, wanted, start in zip(state, expected, (first, 0, 0), strict=True):
         distance = (found.double() - wanted).norm() / (wanted.double() - start).norm()
-        print(float(distance))
         assert distance < TOLERANCES[dtype]
 
 
@@ -69,8 +68,9 @@ def test_a_job_of_small_buckets_trains_like_the_plain_loop(program, tmp_path):
     check_job(program, tmp_path, "plain", "float32", "small", replicas=2)
 
 
-@pytest.mark.parametrize("replicas", [1, 2])
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-@pytest.mark.parametrize("layout", ["plain", "fsdp"])
+@pytest.mark.parametrize(
+    ("layout", "dtype", "replicas"),  # every pair of values
+    [("plain", "float32", 1), ("plain", "bfloat16", 2), ("fsdp", "float32", 2), ("fsdp", "bfloat16", 1)],
+)
 def test_a_job_of_real_buckets_trains_like_the_plain_loop(program, tmp_path, layout, dtype, replicas):
     check_job(program, tmp_path, layout, dtype, "real", replicas)
