@@ -39,6 +39,7 @@ KNOWN: Final = (
     "start_method",  # it does not apply to scripts under torchrun either
     *OF_ONE_REPLICA,
 )
+MEETING: Final = ("master_addr", "rdzv_endpoint", "node_rank")
 JOIN_KEYS: Final = ("join_timeout", "timeout")
 NOTICE: Final = "FTHSDP_NOTICE_SECONDS"
 SHUTDOWN_S: Final = "30"
@@ -80,13 +81,23 @@ def translate(
     found = _split(words, own, own_flags)
     variables = sorted(name for name in os.environ if name.startswith("PET_"))
     has_limit = bool(found.value("--max-restarts"))
-    if not found.torchruns and (any(map(found.value, SIZES)) or not found.program):
+    has_size = any(map(found.value, SIZES)) and not _replicas_sharing_pods(found)
+    if not found.torchruns and (has_size or not found.program):
         notes = [f"{name} is ignored, because the command gives the job's size" for name in variables]
         arguments = ["--replicas=1", *found.own, "--", *found.program] if has_limit else words
         return Translation(arguments, tuple(notes))
     if not (found.torchruns or variables or has_limit or _is_bare(words)):
         return Translation(words)
     return _Line(found, held).translation()
+
+
+def _replicas_sharing_pods(words: _Words) -> int:
+    """Return the most replicas of ``--replicas`` if Kubeflow runs this command in several pods, or else 0.
+    Its PET_NNODES counts all pods of the job, whereas ``--nnodes`` counts the hosts of one replica."""
+    most = words.value("--replicas").rpartition(":")[2]
+    has_pods = os.environ.get("PET_NNODES", "") not in ("", "1", "1:1") and "nnodes" not in words.torchruns
+    can_meet = any(name in words.torchruns or f"PET_{name.upper()}" in os.environ for name in MEETING)
+    return int(most) if has_pods and can_meet and words.program and most.isdecimal() else 0
 
 
 def _is_bare(words: list[str]) -> bool:
@@ -159,6 +170,8 @@ class _Line:
         self._given = {n for n in vars(args) if n in words.torchruns or f"PET_{n.upper()}" in os.environ}
         self._nodes = _nodes(args.nnodes)
         self._each = _ranks_per_node(args.nproc_per_node)
+        self._sharing = _replicas_sharing_pods(words)
+        self._ranks = self._nodes // (self._sharing or 1) * self._each
         self._program = ["-m", *words.program] if args.module and words.program else words.program
         self._is_alone = words.value("--replicas") in ("", "1")
         self._is_plain = self._is_alone and bool(self._program) and not imports_fthsdp(self._program)
@@ -177,7 +190,7 @@ class _Line:
         args, nodes = self._args, self._nodes
         for refusal in self._refusals():
             raise click.UsageError(refusal)
-        options = ["--replicas=1", f"--ranks={nodes * self._each}"]
+        options = ["--replicas=1", f"--ranks={self._ranks}"]
         if args.local_addr:
             options.append(f"--interface={_address(args.local_addr) or args.local_addr}")
         if "max_restarts" in self._given:
@@ -208,7 +221,15 @@ class _Line:
         for name in sorted(self._given.difference(KNOWN)):
             if getattr(args, name) is not False:
                 yield f"torchrun's {_option(name)} is not supported: leave it and PET_{name.upper()} out"
-        if self._given & {"nnodes", "nproc_per_node"} and any(map(self._words.value, SIZES[1:])):
+        if self._sharing:
+            pods = f"the {self._nodes} pods of PET_NNODES"
+            if self._nodes % self._sharing:
+                remedy = f"run a multiple of {self._sharing} pods, or change --replicas"
+                yield f"{pods} cannot be divided among {self._sharing} replicas: {remedy}"
+            for option, size in (("--ranks", self._ranks), ("--ranks-per-node", self._each)):
+                if (given := self._words.value(option)) not in ("", str(size)):
+                    yield f"{pods} make {option} {size}, not {given}: leave it out, or set --nproc-per-node"
+        elif self._given & {"nnodes", "nproc_per_node"} and any(map(self._words.value, SIZES[1:])):
             yield "--nnodes and --nproc-per-node replace --ranks and --ranks-per-node: give one pair"
         if self._needs_no_python and (args.module or not self._is_alone):
             yield "--no-python goes with neither -m nor --replicas: name the Python script itself"
