@@ -100,6 +100,7 @@ def test_each_trouble_fires_only_its_own_alert_of_the_guide(tmp_path, job_at, al
         "exp_samples": [{"labels": f'{{alertname="{alert}"}}', "value": 1}] if alert else [],
     }
     inputs = [{"series": name, "values": " ".join(values)} for name, values in series.items()]
+    inputs.append({"series": 'fthsdp_job_step{instance="a job that trains on"}', "values": "0+60x180"})
     test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [firing]}
     (tmp_path / "rules.yml").write_text(RULES)
     (tmp_path / "test.yml").write_text(yaml.safe_dump({"rule_files": ["rules.yml"], "tests": [test]}))
