@@ -212,8 +212,8 @@ FLOORS = {
     "ftruntime": (
         "protocol",
         "log wire data",
-        "checkpoints",
         "observe",
+        "checkpoints",
         "stores",
         "ftar",
         "driver",

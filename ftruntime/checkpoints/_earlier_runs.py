@@ -7,7 +7,7 @@ checkpoints. The launcher deletes those of earlier runs, by the first row that a
     --------------------------------------------------------------  ---------------------------------------
     a run of another job, or with other settings, code or phase     never
     a run that was not continued from its newest checkpoint         never: the job has forked there
-    a milestone, a branch's base, or a checkpoint with a ``KEEP``   never
+    a milestone, a base, or a finished model (``_kept.py``)         never
     a run's initial state                                           once the present run has its own
     any other checkpoint                                            once ``checkpoints_kept`` newer exist
 """
@@ -20,16 +20,17 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
+from ftruntime.observe import say
 from ftruntime.protocol.config import SETTINGS
 from ftruntime.protocol.description import Program, differing
-from ftruntime.protocol.head import CANDIDATE, MILESTONE, SKIPPING
-from ftruntime.protocol.ids import Step
+from ftruntime.protocol.head import CANDIDATE, MILESTONE, SKIPPING, Head
+from ftruntime.protocol.ids import Lineage, Step
+from ftruntime.protocol.milestones import name_of
 from ftruntime.protocol.setting import Scope
 
+from ._kept import MARKS_FINISH, adopt_run, keep_file, protect
 from .catalogue import (
     NAME,
-    delete,
-    durable,
     is_original,
     is_published,
     is_sealed,
@@ -38,25 +39,17 @@ from .catalogue import (
     remove_if_empty,
     step_in,
 )
+from .deadline import request
 from .inventory import _PASSING_VARIABLE
 from .jobs import _has_given_up_steps
+from .notes import read_note
 from .phase_ends import EARLIER, STOPPED, earlier_ends, own_end
-from .rotation import NAME_OR_DRAFT, _delete_if_own
+from .rotation import NAME_OR_DRAFT, _delete_if_own, superseded
 from .runs import INITIAL, SKIPS, Run, read_run
 
 INITIAL_OR_DRAFT: Final = re.compile(rf"{INITIAL}(\.(part|by)-\d+-\d+)?")
-KEEP: Final = "keep-"  # begins the name of an empty file beside the checkpoint that it protects
 # In the order of their deletion. By its settings, a later launcher finds a run that is half deleted.
-NOTES: Final = ("weights-", "rollback-", SKIPS, STOPPED, EARLIER, "settings-")
-
-
-def keep_file(checkpoint: Path) -> Path:
-    return checkpoint.with_name(KEEP + checkpoint.name)
-
-
-def protect(checkpoint: Path) -> None:
-    """Keep later runs from deleting ``checkpoint``, which an operator has chosen. Raises OSError."""
-    durable(keep_file(checkpoint))
+NOTES: Final = ("weights-", "rollback-", SKIPS, STOPPED, EARLIER, MARKS_FINISH, "settings-")
 
 
 def runs_in(place: Path, known: Mapping[Path, Run]) -> dict[Path, Run]:
@@ -81,6 +74,26 @@ def earlier_checkpoints(folder: Path) -> list[Path]:
     return sorted(found, key=step_in)
 
 
+def keep_finished(folder: Path, step: Step, lineage: Lineage, head: Head | None) -> None:
+    """Protect the checkpoint of the state at which the run in ``folder`` has ended, if there is one. A stop
+    that an operator has ordered in ``head`` is only an interruption. Errors are logged."""
+
+    def keep() -> None:
+        if head and step == head.until != head.goal and read_note(folder / STOPPED, int) != step:
+            return
+        found = list(folder.glob(f"{name_of(step, lineage, '')}*"))
+        if step and not found and lineage.startswith(folder.name):  # this run had nothing left to train
+            found = [path for path in earlier_checkpoints(folder) if step_in(path) == step]
+            found = found or list(folder.glob(INITIAL))
+        for path in found:
+            protect(path)
+
+    try:
+        request(keep)
+    except (OSError, ValueError) as error:
+        say(f"step {step} in {folder} cannot be marked to be kept, so copy it before you train on: {error}")
+
+
 class EarlierRuns:
     """Rotates the checkpoints that a job has saved under its earlier ``job_ids``. It remembers what it has
     read, because the pass after a launch's last save has only seconds.
@@ -88,9 +101,9 @@ class EarlierRuns:
     runs:  those of all jobs in the place, after the last pass
     """
 
-    def __init__(self, job_ids: Collection[str]) -> None:
+    def __init__(self, job_ids: Collection[str], runs: Mapping[Path, Run] | None = None) -> None:
         self._job_ids = job_ids
-        self.runs: dict[Path, Run] = {}
+        self.runs = dict(runs or {})
         self._valid: set[Path] = set()
 
     def rotate(self, folder: Path, listed: Iterable[str]) -> bool:
@@ -100,7 +113,7 @@ class EarlierRuns:
         own = [folder / name for name in listed if is_sealed(folder / name)]
         if folder not in runs or not (own or is_published(folder / INITIAL)):
             return False
-        earlier = dict(self._continued_by(folder))
+        earlier = dict(self.continued_by(folder))
         valid = [*own, *(path for saved in earlier.values() for path in saved)]
         steps = sorted({step_in(path) for path in valid if _rotates(path)})
         kept = runs[folder].config.checkpoints_kept
@@ -110,13 +123,13 @@ class EarlierRuns:
         for other, saved in reversed(earlier.items()):  # the oldest first, so that a kill leaves no gap
             # Until this run has saved, a start may continue from that one's initial state (``jobs.py``).
             is_needed = not (own or saved) and (_has_given_up_steps(other) or (other / SKIPS).exists())
-            if is_needed or not _rotate(other, runs[other], oldest, bases):
+            if is_needed or not _rotate(other, runs[other], oldest, bases, superseded(kept)):
                 is_done = False
             elif _delete_if_only_notes(other):
                 del runs[other]
         return is_done
 
-    def _continued_by(self, folder: Path) -> Iterator[tuple[Path, list[Path]]]:
+    def continued_by(self, folder: Path) -> Iterator[tuple[Path, list[Path]]]:
         """Yield the runs that ``folder`` merely continues, newest first, each with its valid checkpoints."""
         run = successor = self.runs[folder]
         phase = earlier_ends(folder)
@@ -125,6 +138,7 @@ class EarlierRuns:
                 continue
             if not _has_same_settings(earlier, run) or earlier_ends(other) != phase or own_end(other):
                 continue
+            adopt_run(other)
             # It is listed anew each time, because a launcher that was taken for dead may save on.
             named = {path for path in other.glob("step-*") if NAME.fullmatch(path.name)}
             self._valid |= {
@@ -163,7 +177,7 @@ def _lasting(variables: Mapping[str, str]) -> dict[str, str]:
     return {name: digest for name, digest in variables.items() if not _PASSING_VARIABLE.search(name)}
 
 
-def _rotate(folder: Path, run: Run, oldest: Step, bases: Collection[str]) -> bool:
+def _rotate(folder: Path, run: Run, oldest: Step, bases: Collection[str], reason: str) -> bool:
     """Delete the checkpoints of an earlier ``run`` before step ``oldest``. Return False if some have yet to
     become obsolete."""
     paths = sorted(folder.iterdir(), key=lambda path: (step_in(path), path.name))
@@ -172,14 +186,14 @@ def _rotate(folder: Path, run: Run, oldest: Step, bases: Collection[str]) -> boo
         checkpoint = path.with_name(path.name.partition(".")[0])  # ``path`` may be its upload or draft
         if INITIAL_OR_DRAFT.fullmatch(path.name):
             if run.number or not run.began_with:  # a branch's first state may be the only copy of its base
-                delete(path)
+                _delete_if_own(path, reason)
         elif NAME_OR_DRAFT.fullmatch(path.name):
             is_named = checkpoint.name in bases or keep_file(checkpoint) in paths
             is_milestone = checkpoint.name.endswith(MILESTONE)
             if is_named or (is_milestone and (is_sealed(checkpoint) or is_published(checkpoint))):
                 continue
             if step_in(path) < oldest:
-                _delete_if_own(path)
+                _delete_if_own(path, reason)
             else:
                 is_done = False
     return is_done

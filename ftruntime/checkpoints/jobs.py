@@ -137,11 +137,21 @@ def run_folders(place: Path, job_id: str) -> list[Path]:
     return [folder for folder in folders if (run := read_run(folder)) and run.job_id == job_id]
 
 
-def next_run_number(place: Path, key: str, after: int) -> int:
-    """Return the number for a run that continues run ``after`` of the job with ``key``. It also follows the
-    runs that it abandons, or a later start would take one of those for the newest. Raises OSError."""
+def next_run_number(place: Path, key: str | None, after: int, job_id: str = "") -> int:
+    """Return the number for a run that continues run ``after`` of the job with ``key``, which is None for a
+    branch. It also follows the runs that ``job_id`` abandons, or a later start would take one of those for
+    the newest. Raises OSError and ConfigError."""
+    ids = other_ids(place, job_id) if job_id else []  # their runs have another key after each branching
     runs = filter(None, map(run_of, recorded(place)))
-    return 1 + max([after, *(run.number for run in runs if run.key == key)])
+    return 1 + max([after, *(run.number for run in runs if run.key == key or run.job_id in ids)])
+
+
+def other_ids(place: Path, job_id: str) -> list[str]:
+    """Return the other ids that a launched job has had. A launcher gives its own note to all ids whose job it
+    continues (``launch/first_checkpoint.py``). Raises OSError and ConfigError."""
+    notes = job_notes(place)
+    here = notes.pop(job_id, None)
+    return [other for other, note in notes.items() if note == here]
 
 
 def are_separate(place: Path, *jobs: str) -> bool:

@@ -14,9 +14,12 @@ from typing import Final
 
 import msgspec
 
+from ftruntime.observe import inform
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import CANDIDATE, MILESTONE, SKIPPING, Checkpoint, Fork, Written
+from ftruntime.protocol.ids import Step
 
+from ._kept import keep_file
 from .catalogue import (
     NAME,
     PART,
@@ -59,7 +62,7 @@ _LASTING: Final = (
 )
 
 
-def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
+def settle(folder: Path, listed: Sequence[Checkpoint], kept: int, resumed_at: Step = 0) -> None:
     """Mark the checkpoints that the head has ``listed`` as valid, and delete obsolete ones in ``folder``.
 
     An ordinary checkpoint is deleted only if the head lists at least ``kept`` ordinary ones, and all of those
@@ -70,7 +73,7 @@ def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
     - Candidates, and checkpoints made while updates were being skipped. Each is deleted as soon as a newer
       one is listed in its place.
 
-    Raises OSError.
+    One with a ``keep_file`` always stays. Deletions up to step ``resumed_at`` are logged. Raises OSError.
     """
     # Without its store a job continues from a sealed checkpoint, so nothing is deleted if this fails (!).
     seal_all(folder, listed)
@@ -84,8 +87,13 @@ def settle(folder: Path, listed: Sequence[Checkpoint], kept: int) -> None:
             stays |= named["kind"] == CANDIDATE and any(path.name.startswith(one.name) for one in listed)
             is_doubtful = named["kind"] in (SKIPPING, CANDIDATE)
             if not stays and int(named["step"]) < (newest if is_doubtful else oldest):
-                obsolete.append(partial(_delete_if_own, path))
+                reason = superseded(kept) if int(named["step"]) <= resumed_at else ""
+                obsolete.append(partial(_delete_if_own, path, reason))
     _do_all(obsolete)
+
+
+def superseded(kept: int) -> str:
+    return f"an earlier start has saved it, and there are newer ones (checkpoints_kept is {kept})"
 
 
 def seal_all(folder: Path, listed: Sequence[Checkpoint]) -> None:
@@ -158,8 +166,11 @@ def seal(path: Path, written: Written, file: str = RECORDED) -> None:
     durable(path / file, with_checksum(content))
 
 
-def _delete_if_own(path: Path) -> None:
-    """Delete ``path`` if this job has written it. ``step-10-bf16`` may be a user's export or copy."""
+def _delete_if_own(path: Path, reason: str = "") -> None:
+    """Delete ``path`` if this job has written it and need not keep it, and log any ``reason``.
+    ``step-10-bf16`` may be a user's export or copy."""
+    if keep_file(path).exists() and (PART not in path.name or is_pointed_to(path)):
+        return
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
         is_draft = NAME.fullmatch(path.name) is None
         names = () if is_draft else sizes_in(path)
@@ -167,7 +178,10 @@ def _delete_if_own(path: Path) -> None:
             name in (POINTER, RECORDED, sums_of(0)) or name.endswith(".shard") for name in names
         )
         if is_draft or (has_our_files and is_original(path)):
+            is_logged = reason and "." not in path.name and path.exists()
             delete(path)
+            if is_logged:
+                inform(f"deleted checkpoint {path}: {reason}")
 
 
 def probe(place: Path) -> None:

@@ -32,6 +32,7 @@ from ftruntime.protocol.ledger import Ledger, SampleRange
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.skips import ahead, merged
 
+from ._kept import adopt_run
 from .catalogue import (
     BadCheckpoint,
     Seal,
@@ -89,6 +90,7 @@ def write_run(folder: Path, digest: str, run: Run) -> None:
     content = with_checksum(msgspec.structs.replace(run, format=number))
     if not (file.exists() and file.read_bytes() == content):
         durable(file, content)
+    adopt_run(folder)
 
 
 def read_run(folder: Path, digest: str = "*") -> Run | None:

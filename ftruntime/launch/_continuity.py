@@ -17,11 +17,12 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from ftruntime.checkpoints._earlier_runs import EarlierRuns, keep_file
+from ftruntime.checkpoints._earlier_runs import EarlierRuns
+from ftruntime.checkpoints._kept import keep_file
 from ftruntime.checkpoints.catalogue import RECORDED, BadCheckpoint, folder_of
 from ftruntime.checkpoints.deadline import JOIN_S, request
 from ftruntime.checkpoints.inventory import read_launch
-from ftruntime.checkpoints.jobs import job_notes
+from ftruntime.checkpoints.jobs import other_ids
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.checkpoints.object_path import location
 from ftruntime.checkpoints.runs import INITIAL, origin_of
@@ -68,7 +69,8 @@ class Continuity:
         self._deletions = _Worker("the checkpoints of earlier launches cannot be deleted")
         try:
             # Only now: a launcher that is replaced later must not take its successor for an earlier one.
-            self._earlier_ids = request(self._find_earlier_ids) if self._outlives_folder else []
+            if self._outlives_folder:
+                self._earlier_ids = request(partial(other_ids, place, self._job_id))
             if not (self._lives / lost_time.FILE).exists():
                 self._adopt(request(partial(self._inherited, begin_with)))
         except STORAGE_ERRORS as error:
@@ -77,12 +79,6 @@ class Continuity:
 
     def _file(self, job_id: str) -> Path:
         return self._place / f"history-{job_id}.json"
-
-    def _find_earlier_ids(self) -> list[str]:
-        """A launcher gives its own note to all ids whose job it continues (``first_checkpoint.py``)."""
-        notes = job_notes(self._place)
-        here = notes.pop(self._job_id, None)
-        return [job_id for job_id, note in notes.items() if note == here]
 
     def _inherited(self, begin_with: str) -> Handover:
         """Return the history of the job's latest launch, as it continues from ``begin_with``."""

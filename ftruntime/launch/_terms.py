@@ -35,8 +35,7 @@ State = Literal["open", "saving", "ended"]
 class TermNote(msgspec.Struct, frozen=True):
     """Describes a term. ``job_ids`` are those of its job so far. Once it has "ended", it has no ranks.
 
-    given:     the --begin-with with which it began
-    given_to:  the last ``job_ids``, as far as all have begun with that
+    given, given_to:  a --begin-with, and the ids that had it under a release without ``_begin_with.py``
     """
 
     job_ids: tuple[str, ...]
@@ -50,7 +49,7 @@ class Term:
     """Begins or continues the term of the launcher in ``folder``. Raises OSError and ConfigError.
 
     identity:  tells nodes the term's ``number`` as its ``life``, and the job's first id as its ``lane``
-    given_to:  the ids under which the job has already had the --begin-with that is ``given`` now
+    given_to:  the ids under which such a release has already had the --begin-with that is ``given`` now
     """
 
     def __init__(self, folder: Path, place: Path, job: str, given: str = "") -> None:
@@ -66,8 +65,7 @@ class Term:
             if has_run:  # it is another job, which was moved to this path or has it on another file system
                 earlier = ()
             self.number += 1
-            before = newest.given_to if newest and earlier and newest.given == given else ()
-            given_to = (*before, self.job_id) if given else ()
+            given_to = newest.given_to if newest and earlier and newest.given == given else ()
             note = TermNote((*earlier, self.job_id), socket.gethostname(), "open", given, given_to)
             create_note(self._file(self.number), note)
             newest = self._read(self.number)

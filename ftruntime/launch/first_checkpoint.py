@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint
-from ftruntime.checkpoints._earlier_runs import protect
+from ftruntime.checkpoints._kept import protect
 from ftruntime.checkpoints.catalogue import below
 from ftruntime.checkpoints.choice import Action, choose
 from ftruntime.checkpoints.inventory import launch_facts, note_launch, read_launch
@@ -19,6 +19,8 @@ from ftruntime.log.noted_config import has_config
 from ftruntime.observe import inform, say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores.durable import LOG
+
+from ._begin_with import BeginWith
 
 # These describe the processes of the job that a store has known.
 OF_THE_STORE: Final = ("lives", "journals", "store")
@@ -32,7 +34,7 @@ def first_checkpoint(
     That is the checkpoint ``given``, or the last one in ``checkpoints`` if only checkpoints are left of the
     job. The choice is made once, because every life must begin with the same checkpoint even if newer ones
     exist by then. Ranks read it only until the job has stored its own initial state. ``given_to`` are the
-    ids under which the job has already begun with ``given``. Raises ConfigError and OSError.
+    ids under which an earlier release has begun with ``given``. Raises ConfigError and OSError.
     """
     launch = read_launch(folder)
     first = launch.begins_with
@@ -49,6 +51,9 @@ def first_checkpoint(
     # If the ranks could not read the job's own checkpoint, the operator may have removed it since.
     chooses_again = not has_begun and checkpoints.resolve() in location(first).parents
     if repeated and (folder / "lives").exists() and not chooses_again:
+        BeginWith(folder, checkpoints, given).store()
+        if given is not None and has_begun:
+            inform(f"{folder} holds a job that has begun already, so --begin-with {given} is not used again")
         return first
     try:
         first = _choose(folder, checkpoints, given, given_to)
@@ -70,8 +75,9 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
         start, jobs = launch_facts(folder, checkpoints)
     own = choose(start, jobs).own
     other_ids = {job.id for job in jobs if job not in own}  # their notes from release 0.6 may equal ours
-    begun = [job for job in own if job.id in given_to]
-    if any(saved.has_begun for job in begun for saved in job.saved):
+    flag = BeginWith(folder, checkpoints, given)
+    begun = flag.saved_since(start.note, own, given_to)
+    if was_applied := any(saved.has_begun for job in begun for saved in job.saved):
         jobs = begun  # or each replacement of a lost launcher would go back to ``given`` again
     elif given is not None:
         # The checkpoint with which the job once began need not exist any more.
@@ -88,11 +94,17 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
             if note in homes and (job_id in own_ids or job_id not in other_ids):
                 note_job(checkpoints, job_id, start.note)
     base = location(choice.checkpoint).resolve()
-    if choice.action is Action.BRANCH and choice.own and base.parent.parent == checkpoints.resolve():
+    if choice.action is Action.BRANCH and base.parent.parent == checkpoints.resolve():
         protect(base)
+    flag.store()
     if choice.message:
         say(choice.message)
-    if given is not None and choice.action is Action.CONTINUE:
+    if was_applied:
+        say(
+            f"the job has saved since it began there, so --begin-with {given} is not used again; "
+            "to go back once more, first launch without it"
+        )
+    elif given is not None and choice.action is Action.CONTINUE:
         inform(f"{checkpoints} holds the job's own checkpoints, so --begin-with {given} is not used")
     elif given is not None and choice.checkpoint != str(given):
         inform(f"the job begins with {choice.checkpoint}, the newest intact checkpoint in {given}")

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from ftruntime._failure_causes import WHOLE_JOB, FailureCause, JobFailure
+from ftruntime.checkpoints._earlier_runs import keep_finished
 from ftruntime.checkpoints.catalogue import folder_of
 from ftruntime.checkpoints.deadline import JOIN_S, request, within
 from ftruntime.checkpoints.inventory import checkpoints_of, choose_checkpoints, job_id_of
@@ -607,17 +608,22 @@ class LaunchedJob:
 
     def _what_is_saved(self) -> list[str]:
         """Return a line that tells the user which step is saved, or [] if the job has no head. Also set
-        ``loses_steps`` if the job should have saved its newest step and has not."""
+        ``loses_steps`` if the job should have saved its newest step and has not, and keep a finished
+        job's checkpoint."""
         if self._supervisor.script.is_plain:
             self._read_head()  # gives the store time to keep the last reports, before it is killed
             return []
         head = None if self._never_joined() else self._read_head() or self._launcher.head
         if head is None:
             return []
+        run = folder_of(self._checkpoints, head.chain[0].lineage)
         with contextlib.suppress(OSError, ConfigError):
-            run = folder_of(self._checkpoints, head.chain[0].lineage)
             head = within(JOIN_S, partial(with_unlisted, self._config, head, run))
         unsaved = saved_step(head) < head.end.step
+        # The ranks do this too, but not after sys.exit(0), or if SIGTERM ends them at the last step.
+        if self._succeeded() or (head.finished and not unsaved):
+            last = head.checkpoints[-1] if head.checkpoints else head.chain[0]
+            keep_finished(run, last.step, last.lineage, head)
         self.loses_steps = unsaved and not self._succeeded() and (head.finished or self._was_signalled)
         ended = head.finished and (self._succeeded() or unsaved)
         line = f"the job has {'ended' if ended else 'stopped'}, and {describe_saved(head)}"

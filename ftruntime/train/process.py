@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 from torch.profiler import record_function
 
+from ftruntime.checkpoints._earlier_runs import keep_finished
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.checkpoints.choice import NAME_TRIALS
 from ftruntime.checkpoints.deadline import JOIN_S, within
@@ -290,6 +291,13 @@ class RankProcess:
         blame = partial(replica_failed, at, folder.parent, me.replica, candidate_of(self.entry.found_head))
         return lambda: blame() if candidate.exists() else None
 
+    def keep_last_checkpoint(self) -> None:
+        """Exempt the checkpoint of the present state from rotation, since the script has finished with it."""
+        driver = self.drivers[0]
+        state, folder = driver.device.state, driver.checkpoint_writer.folder
+        if folder is not None and driver.rank.leader is not None:
+            keep_finished(folder, state.step, state.lineage, self.head)
+
     def abandon(self) -> None:
         """Shut the drivers down in the middle of a job that no other replica continues."""
         for driver in self.drivers:
@@ -313,6 +321,8 @@ class RankProcess:
             if versions := mixed_versions(head, leader.session.client.members.records):
                 say(versions)
         is_unsaved = self.config.save_last and saved_step(head) < head.end.step
+        if head.stored(head.end.lineage) and RankProcess.is_main(self):
+            self.keep_last_checkpoint()
         if is_unsaved:  # not in the last line, which the launcher quotes when another replica may have saved
             say_error(f"replica {self._me.replica}: {describe_saved(head)}")
         if failure := "the last step was not saved in time" if is_unsaved else describe_skipping(head):

@@ -19,6 +19,8 @@ import msgspec
 from torch import nn
 
 from ftruntime.checkpoints import folder_of
+from ftruntime.checkpoints._room import copies_needed
+from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.data.order import Striping
 from ftruntime.driver.device.gradient_blocks import takes_scales
@@ -28,6 +30,7 @@ from ftruntime.observe._global_batch import GlobalBatch
 from ftruntime.protocol.config import JobConfig, Origin, check
 from ftruntime.protocol.description import LAYOUT
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.going_back import saved_step
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.plan import beginning
 from ftruntime.seams import Ranges
@@ -161,6 +164,8 @@ class StartUp:
         batch = self._global_batch()
         if me.replica == me.position == 0:
             inform(str(batch))
+            if shelf is not None and not (me.life and resumption.job_is_running):
+                self._check_room(shelf)
         return Entry(
             me,
             self.phase,
@@ -178,6 +183,15 @@ class StartUp:
             skips=head.steering.skips if head and resumption.joins else self.config.origin.skips,
             self_test=self._self_test(shelf, body),
         )
+
+    def _check_room(self, shelf: TorchShelf) -> None:
+        """Only warn, because the job may end sooner, and others may free space."""
+        config = self.config
+        rotates = config.checkpoint_every or config.minutes_between_saves
+        copies = copies_needed(config.checkpoints_kept) if rotates else 1
+        with suppress(OSError, ValueError):  # a save reports such a disk
+            if warning := within(JOIN_S, lambda: shelf.lack_of_room(copies)):
+                say(warning)
 
     def _global_batch(self) -> GlobalBatch:
         samples, replicas = self.config.samples_per_step, self.config.replicas
@@ -334,6 +348,7 @@ class StartUp:
             return None
 
         resumption = self._resumption
+        head = resumption.found.head
 
         def named() -> TorchShelf | None:
             is_named = resumption.stateless or "initial_digest" in settings
@@ -351,6 +366,8 @@ class StartUp:
                 creates=not resumption.folder_must_exist,
                 inspects=not resumption.job_is_running,
                 must_seal=self._script.standalone is not None,
+                resumed_at=saved_step(head) if head else 0,
+                continues=me.begin_with if resumption.continues and head is None else None,
             )
 
         shelf = named()

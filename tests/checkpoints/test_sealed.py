@@ -67,7 +67,7 @@ def job(tmp_path):
 def test_no_flipped_bit_in_any_file_makes_a_job_resume_wrongly(job):
     path = job.save(40)
     right = job.resumed()
-    files = [file for file in job.folder.rglob("*") if file.is_file()]
+    files = [file for file in job.folder.rglob("*") if file.is_file() and file.stat().st_size]
     assert len(files) == 7
     for file in files:
         content = file.read_bytes()

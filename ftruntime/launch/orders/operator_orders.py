@@ -9,7 +9,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from ftruntime.checkpoints._earlier_runs import earlier_checkpoints, protect
+from ftruntime.checkpoints._earlier_runs import earlier_checkpoints
+from ftruntime.checkpoints._kept import protect
 from ftruntime.checkpoints.catalogue import WITHDRAWN, BadCheckpoint, damage, folder_of, step_in
 from ftruntime.checkpoints.inventory import checkpoints_of
 from ftruntime.checkpoints.notes import write_note

@@ -8,6 +8,7 @@ tools ignore those. In a large replica each rank also writes an index of its own
 from __future__ import annotations
 
 import contextlib
+import errno
 import shutil
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -22,6 +23,7 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
 
 from ftruntime.checkpoints import BadCheckpoint
+from ftruntime.checkpoints._room import JobDisk
 from ftruntime.checkpoints.catalogue import (
     LAYOUT,
     METADATA,
@@ -40,6 +42,7 @@ from ftruntime.checkpoints.catalogue import (
     is_pointed_to,
     is_published,
     publish,
+    step_in,
     sums_of,
     with_checksum,
 )
@@ -50,7 +53,7 @@ from ftruntime.checkpoints.shelf import NO_COPY
 from ftruntime.memory import Bytes
 from ftruntime.observe.activity import CHECKPOINT_GROUP
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.head import Checkpoint, Written
+from ftruntime.protocol.head import SKIPPING, Checkpoint, Written
 from ftruntime.train.model.replica_collectives import Held, distinct, first_given
 from ftruntime.train.state.frozen_weights import FrozenWeights, PartialCopy
 from ftruntime.train.state.state_tensor import Part
@@ -66,6 +69,8 @@ from .state_dicts import Names, keys_of
 from .tensor_files import TensorWriter
 
 EXISTS = "exists"  # status of a checkpoint that needs no writing
+# Ranks pass their errors on as text, which still has these numbers.
+_NO_ROOM = (f"[Errno {errno.ENOSPC}]", f"[Errno {errno.EDQUOT}]")
 ONE_INDEX_RANKS = 16  # more ranks write an index each
 JOINED_ENTRIES = 250_000  # up to this size, rank 0 also joins those indexes, for torch's tools
 
@@ -90,6 +95,8 @@ class TorchShelf:
     inspects:  whether to refuse a folder with checkpoints of a newer format. A process that joins a running
                job can skip this check
     must_seal: whether a save fails without its seal, because no store outlives the job and lists it
+    resumed_at: the job's newest saved step when this process started
+    continues: the job's own checkpoint, of an earlier run, with which this run begins
     """
 
     def __init__(
@@ -103,6 +110,8 @@ class TorchShelf:
         creates: bool = True,
         inspects: bool = True,
         must_seal: bool = False,
+        resumed_at: int = 0,
+        continues: Path | None = None,
     ) -> None:
         self.folder = folder
         self.unstored_run: tuple[str, Run] | None = None  # settings that ``folder`` may lack, by digest
@@ -112,6 +121,8 @@ class TorchShelf:
         self._writer = writer
         self._creates = creates
         self._must_seal = must_seal
+        self._resumed_at = resumed_at
+        self._continues = continues
         self._indexes = indexes_for(ranks)
         self._expected: Written | None = None
         self._names = Names(trainee)
@@ -168,11 +179,13 @@ class TorchShelf:
         draft = draft_of(final, self._writer)
         try:
             self._save(draft, state, f"{self.folder.name}/{name}")
-        except OSError:
+        except OSError as error:
             if self._position == 0:  # every rank has finished with it
                 with contextlib.suppress(OSError):  # it is then deleted with the checkpoints of its time
                     delete(draft)
                     self._delete_drafts("*")  # they may fill a quota, which the disk's free space hides
+                if not self._uploads and any(number in str(error) for number in _NO_ROOM):
+                    self._make_room(final)  # for the next try
             raise
         # A rank that returned earlier might exit, and its launcher would then end rank 0.
         self._agree("" if self._position else self._publish(draft, final))
@@ -207,13 +220,13 @@ class TorchShelf:
         """
         try:
             if self._position or not is_published(final):
-                return self._refusal(state, why)
+                return self._refusal(final, state, why)
             self._seal(final, final.name, RECORDED)  # an earlier try may have failed only at this
             return EXISTS
         except (OSError, BadCheckpoint) as error:
             return str(error)
 
-    def _refusal(self, state: Bytes | PartialCopy | None, why: str) -> str:
+    def _refusal(self, final: Path, state: Bytes | PartialCopy | None, why: str) -> str:
         if state is None:
             return why or NO_COPY
         if self._uploads:
@@ -226,10 +239,38 @@ class TorchShelf:
         needed -= sum(tensor.numel() * tensor.element_size() for tensor in shared)
         # Rotation deletes the drafts of steps, so a save waits for that only if it may need their space.
         self._delete_drafts("*" if shutil.disk_usage(self.folder).free < most else INITIAL)
-        free = shutil.disk_usage(self.folder).free
-        if free < needed and self._position == 0:  # only that rank knows that the space has been freed
+        if self._position:  # only rank 0 knows that the space has been freed
+            return ""
+        if shutil.disk_usage(self.folder).free < needed:
+            self._make_room(final, needed)
+        if (free := shutil.disk_usage(self.folder).free) < needed:
             return f"{self.folder} has {free >> 20} MiB left, and a checkpoint takes {needed >> 20}"
         return ""
+
+    def _make_room(self, final: Path, needed_bytes: int = 0) -> None:
+        """Delete a checkpoint that can go ahead of ``final``, and more until ``needed_bytes`` are free."""
+        newest = self._continues if final.name == INITIAL else final
+        if newest is None or final.name.endswith(SKIPPING):
+            return
+        with contextlib.suppress(OSError, BadCheckpoint, ConfigError):  # the save reports the lack of space
+            disk = JobDisk(newest.parent)
+            while disk.make_room(step_in(newest)):
+                if shutil.disk_usage(self.folder).free >= needed_bytes:
+                    return
+
+    def lack_of_room(self, copies: int) -> str:
+        """Return a warning if the disk is too small for the initial state and so many checkpoints, or ""."""
+        shared = sum(part.tensor.numel() * part.tensor.element_size() for part in self._frozen.parts.values())
+        needed = self._least_bytes + copies * (self._least_bytes - shared)
+        if self._uploads or shutil.disk_usage(self.folder).free >= needed:
+            return ""
+        if (room := JobDisk(self.folder).room_bytes()) >= needed:
+            return ""
+        return (
+            f"the disk of {self.folder.parent} is too small, so saves will fail: it has room for "
+            f"{room / 2**20:.1f} MiB, and the initial state and {copies} checkpoint{'s' * (copies > 1)} need "
+            f"{needed / 2**20:.1f} MiB; free some space, or lower checkpoints_kept"
+        )
 
     def _delete_drafts(self, names: str) -> None:
         """Delete, at rank 0, this replica's unfinished checkpoints that match the pattern ``names``."""
@@ -320,7 +361,7 @@ class TorchShelf:
         seal_all(self.folder, recorded)
 
     def settle(self, recorded: Sequence[Checkpoint], kept: int) -> None:
-        settle(self.folder, recorded, kept)
+        settle(self.folder, recorded, kept, self._resumed_at)
 
 
 def least_bytes(trainee: TorchTrainee) -> int:

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from msgspec.structs import replace
 
+from ftruntime.checkpoints._kept import adopt_run
 from ftruntime.checkpoints.catalogue import BadCheckpoint, checksum_of, delete, is_sealed, read_seal
 from ftruntime.checkpoints.choice import (
     ARGUMENTS,
@@ -55,7 +56,7 @@ from ftruntime.checkpoints.jobs import (
 from ftruntime.checkpoints.notes import read_note
 from ftruntime.checkpoints.object_path import location
 from ftruntime.checkpoints.phase_ends import STOPPED
-from ftruntime.checkpoints.rotation import settle
+from ftruntime.checkpoints.rotation import _delete_if_own, settle, superseded
 from ftruntime.checkpoints.runs import INITIAL, job_of, read_run
 from ftruntime.observe import say
 from ftruntime.protocol.description import LAYOUT, Program, differing
@@ -431,10 +432,12 @@ def _rotate(job: StoredJob, step: RecordedStep | None) -> None:
     kept += kept_candidates(listed, run.config.checkpoints_kept)
     if step is not None:
         kept += [one for one in listed if step.checkpoint.endswith(f"/{one.name}") and one not in kept]
+    kept += [] if listed[-1] in kept else [listed[-1]]
     for folder in run_folders(location(job.place), job.id):
-        settle(folder, kept if listed[-1] in kept else [*kept, listed[-1]], run.config.checkpoints_kept)
+        adopt_run(folder)
+        settle(folder, kept, run.config.checkpoints_kept, resumed_at=listed[-1].step)
         if step is None or not step.checkpoint.endswith(f"{folder.name}/{INITIAL}"):
-            delete(folder / INITIAL)
+            _delete_if_own(folder / INITIAL, superseded(run.config.checkpoints_kept))
     if step is None or not step.folder:
         delete(location(job.place) / f"trial-{job.id}")
 

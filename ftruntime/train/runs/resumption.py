@@ -366,9 +366,10 @@ class Resumption:
             if own and (run.config.replicas == 1 or len(programs) > 1) and self._has_tensors_of(run):
                 self._refuse_other_job(run, programs)
         self._continue_from(path, origin, run, own)
-        if own and run is not None:
+        if self._is_own(path) and run is not None:
+            key, after = (run.key, run.number) if own else (None, -1)
             self._number = at_first_rank(
-                position, lambda: next_run_number(path.parent.parent, run.key, run.number)
+                position, lambda: next_run_number(path.parent.parent, key, after, self.job_id)
             )
 
     def _start(self) -> None:
