@@ -402,7 +402,8 @@ class Judge:
                     "rotation", f"{save.path} was deleted, although {kept} and all milestones are kept"
                 )
         for save in ordinary[: -kept - 1] if is_calm and saves[-1].whole_s > self._submitted_s else ():
-            if save.exists:
+            has_finished_with_it = disk.find("/keep-".join(save.path.rsplit("/", 1))) is not None
+            if save.exists and not has_finished_with_it:
                 self.report("rotation", f"{save.path} was not deleted, although only {kept} are kept")
         every = self.history.settings.get("milestone_every", math.inf)
         if is_calm and not wanted and len(ordinary) > 1 and ordinary[0].step < every <= ordinary[-1].step:

@@ -36,6 +36,8 @@ from ftruntime.train.checkpoints import dcp_storage, tensor_files
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 from ftruntime.train.state.trainee import TorchTrainee
 from tests.driver.launched import Launched
+from tests.launch.job_lives import play
+from tests.launch.operated import finish_extend_and_go_back
 from tests.train.test_shelf import flat, trained
 
 from .frozen import FrozenJob
@@ -390,3 +392,12 @@ def test_a_start_refuses_wrong_keys_but_not_an_outage(place, server, impatient, 
     monkeypatch.setattr(object_path, "_clients", {})
     with pytest.raises(ConfigError, match=f"saved in {place} .* credentials"):
         refuse_unusable(place)
+
+
+def test_a_random_life_of_a_job_loses_nothing_in_a_bucket(place, tmp_path, monkeypatch, capsys):
+    play(0, 10, place, tmp_path, monkeypatch, capsys)
+
+
+@pytest.mark.timeout(900)
+def test_pods_keep_a_finished_model_in_a_bucket_and_go_back_once(place, tmp_path):
+    finish_extend_and_go_back(tmp_path, place)

@@ -114,6 +114,38 @@ def test_the_launchers_own_options_need_no_torch(monkeypatch):
 
 
 @pytest.mark.parametrize(
+    ("pods", "options", "expected"),
+    [
+        ("4", "--replicas 2", (2, 16, 8)),
+        ("4", "--replicas 1", (1, 32, 8)),
+        ("4:4", "--replicas 2:4 --max-restarts 2", (4, 8, 8)),
+        ("4", "--replicas 2 --ranks 16", (2, 16, 8)),
+        ("4", "--replicas 2 --nproc-per-node 2", (2, 4, 2)),
+        ("4", "--replicas 4 --nnodes 3", (4, 24, 8)),
+        ("1", "--replicas 2", (2, 1, 0)),
+        ("1:1", "--replicas 2 --ranks 4", (2, 4, 0)),
+        ("3", "--replicas 2", "3 pods .* multiple of 2"),
+        ("2", "--replicas 4", "2 pods .* multiple of 4"),
+        ("4", "--replicas 2 --ranks 8", "--ranks 16, not 8"),
+    ],
+)
+def test_replicas_share_the_pods_of_kubeflow(monkeypatch, pods, options, expected):
+    for name, value in {
+        "NNODES": pods,
+        "NPROC_PER_NODE": "8",
+        "MASTER_ADDR": "127.0.0.1",
+        "NODE_RANK": "0",
+    }.items():
+        monkeypatch.setenv(f"PET_{name}", value)
+    if isinstance(expected, str):
+        with pytest.raises(click.UsageError, match=expected):
+            parsed(f"{options} -- a.py")
+    else:
+        found = parsed(f"{options} -- a.py")
+        assert (found["replicas"], found["ranks"], found["ranks_per_node"]) == expected
+
+
+@pytest.mark.parametrize(
     ("option", "variable", "seconds"),
     [("", None, "30"), ("", "90", "90"), ("--shutdown-timeout=120", "90", "120")],
 )

@@ -1,5 +1,6 @@
 """Launchers with empty disks keep one row of checkpoints, and delete nothing that belongs elsewhere."""
 
+import re
 import shutil
 from pathlib import Path
 from random import Random
@@ -192,6 +193,32 @@ def test_a_return_to_the_initial_state_holds_although_its_source_is_deleted(pods
     for _ in range(3):
         pods.launch()
         assert pods.origin.step == 5
+
+
+def as_of_an_earlier_release(place):
+    for file in (*place.glob("*/marks-finish"), *place.glob("begin-with-*")):
+        file.unlink()
+
+
+def test_the_newest_checkpoint_of_an_earlier_release_stays_and_each_deletion_is_logged(pods, capsys):
+    pods.launch(1, 2, 3)
+    as_of_an_earlier_release(pods.place)
+    deleted = [pods.path_of(1), pods.path_of(2), pods.run / "initial"]
+    pods.launch(4, 5, 6, 7)
+    assert pods.steps == [3, 5, 6, 7]
+    assert sorted(re.findall(r"deleted checkpoint (\S+):", capsys.readouterr().err)) == sorted(
+        map(str, deleted)
+    )
+
+
+@pytest.mark.parametrize("name", ["job", "branch"])
+def test_a_begin_with_that_an_earlier_release_has_applied_is_not_used_again(pods, name):
+    pods.launch(1, 2, 3)
+    pods.launch(10, name=name, given=pods.path_of(2))
+    as_of_an_earlier_release(pods.place)
+    for step in (10, 11):
+        pods.launch(step + 1, name=name, given=pods.path_of(2))
+        assert pods.origin.step == step
 
 
 def test_the_files_of_a_user_stay(pods):

@@ -10,10 +10,10 @@ import pytest
 
 
 @contextlib.contextmanager
-def small_disk(folder):
-    """A disk of 256 KiB at ``folder``; skips the test where the machine does not allow one."""
+def small_disk(folder, size="256k"):
+    """A disk of ``size`` at ``folder``; skips the test where the machine does not allow one."""
     folder.mkdir()
-    command = ["mount", "-t", "tmpfs", "-o", "size=256k", "tmpfs", str(folder)]
+    command = ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(folder)]
     if os.geteuid() != 0 or subprocess.run(command, capture_output=True).returncode:
         pytest.skip("this machine mounts no small disk for tests")
     try:
