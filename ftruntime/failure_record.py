@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import traceback
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +26,7 @@ BROKEN_GPU: Final = "broken GPU"  # CUDA or NVML reports a fault that no script 
 COMPUTES_DIFFERENTLY: Final = "ComputesDifferently"  # the replica gets other bits than the job
 DATA_DIFFERS: Final = "DataDiffers"  # between the first replicas of a job, which ends it
 DAMAGED_CHECKPOINT: Final = "damaged checkpoint"  # a new run cannot begin from it, on any host
+DEBUGGER_QUIT: Final = "BdbQuit"  # the user has quit a debugger, which ends the job
 NEXT_PHASE: Final = "next phase"  # no failure: the script has reached its next Trainer, which needs a restart
 
 
@@ -66,6 +68,21 @@ def write_failure(record: FailureRecord) -> None:
         short = msgspec.structs.replace(record, message=record.message[:MESSAGE_CHARACTERS])
         with contextlib.suppress(OSError, UnicodeError):
             Path(path).write_bytes(msgspec.json.encode(short))
+
+
+def is_debugger_quit(error: BaseException | None) -> bool:
+    """Whether ``error`` comes from quitting pdb, or a debugger that is built on it."""
+    if isinstance(error, SystemExit):  # pdb exits since Python 3.14, and Hydra does after any exception
+        frames = [frame.f_code.co_qualname for frame, _ in traceback.walk_tb(error.__traceback__)]
+        return "Pdb.do_quit" in frames or is_debugger_quit(error.__context__)
+    return type(error).__name__ == DEBUGGER_QUIT
+
+
+def note_debugger_quit(error: BaseException | None) -> None:
+    """Tell the launcher if ``error``, which ends the script, comes from quitting a debugger."""
+    if is_debugger_quit(error):
+        withdraw_failure()  # without a terminal, the wait at the prompt is recorded as a hang
+        write_failure(FailureRecord(0, DEBUGGER_QUIT, "its debugger was quit"))
 
 
 def withdraw_failure() -> None:

@@ -19,7 +19,7 @@ VARIABLE: Final = "FTHSDP_HEARTBEAT"
 ON_HOST: Final = 1 << 31  # is set in a site, unless its line waits for a device or for other ranks
 _BEAT: Final = struct.Struct("qqqdq")  # its number, then the fields of ``Vitals`` except position and site
 _SITE: Final = struct.Struct("I")
-_SITE_OFFSET: Final = _BEAT.size + 4  # the byte after a beat holds the launcher's order
+_SITE_OFFSET: Final = _BEAT.size + 4  # after a beat, one byte holds the launcher's order, and one a prompt
 _SLOT_BYTES: Final = _SITE_OFFSET + _SITE.size
 
 
@@ -35,6 +35,7 @@ class Condition(enum.IntEnum):
     UNWATCHED = 7  # it is not in its training loop
     SUSPENDED = 8  # a signal has stopped it
     UNREACHABLE = 9  # its node does not report
+    DEBUGGED = 10  # it is at a debugger's prompt on a terminal
 
 
 class Vitals(NamedTuple):
@@ -89,11 +90,16 @@ class Slot(NamedTuple):
         return f"/proc/{os.getpid()}/fd/{self.file}:{self.offset}"
 
     @classmethod
+    def own(cls) -> Slot:
+        """Open this rank's slot. Raises OSError or ValueError without a launcher."""
+        path, _, offset = os.environ.get(VARIABLE, "").partition(":")
+        return cls(os.open(path, os.O_RDWR), int(offset))
+
+    @classmethod
     def claim(cls) -> Slot | None:
         """Open this rank's slot. Return None without a launcher, or if another of its drivers has it."""
-        path, _, offset = os.environ.get(VARIABLE, "").partition(":")
         with contextlib.suppress(OSError, ValueError, struct.error):
-            slot = cls(os.open(path, os.O_RDWR), int(offset))
+            slot = cls.own()
             if not slot.read()[0]:
                 return slot
             os.close(slot.file)
@@ -113,7 +119,12 @@ class Slot(NamedTuple):
         content = os.pread(self.file, _SLOT_BYTES, self.offset)
         beat, condition, advances, round_s, is_cut_off = _BEAT.unpack_from(content)
         (site,) = _SITE.unpack_from(content, _SITE_OFFSET)
+        if content[_BEAT.size + 1]:
+            condition = Condition.DEBUGGED
         return beat, Vitals(Condition(condition), advances, round_s, is_cut_off=bool(is_cut_off), site=site)
+
+    def note_prompt(self, is_open: bool) -> None:
+        os.pwrite(self.file, bytes([is_open]), self.offset + _BEAT.size + 1)
 
     def order_stop(self) -> None:
         """Tell the rank that its replica seems to hang, so that it saves before it is killed."""

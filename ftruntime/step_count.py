@@ -169,6 +169,10 @@ class StepCounter:
 
     def note_error(self, error: BaseException | None) -> None:
         """Note the exception that ends the script. Its message is left out, since it may hold the time."""
+        if error is not None and "bdb" in sys.modules:
+            from .failure_record import note_debugger_quit  # its imports must not precede the script's
+
+            note_debugger_quit(error)
         if isinstance(error, SystemExit) and error.code:  # Hydra prints the script's exception, and exits
             error = error.__context__
         if not (self.count.step and isinstance(error, Exception)):

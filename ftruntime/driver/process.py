@@ -25,6 +25,7 @@ from concurrent.futures import Future
 from typing import Final
 
 from ftruntime._failure_causes import Limit
+from ftruntime._file_limit import raise_file_limit, reserve_files
 from ftruntime.checkpoints import PlainShelf, Shelf, folder_of
 from ftruntime.exit_status import FOR_GOOD as FOR_GOOD
 from ftruntime.failure_record import COMPUTES_DIFFERENTLY, FailureRecord, write_failure
@@ -279,6 +280,8 @@ class Driver:
         self._waits = WaitReports(
             parts, self.store, self.watchdog, self._observer, lambda effect: self._carry_out([effect])
         )
+        self._pauses: set[str] = set()
+        self._waits.holdups.on_prompt = lambda is_open: self._pause_for("debugger", is_open)
         SlowRankReports(parts, self._waits.holdups, self.watchdog, lambda note: self._carry_out([note]))
         if self.sums is not None and self.device.state.queue is not None:
             BlockedSave(parts, self.store, self.watchdog, self.sums, self._hand_over, self._end_as_hung)
@@ -310,6 +313,8 @@ class Driver:
             self._notice = Notice(self.loop, self._on_notice)
             if self.rank.leader is None or not self.checkpoint_writer.keeps:
                 self._notice.may_exit.set()  # only a leader knows when its job is saved
+        if self.checkpoint_writer.keeps:
+            reserve_files()
         start_watch.has_joined = self._has_joined.is_set
         self.watchdog.start()
         if self.watchdog.is_watched and self.rank.leader is not None:
@@ -334,17 +339,23 @@ class Driver:
 
     def pause(self, paused: bool, final: bool = False) -> None:
         """Tell the protocol, from the training thread, that the script enters or leaves ``job.pause()``."""
+        self.loop.call(lambda: self._pause_for("script", paused, final))
 
-        def tell() -> None:
+    def _pause_for(self, cause: str, paused: bool, final: bool = False) -> None:
+        (self._pauses.add if paused else self._pauses.discard)(cause)
+        if final or self._pauses <= {cause}:
             self.journal.paused(paused)
             self.handle(e.Pause(paused, final))
 
-        self.loop.call(tell)
+    @property
+    def may_hand_over(self) -> bool:
+        return self._thread.is_alive() and not self._hand_over.over.done()
 
     def hand_over(self, at_exit: bool = False, is_break: bool = False) -> None:
         """Stop training, and block until another replica holds the state or this one has saved it. Call it,
         from any thread but the control thread, before a process ends in the middle of its job."""
-        if self._thread.is_alive() and not self._hand_over.over.done():
+        if self.may_hand_over:
+            raise_file_limit()  # the script may have failed with "Too many open files"
             fault = gpu_fault()
             damage = fault.message if fault else self.state_damage()
             # After a break, rank 0 may still be changing its weights for an export, so it alone asks at exit.

@@ -105,6 +105,7 @@ class Watchdog:
     ``limit_s``.
 
     least:     returns the lowest condition that the heartbeat reports
+    is_debugged:  a rank of the replica is at a debugger's prompt, and any thread may wait for that rank
     step_s:    the usual duration of a step, with which the default limit grows
     stalled:   is called whenever the launcher finds that the replica seems to hang. It gets whether that is
                the first time in this stall, and must not block
@@ -130,6 +131,7 @@ class Watchdog:
         self._round_s = round_s
         self._least = least
         self.step_s = 0.0
+        self.is_debugged = False
         self.is_cut_off: Callable[[], bool] = bool  # for the heartbeat
         self._slot: Slot | None = None
         self._beats = self._advances = 0
@@ -226,7 +228,8 @@ class Watchdog:
             for probe in [] if self._closed.is_set() else self._probes:
                 # What other threads do beside one that hangs is no advance, least of all the save for it.
                 counts = probe.name == "training" or (probe.waited_s >= longest_s and not self._is_told)
-                if probe.pending and not (self.paused and probe.name == "training"):
+                is_excused = self.is_debugged or (self.paused and probe.name == "training")
+                if probe.pending and not is_excused:
                     probe.waited_s += TICK_S
                     self._advances += self.is_watched and probe.has_moved() and counts
                 elif probe.waited_s:

@@ -12,7 +12,7 @@ import signal
 from collections.abc import Callable, Collection, Mapping
 
 from ftruntime.driver.process import AGAIN, FOR_GOOD
-from ftruntime.failure_record import BROKEN_GPU, DAMAGED_CHECKPOINT, NEXT_PHASE, FailureRecord
+from ftruntime.failure_record import BROKEN_GPU, DAMAGED_CHECKPOINT, DEBUGGER_QUIT, NEXT_PHASE, FailureRecord
 from ftruntime.observe.holdup import Activity
 from ftruntime.observe.report import host_name
 from ftruntime.protocol.ids import Position, Replica
@@ -44,6 +44,7 @@ class Inquest:
         self._failure = failure
         self._start_note = start_note
         self._taken: dict[Replica, dict[Position, FailureRecord | None]] = {}  # each can be read only once
+        self.found_quit = False  # in the last ``charge``, a rank's debugger was quit
 
     def host_of(self, replica: Replica, position: Position) -> str:
         return self._hosts.node_of(replica, position).partition("/")[0] or host_name()
@@ -117,6 +118,7 @@ class Inquest:
             )
             for position in ranks
         }
+        self.found_quit = any(end.record and end.record.kind == DEBUGGER_QUIT for end in ends.values())
         positions = {rank_of(position): position for position in ends}  # failure records name ranks
         found = charge(
             {rank: ends[position] for rank, position in positions.items()},

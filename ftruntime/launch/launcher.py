@@ -20,10 +20,10 @@ from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver.journal import Journal
 from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.failure_record import FailureRecord
-from ftruntime.heartbeat import Vitals
+from ftruntime.heartbeat import Condition, Vitals
 from ftruntime.limits import hang_seconds, notice_seconds
 from ftruntime.observe import Report, inform, reworded, say, say_error
-from ftruntime.observe.holdup import Activity
+from ftruntime.observe.holdup import Activity, prompt_line
 from ftruntime.observe.report import HOSTS, JOB, PLAIN, STOPPED, fitted, short, spares_report
 from ftruntime.protocol import store as s
 from ftruntime.protocol.config import Timeouts
@@ -81,6 +81,7 @@ class _Replica:
         self.failed: dict[Position, int] = {}  # statuses of the ranks that failed before the rest were killed
         self.leader: RankEndpoint | None = None
         self.waiting = ""  # why it cannot start
+        self.prompt = ""  # names its rank at a debugger's prompt
         self.is_optional = False  # it waits for hosts that the job can do without
         self.failed_at = 0.0  # Unix time of the newest failure
         self.warn_at = 0.0  # when that is reported next
@@ -154,6 +155,7 @@ class Launcher:
         self._prepare = prepare
         self._steps = steps
         self._vitals = vitals
+        self._start_note = start_note
         self._order_stop = order_stop
         self._has_given_notice = False
         delay_s = REST_S if rest_s is None else rest_s
@@ -529,6 +531,7 @@ class Launcher:
         replica.failed = {}
         replica.ordered = None
         replica.warn_at = 0.0
+        replica.prompt = ""
         if restarts:
             replica.life += 1
             rest_s = self.supervisor.next_rest_s(number, self._loop.now())
@@ -544,6 +547,8 @@ class Launcher:
         found = self._inquest.charge(number, replica.processes, replica.failed, bool(incarnation), stepped)
         if (end := replica.status.life.end) and end.culprit is not None and found.cause != "hardware":
             found = Charge((end.culprit,), "hang")
+        if self._inquest.found_quit:
+            self.supervisor.debugger_quit(number)
         if self.supervisor.may_blame(number):
             withdrawals = self._hosts.charge(number, found, found.reason or verdict.reason)
             for blame in self.supervisor.blamed(number, withdrawals):
@@ -608,7 +613,7 @@ class Launcher:
             replica.life + 1,
             time.time(),
             replica.state.value,
-            waiting="" if replica.is_optional else replica.waiting,
+            waiting="" if replica.is_optional else replica.waiting or replica.prompt,
             hosts=tuple(nodes[:HOSTS]),
             host_count=len(nodes),
             records=self.history.latest(replica.number),
@@ -771,6 +776,7 @@ class Launcher:
             if replica.state is not ProcessState.RUNNING:
                 continue
             vitals = self._vitals(number)
+            self._publish_prompt(replica, vitals)
             if self.supervisor.needs_lease(number, vitals):
                 self._ask(s.Renew(MemberId(number, self.incarnation(number)), Timeouts().lease))
             if (stuck := self.supervisor.poll(number, vitals, self._client.up)) is None:
@@ -781,6 +787,17 @@ class Launcher:
                 self._order_stop(number)
             else:
                 self._fail(replica, end)
+
+    def _publish_prompt(self, replica: _Replica, vitals: Vitals) -> None:
+        """Show a debugger's prompt in the status. Within a Trainer's loop, the replica's leader does that."""
+        line = ""
+        if vitals.condition is Condition.DEBUGGED and not vitals.round_s:
+            note = self._start_note(replica.number, vitals.position)
+            line = prompt_line(vitals.position, note.place) if note else replica.prompt
+            line = line or prompt_line(vitals.position, "")
+        if line != replica.prompt:
+            replica.prompt = line
+            self._publish(replica)
 
     def _end_hung_lives(self) -> None:
         supervisor = self.supervisor

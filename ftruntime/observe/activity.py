@@ -30,6 +30,7 @@ COMMUNICATION: Final = (
     "torch.distributed._functional_collectives",
     "torch.distributed.rendezvous",
 )
+_DEBUGGERS: Final = ("pdb", "pdbpp", "ipdb", "IPython", "pudb")
 CHECKPOINT_GROUP: Final = "fthsdp_checkpoints"  # the description of that process group
 SYNCHRONIZES: Final = re.compile(r"synchronize\w*\(|\.(item|tolist)\(")
 COPIES: Final = re.compile(r"\.(cpu|cuda|to|numpy)\(|\b(float|int|bool)\(")  # these wait for the device too
@@ -83,6 +84,16 @@ def place_of(frame: FrameType) -> str:
         if package not in LIBRARIES and not caller.f_code.co_filename.startswith((*LIBRARY_FOLDERS, "<")):
             return line(frame) if caller is frame else f"{line(frame)} from {line(caller)}"
     return line(frame)
+
+
+@_without_collection()
+def debugger_prompt(frame: FrameType | None) -> str:
+    """Return the script's line at which a debugger prompts in the thread of ``frame``, or ""."""
+    for caller, _ in traceback.walk_stack(frame) if frame else ():
+        package = caller.f_globals.get("__name__", "").partition(".")[0]
+        if package in _DEBUGGERS and caller.f_code.co_name == "interaction":
+            return place_of(caller).rpartition(" from ")[2]
+    return ""
 
 
 @_without_collection()

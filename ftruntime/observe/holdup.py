@@ -76,6 +76,7 @@ class Survey(msgspec.Struct, frozen=True, array_like=True, tag=True):
     waits:     how many ranks wait in each collective
     finished:  for each process group, the number of the last collective that any member has finished
     blocked:   the first few ranks whose CUDA calls are blocked
+    prompt:    a line about the first rank that is at a debugger's prompt, or ""
     """
 
     late: bool = False
@@ -87,6 +88,7 @@ class Survey(msgspec.Struct, frozen=True, array_like=True, tag=True):
     waits: dict[Collective, int] = {}
     finished: dict[Group, int] = {}
     blocked: tuple[Activity, ...] = ()
+    prompt: str = ""
 
 
 class Holdup(msgspec.Struct, frozen=True, array_like=True):
@@ -95,6 +97,10 @@ class Holdup(msgspec.Struct, frozen=True, array_like=True):
 
     culprits: tuple[Position, ...]
     line: str
+
+
+def prompt_line(position: Position, place: str) -> str:
+    return f"waits for rank {position}, which is at a debugger's prompt" + (place and f" in {place}")
 
 
 def survey_of(rank: Activity, late: bool) -> Survey:
@@ -129,6 +135,7 @@ def merge(surveys: Collection[Survey], asked: Collection[Group] = ()) -> Survey:
         waits={collective: count for collective, count in waits.items() if collective[0] in kept},
         finished={group: finished[group] for group in kept},
         blocked=tuple(rank for one in surveys for rank in one.blocked)[:SUSPECTS],
+        prompt=next((one.prompt for one in surveys if one.prompt), ""),
     )
 
 

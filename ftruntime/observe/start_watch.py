@@ -20,11 +20,12 @@ from typing import Final
 import msgspec
 
 from ftruntime.failure_record import VARIABLE
+from ftruntime.heartbeat import Slot
 from ftruntime.limits import HANG_S, hang_seconds
 from ftruntime.step_count import step_counter
 from ftruntime.threads import use_device
 
-from .activity import communicates, examined, frame_of, in_model_pass, place_of
+from .activity import communicates, debugger_prompt, examined, frame_of, in_model_pass, place_of
 from .holdup import Activity
 from .report import host_name
 
@@ -48,6 +49,8 @@ class StartWatch:
             path = Path(failure_file).with_suffix(SUFFIX)
             note_s = min(hang_seconds(), HANG_S) / NOTES
             threading.Thread(target=self._run, args=(path, note_s), name="ft-start", daemon=True).start()
+            if os.isatty(0):
+                threading.Thread(target=_watch_prompts, args=(path,), name="ft-prompt", daemon=True).start()
 
     def _run(self, path: Path, note_s: float) -> None:
         seen: Activity | None = None  # at the last look
@@ -99,6 +102,18 @@ class StartWatch:
 
 
 start_watch: Final = StartWatch()
+
+
+def _watch_prompts(path: Path) -> None:
+    """Show the launcher whether a debugger prompts, and where, for as long as the script runs."""
+    with contextlib.suppress(OSError, ValueError):
+        slot = Slot.own()
+        while threading.main_thread().is_alive():
+            if place := debugger_prompt(frame_of(threading.main_thread().ident or 0)):
+                _write(path, Activity(0, host_name(), f"it is in {place}", place))
+            slot.note_prompt(bool(place))
+            time.sleep(LOOK_S)
+        slot.note_prompt(False)
 
 
 def take_start_note(failure_file: Path) -> Activity | None:

@@ -24,6 +24,7 @@ from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.device.gradient_blocks import GradientBlocks, takes_scales
 from ftruntime.driver.process import FOR_GOOD
 from ftruntime.driver.worker import Purpose
+from ftruntime.failure_record import is_debugger_quit
 from ftruntime.launch.orders.candidates import candidate_of, failed_at, replica_failed
 from ftruntime.log.noted_config import CONFIG
 from ftruntime.log.rank_files import rank_name
@@ -358,7 +359,7 @@ class RankProcess:
 
 def _note_failure(replica: int, blame: Callable[[], object], error: BaseException) -> None:
     is_of_input = isinstance(error, ConfigError | SampleError) or is_storage_error(error)
-    if isinstance(error, Exception) and not is_of_input:
+    if isinstance(error, Exception) and not (is_of_input or is_debugger_quit(error)):
         try:
             within(JOIN_S, blame)
         except (OSError, ValueError, Unreachable) as problem:

@@ -124,7 +124,7 @@ class HandOver:
 
     def _would_be_killed_unheard(self) -> bool:
         """Whether the launcher will soon kill the replica for a rank that waits for this one with the GIL.
-        This rank's exception, which is the cause, is printed only after the wait."""
+        This rank's exception, which is the cause, is recorded only after the wait."""
         state = self._parts.device.state
         if state.queue is None or not (state.has_left_loop and self._has_silent_rank()):
             return False

@@ -8,11 +8,13 @@ rank exits first must name them to the launcher.
 
 from __future__ import annotations
 
+import os
+from collections.abc import Callable
 from typing import Final
 
 from ftruntime.driver.peers.relay import Answer, Inquiry
 from ftruntime.driver.watchdog import Watchdog
-from ftruntime.observe.activity import examined
+from ftruntime.observe.activity import debugger_prompt, examined
 from ftruntime.observe.holdup import (
     Activity,
     Holdup,
@@ -20,6 +22,7 @@ from ftruntime.observe.holdup import (
     groups_of_suspects,
     holdup,
     merge,
+    prompt_line,
     survey_of,
     unexplained_silence,
 )
@@ -41,6 +44,7 @@ class Holdups:
     found:     why the replica's own ranks make no progress, if that is known
     late:      whether the lack of progress has lasted long enough to be reported
     has_silent_rank:  whether a rank of the replica has sent no report for that long
+    prompt:    names a rank of the replica that is at a debugger's prompt, and so does not hang
     workload:  the share of each step in which this rank works, if it is measured
     busiest:   the highest workloads among this rank and those below it in the tree
     """
@@ -60,6 +64,9 @@ class Holdups:
         self._candidate: Holdup | None = None
         self.found: Holdup | None = None
         self.late = self.has_silent_rank = False
+        self._has_terminal = os.isatty(0)  # without one, nobody could answer a prompt
+        self.prompt = ""
+        self.on_prompt: Callable[[bool], object] = bool
         self.workload: Workload | None = None
         self.busiest: tuple[Workload, ...] = ()
         store.children.on_answer = self._answered
@@ -89,12 +96,23 @@ class Holdups:
         else:
             self._judge(survey)
             asked = self._inquiry = Inquiry(self._host, survey.late, groups_of_suspects(survey))
-        inquiry = Inquiry(self._host, asked.late, asked.groups, self.found)
+        self._see_prompt(survey.prompt or asked.prompt)
+        inquiry = Inquiry(self._host, asked.late, asked.groups, self.found, self.prompt)
         for child, (tick, _) in self._answers.items():
             if self._ticks - tick <= SILENT_TICKS:  # nothing piles up for a child that does not read
                 self._store.children.inquire(child, inquiry)
 
+    def _see_prompt(self, prompt: str) -> None:
+        before, self.prompt = self.prompt, prompt
+        if bool(before) != bool(prompt):
+            self._watchdog.is_debugged = bool(prompt)
+            self.on_prompt(bool(prompt))
+
     def _own(self, asked: bool, patience_s: float) -> Survey:
+        # A job without a launcher has no limits, and its watchdog is always paused.
+        if self._has_terminal and (self._watchdog.is_watched or not self._watchdog.paused):
+            if place := debugger_prompt(self._watchdog.frame("training")):
+                return Survey(unseen=1, prompt=prompt_line(self._position, place))
         late = self._watchdog.busy_s > patience_s
         if not (late or asked):  # reading the recorder takes milliseconds, which a healthy step is spared
             return Survey(unseen=1)

@@ -102,8 +102,10 @@ class WaitReports:
         self._time_steps()
         self.holdups.tick(self._patience_s())
         found = self.holdups.found
+        prompt = "" if self._parts.settings.position else self.holdups.prompt
         reasons = {
             "connection": self._connection_wait(),
+            prompt: prompt,
             ("ranks", found and found.culprits): self._ranks_wait(),  # a new culprit gets a new line
             "job": self._job_wait(),
         }
@@ -114,7 +116,7 @@ class WaitReports:
             self._observer.hung(self._held_ticks >= LATE_TICKS)
         if self._waiting_ticks % REPEAT_TICKS:
             return
-        if reason:
+        if reason and reason != prompt:  # a line would land in what the user is typing
             log = inform if kind != "connection" and self._is_first_step() else say
             log(f"replica {self._parts.settings.replica} {reason}")
         if self._observer is not None:

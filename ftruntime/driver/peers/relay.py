@@ -46,12 +46,14 @@ class Inquiry(msgspec.Struct, frozen=True, array_like=True, tag=True):
     late:    whether some rank has been busy or silent for too long, so all must say what they are doing
     groups:  the process groups for which the leader needs to know how far their members have got
     found:   the leader's verdict on which ranks hold the replica up
+    prompt:  ``Survey.prompt`` of the whole replica
     """
 
     host: str
     late: bool = False
     groups: tuple[Group, ...] = ()
     found: Holdup | None = None
+    prompt: str = ""
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -4,12 +4,12 @@ machine."""
 from __future__ import annotations
 
 import os
-import resource
 import subprocess
 import time
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
+from ftruntime._file_limit import raise_file_limit as raise_file_limit
 from ftruntime.launch.rules._diagnosis import Diagnosis
 from ftruntime.launch.rules.blame import Charge
 from ftruntime.observe import say
@@ -145,11 +145,6 @@ class ThisMachine:
 
     def spares(self) -> tuple[list[str], dict[str, str]] | None:
         return None
-
-
-def raise_file_limit() -> None:
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 def kill_all(processes: Iterable[Process]) -> None:

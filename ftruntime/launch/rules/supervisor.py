@@ -141,6 +141,7 @@ class Life:
     has_left_loop: bool = False
     lineage: Lineage | None = None  # of the state that it has last reported
     is_paused: bool = False  # its script does other work, which has no time limit
+    is_debugged: bool = False  # nor has a debugger's prompt
     has_lost_lease: bool = False
     may_miss_order: bool = False  # the finished job was told to go on, and it has not trained since
     idle_looks: int = 0  # in a row, since the script has left its loop
@@ -209,6 +210,7 @@ class Supervisor:
         self.script = PlainScript(limits.is_plain, (limits.tries, limits.max_restarts) != (None, None))
         self.look_s = self._deadlines.interval_s
         self.is_ending = False
+        self._quit: Replica | None = None
         self.blames: list[Blame] = []
 
     def __getitem__(self, number: Replica) -> ReplicaStatus:
@@ -344,6 +346,7 @@ class Supervisor:
         life = self[number].life
         if self.is_ending:
             return None
+        life.is_debugged = vitals.condition is Condition.DEBUGGED
         if vitals.advances != life.advances:
             life.advances = vitals.advances
             self._deadlines.advanced(number)
@@ -424,7 +427,7 @@ class Supervisor:
         """Return why a running replica must be ended as hung, if it must. Call this every ``look_s``. Only
         the store knows who has joined and who has a lease, so those deadlines wait for it."""
         life = self[number].life
-        if self.is_ending:
+        if self.is_ending or life.is_debugged:
             return None
         if self._deadlines.awaits(number):
             is_plain = self.script.is_plain or self.script.count.signs > 0
@@ -452,12 +455,16 @@ class Supervisor:
 
     def stall(self, number: Replica) -> str:
         """Return a stall that is worth a line after the last ``look``, or ""."""
-        return self._deadlines.stall(number, self.script.is_plain)
+        return "" if self[number].life.is_debugged else self._deadlines.stall(number, self.script.is_plain)
 
     # -- ending --------------------------------------------------------------------------------
 
     def end_job(self) -> None:
         self.is_ending = True
+
+    def debugger_quit(self, number: Replica) -> None:
+        """Record that the user has ended the replica from a debugger, and so wants the job to end."""
+        self._quit = number
 
     def may_export(self, number: Replica) -> bool:
         """Whether the replica's other ranks run on when one has left for good. After a failed last save its
@@ -606,6 +613,8 @@ class Supervisor:
         left = {n: replica for n, replica in self._replicas.items() if replica.state is not ProcessState.AWAY}
         if self.is_ending:
             return ""
+        if self._quit is not None:
+            return f"the debugger in replica {self._quit} was quit"
         fatal = self.progress.fatal if len(left) < len(self._replicas) else ""
         if self._is_finished:
             return fatal
@@ -687,7 +696,8 @@ class Supervisor:
     def may_blame(self, number: Replica) -> bool:
         """Whether hosts may be blamed for the replica's last end. When a job ends, a scheduler kills healthy
         ranks. A preempted host is spared by ``NodePool``, which knows which one it is."""
-        return self[number].life.cause is not Cause.JOB_ENDS and not self.script.count.starts_over
+        is_intended = self[number].life.cause is Cause.JOB_ENDS or self._quit == number
+        return not is_intended and not self.script.count.starts_over
 
     def blamed(self, number: Replica, nodes: Iterable[str]) -> list[Blame]:
         """Record that ``nodes`` are blamed for the replica's last end. Return what may be withdrawn."""

@@ -6,23 +6,32 @@ The code calls a ConfigError a *refusal*. If it is marked as final, the launcher
 from __future__ import annotations
 
 import contextlib
+import dis
+import inspect
 import sys
+import threading
 import traceback
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import TracebackType
-from typing import Final
+from types import FrameType, TracebackType
+from typing import Any, Final
 
+from ftruntime._file_limit import raise_file_limit
 from ftruntime.driver import Work
 from ftruntime.driver.process import AGAIN, FOR_GOOD
-from ftruntime.failure_record import FailureRecord, write_failure
-from ftruntime.observe import echo, say_error
+from ftruntime.failure_record import FailureRecord, is_debugger_quit, note_debugger_quit, write_failure
+from ftruntime.observe import echo, say, say_error
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.shrink_rules import ShrinkRules, write_rules
 
 from .standalone import launched
 
 BAD_INPUT: Final = 2
+_SHOWN: Final = "_fthsdp_is_shown"  # marks an error, since a reference to it would keep tensors alive
+# With these instructions, an exception leaves a comprehension, a generator or an ``except`` block.
+_CLEAN_UP: Final = ("SWAP", "COPY", "POP_TOP", "STORE_FAST", "POP_EXCEPT", "CALL_INTRINSIC_1", "RERAISE")
+_LOOP_CODE: Final = "ftruntime.train."
+_CAUGHT_S: Final = 1.0  # a sweep catches its trials' errors, so a quicker save prints none of them
 LIBRARIES: Final = ("torch", "ftruntime", "fthsdp", "contextlib", "importlib", "runpy")
 
 
@@ -74,6 +83,29 @@ class FailureReport:
         self._step = step
         self._samples = None
 
+    @contextlib.contextmanager
+    def showing(self, error: BaseException | None, may_be_caught: bool = True) -> Iterator[None]:
+        """Print the traceback of ``error`` ahead of this block's last save, which may take minutes."""
+        note_debugger_quit(error)  # now, since another rank may exit first
+        if not isinstance(error, Exception) or _SHOWN in vars(error) or is_debugger_quit(error):
+            yield
+        elif isinstance(error, ConfigError) or (may_be_caught and not launched()):
+            timer = threading.Timer(_CAUGHT_S, self._show, [error, _traceback_of(error)])
+            with contextlib.suppress(RuntimeError):  # the lack of threads may be the script's error
+                timer.start()
+            try:
+                yield
+            finally:
+                timer.cancel()
+        else:
+            self._show(error, _traceback_of(error))
+            yield
+
+    def _show(self, error: BaseException, text: str) -> None:
+        vars(error)[_SHOWN] = True
+        say(f"{self._rank} has left its loop with this error, and waits until its state is safe")
+        echo(text)
+
     def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         self.before_exit(error)  # a progress bar may have kept the loop from noticing the exception
         name = ConfigError.__name__ if kind is MisfitError else kind.__name__  # the manual knows one
@@ -91,13 +123,80 @@ class FailureReport:
                 is_final = bool(self._rank) or getattr(error, "is_final", False)
                 raise SystemExit(FOR_GOOD if is_final and launched() else BAD_INPUT)
             return
-        self._next(kind, error, trace)
+        if not (_SHOWN in vars(error) and _only_prints(self._next)):
+            self._next(kind, error, trace)
         if self._step is not None and isinstance(error, Exception) and launched():
             write_failure(FailureRecord(self._step, kind.__name__, text, self._samples))
             samples = (
                 f", from sample {self._samples[1]} of stream {self._samples[0]}" if self._samples else ""
             )
             say_error(f"{self._rank} ends: at step {self._step}{samples}: {text}")
+
+
+def _traceback_of(error: BaseException) -> str:
+    """Format ``error`` as if it were uncaught, also with the callers that it has yet to reach."""
+    raise_file_limit()  # the lines of source are read from files
+    if isinstance(error, ConfigError):
+        return f"{ConfigError.__name__}: {error}{_line_of_script(error.__traceback__)}"
+    report = traceback.TracebackException.from_exception(error)
+    if error.__traceback__ is not None and (caller := error.__traceback__.tb_frame.f_back) is not None:
+        report.stack[:0] = traceback.extract_stack(caller)
+    return "".join(report.format()).rstrip()
+
+
+def _only_prints(hook: Callable[..., object]) -> bool:
+    """Whether ``hook`` is Python's own excepthook, perhaps within torch's, which adds the rank."""
+    if getattr(hook, "__name__", "") == "_distributed_excepthook":
+        hook = inspect.getclosurevars(hook).nonlocals.get("old_hook", hook)
+    return hook is sys.__excepthook__
+
+
+class _Unwinding:
+    """Calls ``then(error, may_be_caught)`` before the script runs its next instruction.
+
+    Python hides an exception from the iterator of the loop that it ends. It shows again once a handler is
+    entered, or an excepthook is called. Either may destroy the process group or change the weights, so the
+    last save must come first. Only a trace function runs in between. ``error`` is None if there is none.
+    """
+
+    def __init__(self, then: Callable[[BaseException | None, bool], object]) -> None:
+        self._then = then
+        self._is_in_handler = False
+        self._last_uncaught = getattr(sys, "last_value", None)
+        stack = (frame for frame, _ in traceback.walk_stack(sys._getframe(1)))
+        self._frames = [one for one in stack if not one.f_globals.get("__name__", "").startswith(_LOOP_CODE)]
+
+    def follow(self) -> None:
+        if sys.gettrace() is None and not sys.is_finalizing():  # a debugger or coverage may be tracing
+            self._trace_frames(self._at_instruction)
+            sys.settrace(self._at_call)
+
+    def _trace_frames(self, function: Callable[[FrameType, str, object], Any] | None) -> None:
+        for frame in self._frames:
+            frame.f_trace, frame.f_trace_opcodes = function, function is not None
+
+    def _at_instruction(self, frame: FrameType, event: str, argument: object) -> Any:
+        if event not in ("line", "opcode"):
+            return
+        instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+        if instruction == "PUSH_EXC_INFO":
+            self._is_in_handler = True
+        elif self._is_in_handler and isinstance(sys.exception(), GeneratorExit):  # as in a progress bar
+            frame.f_trace, self._is_in_handler = None, False
+        elif self._is_in_handler or instruction not in _CLEAN_UP:
+            self._end(sys.exception() if self._is_in_handler else None, may_be_caught=True)
+
+    def _at_call(self, frame: FrameType, event: str, argument: object) -> None:
+        if (uncaught := getattr(sys, "last_value", None)) is not self._last_uncaught:
+            self._end(uncaught, may_be_caught=False)
+        elif frame.f_back is None and frame.f_globals is vars(threading):  # sys.exit has ended the script
+            self._end(None, may_be_caught=False)
+
+    def _end(self, error: BaseException | None, may_be_caught: bool) -> None:
+        sys.settrace(None)
+        self._trace_frames(None)
+        self._frames.clear()  # a progress bar's frame would keep the loop open
+        self._then(error, may_be_caught)
 
 
 @contextlib.contextmanager

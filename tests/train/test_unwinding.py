@@ -1,0 +1,79 @@
+"""The error that ends a loop is seen, and the loop is closed, before the script handles that error."""
+
+import contextlib
+import itertools
+import sys
+
+import pytest
+from tqdm import tqdm
+
+from ftruntime.train.loop.steps import Steps
+from ftruntime.train.membership.failure_report import _Unwinding
+
+pytestmark = pytest.mark.skipif(sys.gettrace() is not None, reason="another trace function is installed")
+WRAPPERS = [
+    iter,
+    enumerate,
+    tqdm,
+    lambda steps: tqdm(steps, disable=True),
+    lambda steps: (one for one in steps),
+]
+
+
+def steps_that_note(events):
+    def attempts():
+        try:
+            yield from range(9)
+        finally:
+            events.append("closed")
+
+    def left(is_break):
+        unwinding = _Unwinding(seen)
+        del unwinding._frames[0]  # in a job, this function is the runtime's
+        unwinding.follow()
+
+    def seen(error, may_be_caught):
+        events.append(type(error))
+        held.clear()
+        events.append("dropped")
+
+    held = [Steps(attempts(), left)]
+    return held[0]
+
+
+def in_try(make, events):
+    try:
+        for _ in make():
+            divmod(1, 0)
+    finally:
+        events.append("handled")
+
+
+def in_with(make, events):
+    with contextlib.ExitStack() as stack:
+        stack.callback(events.append, "handled")
+        for _ in make():
+            divmod(1, 0)
+
+
+def in_callee(make, events):
+    try:
+        [divmod(1, 0) for _ in [0] for _ in make()]
+    finally:
+        events.append("handled")
+
+
+@pytest.mark.parametrize("wrap", WRAPPERS)
+@pytest.mark.parametrize("script", [in_try, in_with, in_callee])
+def test_the_error_is_seen_before_the_loop_is_closed(script, wrap):
+    events = []
+    with pytest.raises(ZeroDivisionError):
+        script(lambda: wrap(steps_that_note(events)), events)
+    assert events == [ZeroDivisionError, "closed", "dropped", "handled"] and sys.gettrace() is None
+
+
+def test_a_loop_that_is_dropped_without_an_error_is_closed_at_once():
+    events = []
+    for _ in itertools.islice(steps_that_note(events), 2):
+        pass
+    assert events == [type(None), "closed", "dropped"] and sys.gettrace() is None
