@@ -5,17 +5,21 @@ import sys
 from ftruntime.after_import import when_imported
 
 
-def install_gpus():
-    from emulator.gpu import install
+def load(name):
+    """Import a module under its private name, since the forks of a crash test forget the public one."""
+    from ftruntime.launch.hook import private_names
 
-    machine = install("h100:8", compute_bytes=1 << 62, eager=True)
+    return private_names().load(name)
+
+
+def install_gpus():
+    machine = load("emulator.gpu").install("h100:8", compute_bytes=1 << 62, eager=True)
     when_imported("ftruntime.ftar.backends", lambda: install_ftar(machine))
 
 
 def install_ftar(machine):
-    from emulator.rehearsal.mock_ftar import MockPlatform
-
-    sys.modules["ftruntime.ftar.backends"].platform = MockPlatform(machine)
+    platform = load("emulator.rehearsal.mock_ftar").MockPlatform(machine)
+    sys.modules["ftruntime.ftar.backends"].platform = platform
 
 
 when_imported("torch", install_gpus)
