@@ -152,6 +152,10 @@ class Report:
         """Yield a line for each thing that the verdict does not cover."""
         for why, count in sorted(self.uncompared.items()):
             yield f"{count:,} of {self.recovered:,} steps were not compared with {UNDISTURBED}, because {why}"
+        unsummed = self.recovered - self.exercised[Aspect.SUMS]
+        if unsummed and self.on_cpu is not None and Aspect.SUMS not in self.failed:
+            why = "a rank was lost before it recorded its gradients, or they were all zero or not finite"
+            yield f"the sums of {unsummed:,} of {self.recovered:,} steps were not checked, because {why}"
         if self.unjudged:
             names = _listed(self.unjudged)
             yield f"not compared, because it cannot be read or differs without a fault: {names}"

@@ -58,7 +58,7 @@ def _wrong_bucket(step: Step, tolerance: float) -> str:
             got = whole_of([total])
             is_comparable = math.isfinite(scale + got.norm) or scale < NO_OVERFLOW
             if is_comparable and got.distance(expected) > scale * tolerance:
-                norms = f"norm about {got.norm:.3g}, not {expected.norm:.3g}"
+                norms = f"off by about {got.distance(expected):.2g}, at a norm of {expected.norm:.3g}"
                 return (
                     f"bucket {bucket} at rank {position} is not the sum of the replicas' gradients ({norms})"
                 )

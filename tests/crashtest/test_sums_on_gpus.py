@@ -35,8 +35,10 @@ def prepared(crashtest):
 def test_every_sum_of_a_sound_job_is_checked_and_the_copies_race_with_nothing(prepared, words, ranks):
     test = prepared(words, ranks=ranks)
     assert test.report.ok and not test.report.left_out, str(test.report)
-    _, run, verdict, _ = test.try_case(CRASH)
-    assert not verdict.findings and "race:" not in run.output.read_text()
+    # The others commit this step. A further rank of the replica might be killed before it has its sums.
+    late = read_case([{"kind": "crash", "step": 10, "point": "round.reduced", "rank": [0, 0]}])
+    _, run, verdict, _ = test.try_case(CRASH + late if ranks == 1 else CRASH)
+    assert not (verdict.findings or run.idle) and "race:" not in run.output.read_text()
     assert verdict.exercised[Aspect.SUMS] == verdict.steps_recovered > 0
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -27,6 +27,8 @@ from .own_errors import guarded
 from .recorder import Recorder
 from .tensors import summarise
 from .training import wrap
+
+REDUCED: Final = "round.reduced"  # the fault point at which a rank has its sums
 
 
 class _Copy(NamedTuple):
@@ -79,6 +81,11 @@ class AllReduceProbe:
         yield
         del work.ready  # its cycle would keep the gradients on the GPU until the next garbage collection
 
+    def reached(self, point: str) -> None:
+        """Read the copies if a fault may end this rank before its norm, since the others can still commit."""
+        if point == REDUCED and any(fault.get("point") == point for fault in self._recorder.settings.faults):
+            self._read()
+
     def _keep(self, copies: list[_Copy]) -> None:
         new = self._attempt
         with self._lock:
@@ -91,7 +98,7 @@ class AllReduceProbe:
             self._read()
 
     def _measure(self, measure: Callable[..., None], sums: RoundSums, *args: Any) -> None:
-        """Read the copies ahead of the norm. The vote waits for that, so no later kill can lose them."""
+        """Read the copies ahead of the norm, on its thread, so that large ones delay no heartbeat."""
         if self._unread:
             sums._threads.norm(guarded(self._read))
         measure(sums, *args)

@@ -247,6 +247,7 @@ class ObservedDriver(StrikingDriver):
     def reached(self, name: str) -> None:
         """Handle the fault point ``name``: record any new checkpoint, and inject the faults that are due."""
         self._record_checkpoint()
+        self.probe.all_reduce.reached(name)
         if name == "checkpoint.save":  # FileProbe reports this point later, when a file is open
             self.saving_step = self.device.state.step
             self.saved.clear()
