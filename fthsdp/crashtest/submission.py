@@ -26,7 +26,7 @@ from emulator.rehearsal.origin import ForkedOrigin, exit_status
 from ftruntime.launch.hook import call_hook, free_names, private_names
 from ftruntime.launch.ranks.forks import PR_SET_CHILD_SUBREAPER
 from ftruntime.launch.ranks.parent_death import PR_SET_PDEATHSIG
-from ftruntime.launch.ranks.program import LibraryImports, run_main
+from ftruntime.launch.ranks.program import LibraryImports, library_of, run_main
 from ftruntime.launch.ranks.warm_generators import noting_generators
 from ftruntime.launch.ranks.warm_server import RANK_VARIABLES, variables_read
 
@@ -77,6 +77,8 @@ def import_libraries(folder: str, program: tuple[str, ...]) -> None:
     private_names().load("fthsdp.crashtest.probe.trainer")
     with contextlib.chdir(folder), noting_generators(), variables_read() as read:
         for statement in LibraryImports(program).statements:
+            if library_of(statement) == "wandb":  # it makes a temporary folder, which must be the job's own
+                continue
             with contextlib.suppress(Exception):  # the program will meet the same error, and report it
                 exec(statement, {})
     _read_by_libraries.update(read)

@@ -244,3 +244,55 @@ def test_a_hook_takes_no_name_from_the_script_and_shares_our_modules_with_it(hos
         assert host.run()[1] == [1, 2, True]
     calls = (host.folder / "errors").read_text().split()
     assert calls == (["enter", "True"] if preload == "slow" else ["prepare", "enter", "False"])
+
+
+def test_names_of_lazy_libraries_imply_their_imports(tmp_path):
+    script = "import fthsdp, torch, wandb, transformers as hf\nfthsdp.Trainer(hf.Trainer, torch.compile)"
+    assert len(found(tmp_path, train=script)) == 4
+    assert set(LibraryImports([str(tmp_path / "train.py")]).implied) >= {
+        "from fthsdp import Trainer",
+        "from transformers import Trainer",
+        "import torch._inductor.compile_fx",
+    }
+
+
+@pytest.mark.parametrize(
+    ("rest", "end"), [("if 0: import timm", "before `import timm`"), ("", "after `import slow`")]
+)
+def test_an_early_end_of_the_preloading_is_reported_once(host, capsys, rest, end):
+    host.script.write_text(f"{SCRIPT}os.environ['HF_HOME'] = ''\n{rest}")
+    host.run(), host.run()
+    (line,) = capsys.readouterr().err.splitlines()
+    assert end in line and "train.py, line 8" in line and "FTHSDP_PRELOAD" in line
+
+
+def test_a_library_that_reads_a_late_variable_on_import_gets_the_scripts_value(host, capsys):
+    found(host.library.parent, wandb="import os\nDIR = os.environ.get('WANDB_DIR')")
+    script = "import os\nos.environ['WANDB_DIR'] = 'own'\nimport wandb" + SCRIPT
+    host.script.write_text(script.replace("slow.VALUE", "wandb.DIR"))
+    process, seen = host.run()
+    assert seen["value"] == "own" and seen["imported_by"] != process.pid
+    assert "wandb reads WANDB_DIR" in capsys.readouterr().err
+
+
+def test_a_refusal_of_an_implied_import_keeps_the_rest_of_its_library(host, capsys):
+    found(host.library.parent, torch____init__="import random as default_generator")
+    found(host.library.parent, torch___dynamo="import os\nos.environ.get('RANK')")
+    host.script.write_text("import torch" + SCRIPT)
+    assert isinstance(host.run()[0], Forked) and "torch._dynamo` reads RANK" in capsys.readouterr().err
+
+
+USES_WANDB = """
+import json, os, sys
+os.environ["WANDB_MODE"], os.environ["WANDB_ERROR_REPORTING"] = "disabled", "false"
+is_preloaded = "wandb" in sys.modules
+import wandb
+wandb.Html("it needs the temporary folder", data_is_not_path=True)
+json.dump([is_preloaded, wandb.setup().settings.mode], open(sys.argv[1], "w"))
+"""
+
+
+@pytest.mark.slow
+def test_a_preloaded_wandb_has_the_scripts_mode_and_keeps_its_folder_after_a_ranks_exit(host):
+    host.script.write_text(USES_WANDB)
+    assert [host.run()[1] for _ in range(2)] == [[True, "disabled"]] * 2

@@ -7,6 +7,7 @@ it is ``fork_server.py``.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
 import gc
@@ -15,6 +16,7 @@ import select
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import weakref
@@ -127,6 +129,8 @@ def serve_forks(
         # Or the first fork that ends would delete the temporary folders of all.
         for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
             finalizer.atexit = False
+            if (held := finalizer.peek()) and isinstance(held[0], tempfile.TemporaryDirectory):
+                atexit.unregister(held[0].cleanup)  # wandb registers it for its folder of images
         sys.stdout.flush()
         gc.freeze()  # a collection would copy every page into each fork
         if (between := os.fork()) == 0:

@@ -25,9 +25,12 @@ LIBRARIES: Final = frozenset(
     (
         *"fthsdp ftruntime torch torchvision torchtitan torchdata numpy scipy pandas".split(),
         *"transformers datasets accelerate peft trl lightning pytorch_lightning diffusers timm".split(),
+        *"wandb hydra omegaconf requests".split(),
     )
 )
 ALWAYS_LIBRARIES: Final = ("fthsdp", "ftruntime", "torch", "numpy")  # wherever they are installed
+_LAZY_LIBRARIES: Final = ("fthsdp", "transformers", "diffusers")  # they import a name when it is first used
+_COMPILER: Final = ("import torch._inductor.compile_fx", "import torch.utils.cpp_extension")
 MOST_FILES: Final = 500  # of the program's own that are searched
 MOST_INSTALLED_FILES: Final = 20  # of each installed package
 # These variables are read when they are needed, and not by an import.
@@ -70,7 +73,9 @@ class LibraryImports:
 
     statements:  the imports of ``libraries`` that may be run ahead of the program, in its order
     complete:    whether the program was searched to its end, so that later imports may be run ahead too
-    obstacle:    the file and line at which the program changes its environment, or ""
+    obstacle:    why it was not, or ""
+    implied:     the imports that names such as ``fthsdp.Trainer`` and ``torch.compile`` will cause
+    variables:   those of the ``LATE_VARIABLES`` that the program sets
     """
 
     def __init__(self, command: Sequence[str], libraries: Collection[str] = LIBRARIES) -> None:
@@ -85,6 +90,8 @@ class LibraryImports:
         self._in_functions: list[str] = []  # these run at a time that the source does not show
         self.complete = True
         self.obstacle = ""
+        self.implied: list[str] = []
+        self.variables: set[str] = set()
         if command[0] == "-m":
             self._search_module(f"{command[1]}.__main__", self._at_top, is_program=True)
         else:
@@ -102,9 +109,11 @@ class LibraryImports:
             stat = os.stat(file)
             nodes = _imports_and_changes(file, (stat.st_mtime_ns, stat.st_size))
         except (OSError, SyntaxError, ValueError, RecursionError):  # the program will report it
-            self.complete = False
+            self._stop(f"{file} cannot be read")
             return
         self.complete = self._own_files <= MOST_FILES
+        if not self.complete:
+            self.obstacle = f"the script has over {MOST_FILES} files: name their package in FTHSDP_PRELOAD"
         packages: dict[str, str] = {}  # from which the file's names come
         for node, in_function, changes in nodes:
             if not self.complete:
@@ -119,14 +128,31 @@ class LibraryImports:
                 self._follow(node, package, self._in_functions if in_function else found)
             elif changes:
                 self._stop_at(file, node)
+            elif variable := _late_variable(node):
+                self.variables.add(variable)
+            elif isinstance(node, ast.Attribute) and found is not None:
+                self._note_use(packages.get(_dotted(node.value), ""), node.attr)
             elif self._changers and found is not None and isinstance(node, ast.Call):
                 may_come_first = not (in_function and self._at_top)
                 if may_come_first and packages.get(_dotted(node.func).partition(".")[0]) in self._changers:
                     self._stop_at(file, node)
 
+    def _note_use(self, package: str, name: str) -> None:
+        """``name`` may also be an attribute of one of the package's classes, whose import just fails."""
+        if (package, name) == ("torch", "compile"):
+            self.implied += _COMPILER
+        elif package in _LAZY_LIBRARIES and self._is_library(package):
+            self.implied.append(f"from {package} import {name}")
+
     def _stop_at(self, file: str, node: ast.AST) -> None:
+        self._stop(
+            f"{file}, line {getattr(node, 'lineno', 0)} may change os.environ or sys.path: do that outside "
+            "the script, or name the package that does it in FTHSDP_PRELOAD"
+        )
+
+    def _stop(self, obstacle: str) -> None:
         self.complete = False
-        self.obstacle = f"{file}, line {getattr(node, 'lineno', 0)}"
+        self.obstacle = obstacle
 
     def _follow(self, node: ast.Import | ast.ImportFrom, package: str, found: list[str] | None) -> None:
         for alias in node.names:
@@ -170,14 +196,24 @@ class LibraryImports:
                 self._search_file(file, spec.parent or "", None)
 
 
-class _AllImports(LibraryImports):
+class _PastChanges(LibraryImports):
+    def _stop_at(self, file: str, node: ast.AST) -> None:
+        """Search on, since nothing is preloaded."""
+
+
+def end_of_preloading(command: Sequence[str], libraries: Collection[str], preloaded: Sequence[str]) -> str:
+    """Return at which import of ``command`` the ``preloaded`` ones end, or "" if it imports no library."""
+    wanted = _PastChanges(command, libraries).statements
+    if left := [statement for statement in wanted if statement not in preloaded]:
+        return f"before `{left[0]}`"
+    return f"after `{preloaded[-1]}`" if preloaded else ""
+
+
+class _AllImports(_PastChanges):
     def _follow(self, node: ast.Import | ast.ImportFrom, package: str, found: list[str] | None) -> None:
         if found is None:  # an installed package may make the Trainer
             self._at_top += [f"import {getattr(node, 'module', None) or one.name}" for one in node.names]
         super()._follow(node, package, found)
-
-    def _stop_at(self, file: str, node: ast.AST) -> None:
-        """Search on, since nothing is preloaded."""
 
 
 def imports_fthsdp(command: Sequence[str]) -> bool:
@@ -193,13 +229,15 @@ def imports_fthsdp(command: Sequence[str]) -> bool:
 
 @functools.lru_cache(maxsize=2 * MOST_FILES)
 def _imports_and_changes(file: str, version: object) -> list[tuple[ast.AST, bool, bool]]:
-    """Return (node, whether it is in a function, whether it changes the environment) for each import, call
-    and such change in ``file``."""
+    """Return (node, whether it is in a function, whether it changes the environment) for each import, call,
+    attribute of a name and change of a variable in ``file``."""
     nodes = _in_source_order(ast.parse(Path(file).read_bytes()))
     return [
-        (n, inside, changes)
+        (n, inside, changes and not _late_variable(n))
         for n, inside in nodes
-        if (changes := _changes_environment(n)) or isinstance(n, ast.Import | ast.ImportFrom | ast.Call)
+        if (changes := _changes_environment(n))
+        or isinstance(n, ast.Import | ast.ImportFrom | ast.Call)
+        or (isinstance(n, ast.Attribute) and isinstance(n.value, ast.Name))
     ]
 
 
@@ -225,17 +263,21 @@ def _in_source_order(tree: ast.AST) -> Iterator[tuple[ast.AST, bool]]:
 
 def _changes_environment(node: ast.AST) -> bool:
     """Return whether the AST ``node`` changes state that imports may read, such as ``os.environ``."""
-    key: ast.expr | None = None
     if isinstance(node, ast.Subscript | ast.Attribute | ast.Name) and not isinstance(node.ctx, ast.Load):
-        key = node.slice if isinstance(node, ast.Subscript) else None
         target = _dotted(node.value if isinstance(node, ast.Subscript) else node)
-        changes = target.rpartition(".")[2] == "environ" or target in ("sys.path", "sys.modules")
-    elif isinstance(node, ast.Call):
-        key = node.args[0] if node.args else None
-        changes = _CHANGING_CALL.fullmatch(_dotted(node.func)) is not None
-    else:
-        return False
-    return changes and not (isinstance(key, ast.Constant) and LATE_VARIABLES.fullmatch(str(key.value)))
+        return target.rpartition(".")[2] == "environ" or target in ("sys.path", "sys.modules")
+    return isinstance(node, ast.Call) and _CHANGING_CALL.fullmatch(_dotted(node.func)) is not None
+
+
+def _late_variable(node: ast.AST) -> str:
+    """Return which of the ``LATE_VARIABLES`` the AST ``node`` changes, or ""."""
+    keys = [node.slice] if isinstance(node, ast.Subscript) else getattr(node, "args", ())
+    if not (keys and _changes_environment(node)):
+        return ""
+    name = str(keys[0].value) if isinstance(keys[0], ast.Constant) else ""
+    if _dotted(keys[0]).startswith("wandb.env."):  # as wandb itself spells them
+        name = _dotted(keys[0]).replace("wandb.env.", "WANDB_")
+    return name if LATE_VARIABLES.fullmatch(name) else ""
 
 
 def _dotted(node: ast.AST) -> str:

@@ -28,7 +28,7 @@ from .forks import Request, request_fork
 from .local_ranks import StartRank, start_python
 from .parent_death import bound
 from .processes import Process, kill_all
-from .program import LIBRARIES, LibraryImports, library_of
+from .program import LIBRARIES, LibraryImports, end_of_preloading, library_of
 from .warm_server import RANK_VARIABLES, ROOM, Imports, Refusal
 
 VARIABLE: Final = "FTHSDP_PRELOAD"
@@ -67,13 +67,15 @@ class WarmRanks:
         self._libraries = set() if named == "off" else {*LIBRARIES, *named.replace(",", " ").split()}
         self._server: tuple[Process, Connection] | None = None
         self._variables: dict[str, str] = {}  # of the job
-        self._statements: list[str] = []
+        self._imports = Imports(self._command, [])
+        self._implied: list[str] = []  # those of its statements that the script does not have
+        self._refused: set[str] = set()  # of these
         self._waiting: list[Callable[[], object]] = []
         self._timer: Timer | None = None  # runs while an answer of the server is due
         self._is_new = False  # the server has not answered yet
         self._meets = False
         self._importer = threading.Thread(target=_import_store, name="meeting", daemon=True)
-        self._obstacle = ""  # the last one that was reported
+        self._reported = ""
 
     def prepare(self, variables: dict[str, str], ranks: int, then: Callable[[], object]) -> None:
         """Get the fork server ready, and call ``then`` on the loop once ranks can start. ``variables`` is the
@@ -115,15 +117,15 @@ class WarmRanks:
 
     def _refresh(self, variables: dict[str, str]) -> None:
         variables = {name: value for name, value in variables.items() if name not in RANK_VARIABLES}
-        statements = self._wanted()
-        if self._server is not None and (variables, statements) == (self._variables, self._statements):
+        imports = self._wanted()
+        if self._server is not None and (variables, imports) == (self._variables, self._imports):
             self._ask(None, CHECK_S)
             return
         self._end_server()
         self._variables = variables
-        self._statements = statements
+        self._imports = imports
         try:
-            self._server = self._spawn() if statements or self.origin else None
+            self._server = self._spawn() if imports.statements or self.origin else None
         except OSError as error:
             say(f"ranks start without a warm process: {error}")
         if self._server is None:
@@ -131,27 +133,36 @@ class WarmRanks:
             return
         self._is_new = True
         # A limit that is tuned to short steps must not cut off the imports: each rank would repeat them.
-        self._ask(Imports(self._command, statements), min(max(hang_seconds(), HANG_S), 1e6))
-        if self._meets and _uses_torch(statements) and self._importer.ident is None:
+        self._ask(imports, min(max(hang_seconds(), HANG_S), 1e6))
+        if self._meets and _uses_torch(imports.statements) and self._importer.ident is None:
             self._importer.start()
 
-    def _wanted(self) -> list[str]:
-        """Return the import statements for the fork server to preload, or [] if ranks cannot be forked."""
+    def _wanted(self) -> Imports:
+        """Return what the fork server should preload, which is nothing if ranks cannot be forked."""
         command = self._command
-        is_plain = bool(command) and (
-            (command[0] == "-m" and len(command) > 1) or not command[0].startswith("-")
-        )
+        if "torch" not in self._libraries or command in ([], ["-m"]) or command[0] == "-c":
+            return Imports(command, [])
         paths = set(os.environ.get("PYTHONPATH", "").split(os.pathsep)) - {str(SITE)}
-        hooks = (Path(path, "sitecustomize.py") for path in paths)
-        if "torch" not in self._libraries or not is_plain or any(hook.exists() for hook in hooks):
-            return []
+        hooks = sorted(str(hook) for path in paths if (hook := Path(path, "sitecustomize.py")).exists())
+        if hooks or (command[0] != "-m" and command[0].startswith("-")):
+            cause = hooks[0] if hooks else f"Python's option {command[0]}"
+            self._report(f"no import is preloaded, which slows restarts, because {cause} needs a new process")
+            return Imports(command, [])
         importlib.invalidate_caches()
         found = LibraryImports(command, self._libraries)
-        uses_torch = _uses_torch(found.statements)
-        if not (uses_torch or self.origin) and found.obstacle not in ("", self._obstacle):
-            self._obstacle = found.obstacle
-            inform(f"each rank imports torch itself, because {found.obstacle} changes the environment first")
-        return found.statements + list(LATER if uses_torch and found.complete else ())
+        if found.obstacle and (end := end_of_preloading(command, self._libraries, found.statements)):
+            self._report(f"preloading ends {end}, so each restart imports the rest, because {found.obstacle}")
+        implied = (
+            [*(LATER if _uses_torch(found.statements) else ()), *found.implied] if found.complete else []
+        )
+        excluded = {*found.statements, *self._refused}
+        self._implied = [statement for statement in dict.fromkeys(implied) if statement not in excluded]
+        return Imports(command, found.statements + self._implied, frozenset(found.variables))
+
+    def _report(self, line: str) -> None:
+        if line != self._reported and self.origin is None:
+            self._reported = line
+            inform(line)
 
     def _spawn(self) -> tuple[Process, Connection]:
         own, other = Pipe()
@@ -201,7 +212,10 @@ class WarmRanks:
             self._release()
             return
         self._end_server()
-        if isinstance(answer, Refusal):
+        if isinstance(answer, Refusal) and answer.statement in self._implied:
+            inform(f"`{answer.statement}` {answer.reason}, so it is not preloaded")
+            self._refused.add(answer.statement)
+        elif isinstance(answer, Refusal):
             inform(f"importing {answer.library} {answer.reason}, so each rank imports it itself")
             self._libraries.discard(answer.library)
         elif was_new:

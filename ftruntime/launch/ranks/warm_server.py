@@ -45,10 +45,12 @@ THREAD_EXIT_S: Final = 0.05  # for which /proc may still list a thread that has 
 
 
 class Imports(NamedTuple):
-    """The first message to the server: the import ``statements`` to run for the ranks of ``command``."""
+    """The first message to the server: the import ``statements`` to run for the ranks of ``command``,
+    which will set ``variables``."""
 
     command: list[str]
     statements: list[str]
+    variables: frozenset[str] = frozenset()
 
 
 class Refusal(NamedTuple):
@@ -56,6 +58,7 @@ class Refusal(NamedTuple):
 
     library: str
     reason: str
+    statement: str = ""
 
 
 def main() -> None:
@@ -63,7 +66,7 @@ def main() -> None:
     request. Only the forked children return, when their script ends."""
     connection = Connection(int(sys.argv[1]))
     client = os.getppid()
-    command, statements = connection.recv()
+    command, statements, variables = connection.recv()
     home = home_of(command)
     if not sys.flags.safe_path:
         sys.path[0] = str(home)
@@ -71,7 +74,7 @@ def main() -> None:
     gc.disable()  # imports leave little garbage, and collections take a third of their time
     with noting_generators():
         call_hook("prepare")
-        refusal = _import(statements)
+        refusal = _import(statements, variables)
     if refusal is not None:
         connection.send(refusal)
         os._exit(0)
@@ -99,14 +102,18 @@ def main() -> None:
         raise
 
 
-def _import(statements: list[str]) -> Refusal | None:
+def _import(statements: list[str], variables: frozenset[str]) -> Refusal | None:
     checks_by_nvml = NVML_CHECK in os.environ
     os.environ.setdefault(NVML_CHECK, "1")
     for statement in statements:
         with variables_read() as read, contextlib.suppress(Exception):  # a rank will report the error
             exec(statement, {})
-        if reason := _obstacle(read) or _failure_of(library_of(statement)):
-            return Refusal(library_of(statement), reason)
+        library = library_of(statement)
+        if reason := _obstacle(read) or _failure_of(library):
+            return Refusal(library, reason, statement)
+        # Only its own variables count, since some libraries look through the whole environment.
+        if early := sorted(name for name in read & variables if name.startswith(f"{library.upper()}_")):
+            return Refusal(library, f"reads {early[0]}, which the script sets", statement)
     if not checks_by_nvml:
         del os.environ[NVML_CHECK]
     return None
