@@ -17,7 +17,7 @@ from emulator.modules.model import MARK
 from fthsdp import ConfigError, Trainer
 from ftruntime.train.loop.forgotten import FOLLOWED, ForgottenState
 from ftruntime.train.state.buffers import Buffers
-from ftruntime.train.state.reachable import reachable_tensors
+from ftruntime.train.state.reachable import reachable_tensors, reachable_values
 
 
 @pytest.fixture(autouse=True)
@@ -230,3 +230,12 @@ def test_a_value_that_a_hook_sets_is_named_if_a_step_reads_it(capfd):
             step.backward(model(x).mean() * plain["beta"] * saved["gamma"])
     (line,) = (line for line in capfd.readouterr().err.splitlines() if "a hook sets" in line)
     assert "model.0.p" in line and "plain['beta']" in line and "logged" not in line and "gamma" not in line
+
+
+def test_the_searches_do_not_crawl_through_the_module_of_an_imported_function():
+    library = {"__name__": "zoo", "__file__": "zoo.py", "table": torch.ones(2), "beta": 1, "other": 2}
+    exec("def anneal():\n    global beta\n    beta /= 2", library)
+    roots = {"hook": library["anneal"]}
+    del library
+    assert "table" not in reachable_tensors(nn.Identity(), roots)
+    assert reachable_values(roots.items(), []) == {"beta": "1"}

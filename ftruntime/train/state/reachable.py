@@ -68,10 +68,19 @@ def reachable_values(roots: Iterable[tuple[str, object]], exempt: Iterable[objec
             if issubclass(kind, nn.Module):
                 inside = (vars(value) | vars(value)["_modules"]).items()
                 waiting += [(f"{name}.{key}", item) for key, item in inside if key not in INTERNAL_ATTRIBUTES]
+            elif kind is FunctionType:
+                waiting += [*_inside(name, value), *_used_globals(value)]
             elif not _is_foreign(kind) or kind.__module__ in ("types", "argparse", "functools"):
                 with contextlib.suppress(RuntimeError):  # another thread has changed a container
                     waiting += _inside(name, value)
     return found
+
+
+def _used_globals(function: Any) -> list[tuple[str, Any]]:
+    """Return the globals that a function of the script names. All others would lead through its library."""
+    found = function.__globals__
+    names = function.__code__.co_names if _is_own_code(found) else ()
+    return _public({name: found[name] for name in names if name in found})
 
 
 def _variables(frame: FrameType | None) -> Iterator[tuple[str, Any]]:
@@ -105,7 +114,6 @@ def _inside(name: str, value: Any) -> Iterator[tuple[str, Any]]:
         for variable, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
             with contextlib.suppress(ValueError):  # it has no value yet
                 yield variable, cell.cell_contents
-        yield from _public(value.__globals__)
     elif kind is MethodType:
         yield name, value.__self__
     elif kind is partial:
