@@ -182,3 +182,9 @@ def test_the_only_survivor_is_not_taken_for_stalled_when_the_other_returns_withi
 
 def test_replicas_renew_at_once_the_leases_that_the_store_has_lost(simulator):
     assert sum(stalls_s(check(simulator, job(fault("store_empty"), replicas=2)), 1)) < 10
+
+
+def test_a_long_evaluation_of_the_only_replica_is_not_reported_as_a_wait(simulator):
+    pause = fault("evaluation", replica=0, duration=40)
+    outcome = check(simulator, job(pause, script="trainer", step_s=3.0, until=5))
+    assert not times_of(outcome, "has seen no step")

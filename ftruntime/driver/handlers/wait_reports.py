@@ -75,6 +75,8 @@ class WaitReports:
     """Checks once a second, on the control thread, what the rank is waiting for. ``give_up`` ends the
     process."""
 
+    _paused_ticks = 0  # of this step, which the script has spent in ``job.pause()``
+
     def __init__(
         self,
         parts: DriverParts,
@@ -140,11 +142,12 @@ class WaitReports:
         head = None if leader is None else leader.session.client.head
         step = self._parts.device.state.step if head is None else head.end.step
         self._step_ticks += 1
+        self._paused_ticks += self._watchdog.paused
         if step != self._step:
             self._earlier_steps_ticks = [*self._earlier_steps_ticks[-2:], self._step_ticks]
             self._watchdog.step_s = min(self._earlier_steps_ticks[-2:]) * TICK_S
             self._step = step
-            self._step_ticks = 0
+            self._step_ticks = self._paused_ticks = 0
 
     def _is_first_step(self) -> bool:
         """Whether the job trains undisturbed, and this replica has yet to learn how long a step takes."""
@@ -241,7 +244,7 @@ class WaitReports:
         if leader is None:
             return ""
         head = leader.session.client.head
-        if self._step_ticks <= self._late_ticks() or self._watchdog.paused:
+        if self._step_ticks - self._paused_ticks <= self._late_ticks() or self._watchdog.paused:
             return ""
         # A leader that has not yet read the store, or is creating the job, has put no record for a rebuild.
         if leader.session.store_lost and leader.session.said is not None:
