@@ -2,7 +2,8 @@
 
     python -m benchmarks.comparison.goodput --torchft-python PATH
 
-It needs unshare, nsenter and ip, and an idle machine for half an hour. No packet leaves a job's namespaces.
+It needs unshare, nsenter and ip, and an idle machine for 15 minutes a trial.
+No packet leaves a job's namespaces.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ def table(results: dict[str, list[dict[str, float]]]) -> str:
         return f"{median(seconds):.{digits}f} ({min(seconds):.{digits}f} to {max(seconds):.{digits}f})"
 
     rows = []
-    for key, name in {"step": "a step without a fault", **FAULTS}.items():
+    for key, name in {"step": "a step without a fault, alone", **FAULTS}.items():
         columns = ([trial[key] for trial in trials] for trials in results.values())
         rows.append([name, *(cell(seconds, 3 if key == "step" else 1) for seconds in columns)])
     return markdown(["seconds", *results], rows)
@@ -80,10 +81,12 @@ def main() -> None:
     logs = Path(tempfile.mkdtemp(prefix="goodput-"))
     print(f"the logs go to {logs}", flush=True)
 
+    def settings_of(name: str) -> Settings:
+        settings = JOBS[name]
+        return settings._replace(python=given.torchft_python) if settings.system == "torchft" else settings
+
     def run_job(name: str) -> list[dict[str, float]]:
-        index, settings = list(JOBS).index(name), JOBS[name]._replace(faults=tuple(FAULTS))
-        if settings.system == "torchft":
-            settings = settings._replace(python=given.torchft_python)
+        index, settings = list(JOBS).index(name), settings_of(name)._replace(faults=tuple(FAULTS))
         time.sleep(STAGGER_S * (len(JOBS) - 1 - index))  # the last job takes longest
         trials = []
         for number in range(given.trials):
@@ -94,9 +97,14 @@ def main() -> None:
     busy_before = psutil.cpu_percent(interval=2)
     with ThreadPoolExecutor(len(JOBS)) as pool:
         results = dict(zip(JOBS, pool.map(run_job, JOBS), strict=True))
+    busy = psutil.cpu_percent()
+    for number in range(given.trials):  # one job at a time, since others would lengthen its steps
+        for index, name in enumerate(JOBS):
+            results[name][number] |= run_trial(settings_of(name), number, logs / f"{index}-{number}-alone")
+            print(f"{name}, alone; step {results[name][number]['step']:.3f} s", flush=True)
     facts = (
         f"{date.today()}; {machine()}. {versions(given.torchft_python, 'torchft-nightly')}. The cores were "
-        f"{busy_before:.0f} % busy before the run, and {psutil.cpu_percent():.0f} % during it. "
+        f"{busy_before:.0f} % busy before the run, and {busy:.0f} % during the faults. "
         f"A cell has the median and the range of {given.trials} trials."
     )
     write_measured(given.page, f"{facts}\n\n{table(results)}")

@@ -23,6 +23,7 @@ NEW_HOST_S = 10.0
 STUCK_S = 100.0  # after which the ranks of a larger torchft replica would time out among themselves
 GIVE_UP_S = 400.0
 WHOLE_STEPS = 3  # of all replicas, which end a recovery
+CALM_STEPS = 40  # of a job without faults
 RENDEZVOUS = f"""
 import signal, torch.distributed
 store = torch.distributed.TCPStore("{COORDINATOR}", 29400, is_master=True, wait_for_workers=False)
@@ -159,6 +160,9 @@ class Job:
         if fault in ("hang", "freeze") and self._settings.system == "torchft":
             self._kills[pid] = time.monotonic() + STUCK_S
 
+    def train_calmly(self) -> None:
+        self._await("the last step", lambda commits: sum(one.share == 1 for one in commits) >= CALM_STEPS)
+
     def suffer(self, fault: str, place: int) -> list[Commit]:
         """Inject a fault midway between two saves. Return the commits from the one before it to the end of
         the recovery, when all replicas train steps that are new."""
@@ -184,6 +188,8 @@ def main() -> None:
     os.environ.update(GLOO_SOCKET_IFNAME="eth0", OMP_NUM_THREADS="1", FTHSDP_TOKEN=secrets.token_hex())
     os.environ["WANDB_ERROR_REPORTING"] = "false"
     job = Job(settings)
+    if not settings.faults:
+        job.train_calmly()
     recoveries = {fault: job.suffer(fault, int(sys.argv[1]) % settings.hosts) for fault in settings.faults}
     pairs = itertools.pairwise(Commit(*fields) for fields in recorded("commits"))
     step_s = median(after.at_s - before.at_s for before, after in pairs if after.share == 1)

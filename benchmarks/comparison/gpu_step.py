@@ -31,13 +31,15 @@ from .gpu_step_rank import MEMORY_BPS, WARM_STEPS, Cost, Row, Training, comparis
 
 ROWS = {
     "DDP, 288 tensors": Row("DDP", 32),
-    "the same, with the store 30 ms away": Row("DDP", 32, store_ms=30),
-    "the same, with `loss.item()` in the loop": Row("DDP", 32, reads_loss=True),
-    "the same, as two replicas": Row("DDP", 32, replicas=2),
-    "FSDP2, 288 tensors": Row("FSDP2", 32),
-    "DDP, 864 tensors": Row("DDP", 96),
+    "DDP, with fused AdamW": Row("DDP", 32, fused=True),
+    "DDP, with the store 30 ms away": Row("DDP", 32, store_ms=30),
+    "DDP, with `loss.item()` in the loop": Row("DDP", 32, reads_loss=True),
+    "DDP, as two replicas": Row("DDP", 32, replicas=2),
+    "FSDP2, 288 tensors": Row("FSDP2", 32, matmuls_s=0.8),
+    "FSDP2, with fused AdamW": Row("FSDP2", 32, matmuls_s=0.8, fused=True),
+    "DDP, 864 tensors": Row("DDP", 96, matmuls_s=1.2),
 }
-HEADINGS = ("job", "plain, ms", "fthsdp, ms", "ratio", "plain CPU, ms", "CPU, ms", "ratio", "waits")
+HEADINGS = ("job", "plain, ms", "floor", "fthsdp", "cost, ms", "plain CPU, ms", "CPU, ms", "waits")
 RANKS = 2
 SHORT_STEP_S = 0.3
 
@@ -57,7 +59,7 @@ def _run_plain(main: Callable[[], None]) -> None:
 def costs_of(loop: Callable[[Training], None], row: Row, steps: int, ranks: int = RANKS) -> list[Cost]:
     folder = Path(tempfile.mkdtemp(dir=Path.cwd()))
     main = functools.partial(run_rank, loop, row, steps, folder / "costs")
-    if loop is Training.plain:
+    if loop in (Training.plain, Training.floor):
         _run_plain(main)
     else:
         run_job(main, ranks // row.replicas, folder / "run", replicas=row.replicas)
@@ -70,17 +72,20 @@ def _typical(costs: list[Cost]) -> Cost:
 
 def _line(name: str, steps: int) -> list[str]:
     row = ROWS[name]
-    plain = _typical(costs_of(Training.plain, row._replace(store_ms=0, replicas=1), steps))
+    stock = row._replace(store_ms=0, replicas=1)
+    plain, floor = (_typical(costs_of(loop, stock, steps)) for loop in (Training.plain, Training.floor))
     ours = _typical(costs_of(Training.trainer, row, steps))
-    cells = [name]
-    for theirs_s, ours_s in ((plain.step_s, ours.step_s), (plain.cpu_s, ours.cpu_s)):
-        cells += [f"{1e3 * theirs_s:.0f}", f"{1e3 * ours_s:.0f}", f"{ours_s / theirs_s:.3f} x"]
+    cells = [name, f"{1e3 * plain.step_s:.0f}"]
+    cells += [f"{one.step_s / plain.step_s:.3f} x" for one in (floor, ours)]
+    cells += [f"{1e3 * seconds:.0f}" for seconds in (ours.step_s - plain.step_s, plain.cpu_s, ours.cpu_s)]
     print(*cells, file=sys.stderr)
     return [*cells, f"{ours.waits:.0f}"]
 
 
 def _launchers(steps: int) -> str:
-    costs = costs_of(Training.both_launchers, Row("FSDP2", 32), 2 * steps + 1, ranks=1)[WARM_STEPS % 2 :]
+    costs = costs_of(Training.both_launchers, Row("FSDP2", 32, fused=True), 2 * steps + 1, ranks=1)[
+        WARM_STEPS % 2 :
+    ]
     pairs = list(zip(costs[::2], costs[1::2], strict=False))
     # Only the time inside the graphs differs, and the rest of a step would add its noise.
     extra_ms = [1e3 * (triton.graphs_s - static.graphs_s) for static, triton in pairs]

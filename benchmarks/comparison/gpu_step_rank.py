@@ -31,11 +31,10 @@ from ftruntime.train.state.trainee import TorchTrainee
 
 WIDTH, HIDDEN, TOKENS = 128, 352, 2048
 SCALE = 64  # each parameter stands for so many, in buckets, collectives and the update: 0.41 G in 32 layers
-LAYER_S = 0.4 / 32
 KERNEL_S = 3e-6
 LINK_BPS = 400e9
 MEMORY_BPS = 2.7e12  # of an H100
-OPTIMIZER_S = 28 / MEMORY_BPS  # for each parameter: the bytes that AdamW moves
+FOREACH_BYTES, FUSED_BYTES = 80, 28  # that AdamW's kernels move for each parameter
 WARM_STEPS = 17  # DDP times its first ten steps, and replicas compare their states after 16
 
 
@@ -45,6 +44,8 @@ class Row(NamedTuple):
     store_ms: int = 0
     reads_loss: bool = False
     replicas: int = 1
+    fused: bool | None = None
+    matmuls_s: float = 0.4  # of a step
 
 
 class Block(nn.Module):
@@ -92,33 +93,54 @@ class Training:
         if row.layout == "FSDP2":
             for module in (*self._model.children(), self._model):
                 fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.float32))
-        self._optimizer = torch.optim.AdamW(self._model.parameters(), fused=True)
+        self._optimizer = torch.optim.AdamW(self._model.parameters(), fused=row.fused)
         self._loader = DataLoader(TensorDataset(torch.ones(4096, WIDTH)))
         self._graphs_s = 0.0
         self._marks: list[tuple[Any, list[float]]] = []
 
-    def _updated(self, *unused: object) -> None:
-        self._driver.queue_kernel(None, ctypes.c_double(OPTIMIZER_S * SCALE * self._size))
+    def _time_updates(self) -> None:
+        """Give AdamW's kernels their time. A step hook would send the Trainer down another path."""
+        module: Any = import_module("torch.optim.adam")
+        adam, tensors, updated = module.adam, len(list(self._model.parameters())), 0
+        update_s = (FUSED_BYTES if self._row.fused else FOREACH_BYTES) * SCALE * self._size / MEMORY_BPS
+
+        def timed(params: list[Tensor], *more: Any, **options: Any) -> None:
+            nonlocal updated
+            adam(params, *more, **options)
+            self._driver.queue_kernel(None, ctypes.c_double(update_s * len(params) / tensors))
+            updated += len(params)
+            if params and updated % tensors == 0:
+                self._updated()
+
+        module.adam = timed
+
+    def _updated(self) -> None:
         event = torch.cuda.Event(enable_timing=True)
         event.record()
         self._marks.append((event, [time.process_time(), self._graphs_s, *self._usage]))
         if len(self._marks) == WARM_STEPS - 2:
-            flop_s = LAYER_S * self._row.layers / (6 * self._size * TOKENS)
+            flop_s = self._row.matmuls_s / (6 * self._size * TOKENS)
             self._pace[:] = KERNEL_S, flop_s, SCALE / LINK_BPS
 
     def _loss(self, x: Tensor, tokens: int = TOKENS) -> Tensor:
         output: Tensor = self._model(x.cuda(non_blocking=True).repeat(tokens, 1))
         return output.float().mean()
 
-    def plain(self) -> None:
+    def floor(self) -> None:
+        """Run plain torch, but wait for the GPU before each update, as anything that commits a step must."""
+        self.plain(waits=True)
+
+    def plain(self, waits: bool = False) -> None:
         if self._row.layout == "DDP":
             options: dict[str, Any] = {"init_sync": False, "bucket_cap_mb": 25 / SCALE}
             self._model = nn.parallel.DistributedDataParallel(self._model, **options)
-        self._optimizer.register_step_post_hook(self._updated)
+        self._time_updates()
         for (x,) in islice(self._loader, self._steps):
             loss = self._loss(x)
             loss.backward()
             nn.utils.clip_grad_norm_(self._model.parameters(), 1.0)
+            if waits:
+                torch.cuda.current_stream().synchronize()
             self._optimizer.step()
             self._optimizer.zero_grad()
             if len(self._marks) == 1 and isinstance(self._model, nn.parallel.DistributedDataParallel):
@@ -132,7 +154,7 @@ class Training:
         job = Trainer(self._model, self._optimizer, self._loader, max_norm=1.0, save_last=False)
         if self._row.store_ms:
             _delay_store(job.driver, self._row.store_ms / 1e3)
-        self._optimizer.register_step_post_hook(self._updated)
+        self._time_updates()
         for step in job.steps(until=self._steps):
             for (x,) in step:
                 loss = self._loss(x, tokens_of(step.number))
