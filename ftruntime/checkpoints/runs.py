@@ -47,6 +47,7 @@ from .notes import read_note, write_note
 FORMAT: Final = 2  # 1 has no checksum
 _CARRY_FORMAT: Final = 3  # only for a stream with "carry", which earlier releases would read in another order
 _SEEDS_FORMAT: Final = 4  # only for a stream with "own_seeds", to which they would give other random numbers
+_COUNT_FORMAT: Final = 5  # only with "counted"
 INITIAL: Final = "initial"  # the name of the checkpoint that holds the state with which a run begins
 SKIPS: Final = "skips.json"
 NOTED_REPLICAS: Final = (0, 1)  # two show whether a script always makes the same weights
@@ -67,6 +68,7 @@ class Run(msgspec.Struct, frozen=True):
                  record them
     key:         names the job's other files, such as bookmarks. Unlike the id, it outlasts the launcher's
                  folder. It is "" for a job that began in a release without keys
+    counted:     the length of all epochs of a custom sampler, under a text that names them and the sampler
     """
 
     config: JobConfig
@@ -79,6 +81,7 @@ class Run(msgspec.Struct, frozen=True):
     program: Program | None = None
     key: str = ""
     format: int = FORMAT
+    counted: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
 
 
 def write_run(folder: Path, digest: str, run: Run) -> None:
@@ -87,6 +90,8 @@ def write_run(folder: Path, digest: str, run: Run) -> None:
     number = _CARRY_FORMAT if "carry" in run.feed else FORMAT
     if "own_seeds" in run.feed:
         number = _SEEDS_FORMAT
+    if run.counted:
+        number = _COUNT_FORMAT
     content = with_checksum(msgspec.structs.replace(run, format=number))
     if not (file.exists() and file.read_bytes() == content):
         durable(file, content)
@@ -103,7 +108,7 @@ def read_run(folder: Path, digest: str = "*") -> Run | None:
             return None
         file = files[-1]
         content = file.read_bytes().removeprefix(codecs.BOM_UTF8)
-        if why := refusal_of_json(content, _SEEDS_FORMAT):
+        if why := refusal_of_json(content, _COUNT_FORMAT):
             raise ConfigError(f"{file}: {why}")
         run = msgspec.json.decode(checked(content), type=Run)
         named = re.fullmatch(r"settings-([0-9a-f]{16})\.json", file.name)
@@ -123,7 +128,7 @@ def run_of(checkpoint: Path) -> Run | None:
     else from the run's folder. Raises BadCheckpoint and ConfigError."""
     with contextlib.suppress(BadCheckpoint):  # reported if the checkpoint is used
         if settings := read_seal(checkpoint).settings:
-            if why := refusal_of_json(settings.encode(), _SEEDS_FORMAT):
+            if why := refusal_of_json(settings.encode(), _COUNT_FORMAT):
                 raise ConfigError(f"{checkpoint}: the settings' {why}")
             return msgspec.json.decode(settings, type=Run)
     return read_run(checkpoint.parent)

@@ -5,7 +5,7 @@ A script that divides its batch by the world size sees only one replica, and so 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -24,6 +24,15 @@ class GlobalBatch(msgspec.Struct, frozen=True):
     replicas: int
     ramps: bool
     first_shape: tuple[int, ...] = ()  # of a stream's first batch
+    varies: bool | msgspec.UnsetType = msgspec.UNSET  # whether ``batch_size`` is a mean
+
+    def of_sampler(self, sizes: Sequence[int]) -> GlobalBatch:
+        """Convert from a batch sampler's batches to samples. ``sizes`` are those of one epoch, or empty."""
+        if not sizes:
+            return self
+        varies = len(set(sizes[:-1])) > 1 or msgspec.UNSET  # any loader's last batch may be short
+        size = round(sum(sizes) / len(sizes)) if varies else sizes[0]
+        return msgspec.structs.replace(self, samples=self.samples * size, batch_size=size, varies=varies)
 
     def __str__(self) -> str:
         line = (
@@ -31,6 +40,8 @@ class GlobalBatch(msgspec.Struct, frozen=True):
             f"{self.batch_size} x accumulation {self.accumulation} x data-parallel ranks {self.data_ranks} "
             f"x replicas {self.replicas}"
         )
+        if self.varies:
+            return f"{line}, on average over the sampler's batches"
         if self.batch_size > 1 or 1 in self.first_shape[:1]:
             return line
         shape = f", such as one of shape {list(self.first_shape)}," if self.first_shape else ""

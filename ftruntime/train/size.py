@@ -10,7 +10,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from ftruntime.protocol.errors import ConfigError
 
-from .feeds import feed_of
+from .feeds.choose import unchecked_feed
 from .feeds.indexed import IndexedFeed
 from .membership.environment import environment
 from .membership.failure_report import final_refusals
@@ -57,7 +57,7 @@ def job_size(data: Any = None, accumulation: int = 1, mesh: DeviceMesh | None = 
     data_ranks = replicas * (ranks // sharing)
     if data is None:
         return JobSize(replicas, data_ranks, 0, 0)
-    feed = feed_of(data)
+    feed = unchecked_feed(data)
     if not feed.batch:
         raise ConfigError("the data has no batch size: give job_size a DataLoader")
     batch = feed.batch * data_ranks * accumulation

@@ -44,6 +44,7 @@ from .checkpoints.linking import link_unchanged
 from .configure import job_config
 from .execution import Execution
 from .feeds import Feed
+from .feeds.feed import FeedState
 from .feeds.indexed import IndexedFeed
 from .feeds.iterated import IteratedFeed
 from .feeds.ramp import Ramp
@@ -154,8 +155,10 @@ class StartUp:
         self._execution = execution(me, trainee, self.config)
         self._execution.watch(body, self._layout, self._feed)
         shelf = self._name_initial_state(script.settings)
-        feed = {} if self._feed.state is None else self._feed.state.values
-        unstored_run = resumption.record(self.config, feed) if execution.resumes else None
+        feed = self._feed.state or FeedState()
+        unstored_run = (
+            resumption.record(self.config, feed.values, feed.counted) if execution.resumes else None
+        )
         if shelf is not None:
             shelf.unstored_run = unstored_run
             self.phase.record(shelf.folder)
@@ -200,7 +203,10 @@ class StartUp:
             size = samples // ranks
         ramps = self._script.ramp is not None
         shape = self._feed.first_shape() if size == 1 else ()
-        return GlobalBatch(samples * replicas, size, samples // (size * ranks), ranks, replicas, ramps, shape)
+        batch = GlobalBatch(
+            samples * replicas, size, samples // (size * ranks), ranks, replicas, ramps, shape
+        )
+        return batch.of_sampler(self._feed.batch_sizes) if isinstance(self._feed, IndexedFeed) else batch
 
     def _find_stored(self, shelf: TorchShelf) -> bool:
         """Return whether a checkpoint holds the initial state. One with frozen weights is written now,
@@ -319,6 +325,7 @@ class StartUp:
         if self._feed.state is not None:
             self._feed.state.values.update(self._resumption.inherited_feed)
             self._feed.state.earlier = self._resumption.earlier_feed
+            self._feed.state.counted = self._resumption.earlier_count
         # Data that a running job accepts elsewhere may only be wrong on this host.
         with nullcontext() if self._resumption.job_is_running else final_refusals():
             config = check(self._feed.configure(self._resumption.config, self._layout.batch_ranks))

@@ -378,3 +378,26 @@ def test_the_legacy_loop_keeps_the_seeds_of_its_stored_jobs():
         return torch.dropout(torch.ones(64), 0.5, train=True).tolist()
 
     assert mask(0) == mask(1) and torch.initial_seed() == int("a" * 15, 16)
+
+
+def _openings(library, draws):
+    def make(shard, shards):
+        made.append(DRAW[library]() if draws else 0)
+        return DataLoader(range(shard, ROWS, shards), BATCH)
+
+    def data(rank, ranks):
+        Stream("script", library).run_script(rank)
+        return Sharded(make, BATCH)
+
+    made = []
+    return opened(data, 0).state.values["own_seeds"], len(made)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", ["python", "numpy"])
+def test_only_a_generator_from_which_the_stream_draws_gets_trial_seeds(library, tmp_path_factory):
+    (own, few), (same, many) = (
+        at_two_ranks(tmp_path_factory.mktemp("ranks"), _openings, library, draws)[0]
+        for draws in (False, True)
+    )
+    assert own == same != 0 and few == many - 7

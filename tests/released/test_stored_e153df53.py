@@ -179,6 +179,8 @@ def test_only_a_stream_in_the_new_order_gets_a_higher_number(stored, tmp_path, m
     write_run(tmp_path, then.config.digest(), msgspec.structs.replace(then, feed=then.feed | more))
     now = read_run(tmp_path)
     assert then.feed["shards"] and (now.format, now.feed) == (number, then.feed | more)
+    write_run(tmp_path, then.config.digest(), msgspec.structs.replace(now, counted={"epochs": 7}))
+    assert not now.counted and (read_run(tmp_path).format, read_run(tmp_path).counted) == (5, {"epochs": 7})
 
 
 @pytest.mark.slow

@@ -43,6 +43,7 @@ from ._generators import (
 )
 from ._pass_state import persistent_loader
 from ._passes import END, Passes
+from ._progress import Progress
 from ._rank_split import row_of
 from .bookmarks import NO_PAST
 from .content import fingerprint, leaves, seeded
@@ -83,6 +84,7 @@ class _Reading(NamedTuple):
     made:    the keys of the generators after ``make``
     trace:   where they are before the first batch and after each, in the first worker if there are workers
     fields:  for each field of a row, its hash in each row
+    used:    the generators of the rank's own process that have changed, also in ``make``
     """
 
     made: Keys
@@ -91,6 +93,7 @@ class _Reading(NamedTuple):
     fields: list[list[str]]
     workers: int
     is_persistent: bool
+    used: int
 
     @property
     def drawn(self) -> Library:
@@ -134,6 +137,7 @@ class ShardSeeds:
         self._of_script = of_script
         self._part = part
         self._readings: dict[tuple[int, Seeding | None, int], _Reading] = {}
+        self._progress = Progress()
 
     def choose(self) -> Seeding:
         own = self._harmless() if self._part is None else self._as_the_ranks()
@@ -195,7 +199,16 @@ class ShardSeeds:
         return any(
             self._read_with(0, Seeding(seed, libraries)).batches != self._read(0).batches
             and not any(self._kept_fields(libraries, seed))
-            for seed in range(_SEEDS if libraries else 0)
+            for seed in range(_SEEDS if libraries and self._may_depend_on(libraries) else 0)
+        )
+
+    def _may_depend_on(self, libraries: Library) -> bool:
+        """Return whether trial seeds can matter. Torch's always can, since ``torch.initial_seed()`` reads it
+        without a draw. A stream that draws and then restores a generator shows only in its batches."""
+        return Library.TORCH in libraries or any(
+            libraries & self._read(shard).used
+            or self._read(shard, libraries).batches != self._read(shard).batches
+            for shard in (0, 1)
         )
 
     def _warn_of_own(self, own: Library) -> None:
@@ -281,6 +294,9 @@ class ShardSeeds:
         if key not in self._readings:
             read = _Observer(partial(self._make, shard)).read(seeding, batches, self._batch)
             self._readings[key] = read if self._part is None else self._of_part(shard, read, _Reading)
+            self._progress.report(
+                f"choosing seeds for the stream's shards: trial {len(self._readings)} is done"
+            )
         return self._readings[key]
 
     def _of_part(self, part: int, own: Any, kind: Any) -> Any:
@@ -300,9 +316,11 @@ class _Observer:
     def __init__(self, make: Callable[[], Any]) -> None:
         self._make = make
         self._made: Keys = (0,) * len(Library)
+        self._before = self._made
         self._loader: DataLoader[Any] | None = None  # if it has workers
 
     def _observed(self) -> Any:
+        self._before = present_keys()
         made = self._make()
         self._made = present_keys()
         loader = inner_loader(getattr(made, "dataset", made))
@@ -339,15 +357,15 @@ class _Observer:
                     rows.append([*map(fingerprint, islice(values, _MAX_FIELDS)), fingerprint([*values])])
         with passes.generators.active():
             trace.append(_present_point())
+        used = reduce(or_, (differing(self._before, point.keys) for point in trace))
         is_persistent = False
         if self._loader is not None:
             self._loader.worker_init_fn, self._loader.collate_fn = self._given  # ``make`` may keep it
             is_persistent = persistent_loader(self._loader) is not None
             trace = self._in_worker.points()
         fields = list(map(list, zip(*rows, strict=False)))
-        return _Reading(
-            self._made, trace or [_Point(self._made, self._made)], batches, fields, workers, is_persistent
-        )
+        trace = trace or [_Point(self._made, self._made)]
+        return _Reading(self._made, trace, batches, fields, workers, is_persistent, int(used))
 
 
 class _WorkerTrace:

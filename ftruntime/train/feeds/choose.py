@@ -32,7 +32,7 @@ def feed_of(data: Any, epochs: int | None = None, max_damaged: int = 0) -> Feed:
         raise ConfigError(f"epochs is {epochs!r}: it must be a whole number, at least 1")
     if max_damaged < 0:
         raise ConfigError(f"max_damaged is {max_damaged}: it must not be negative")
-    feed = _choose(data, epochs, max_damaged)
+    feed = unchecked_feed(data, epochs, max_damaged)
     if epochs and not isinstance(feed, IndexedFeed):
         raise ConfigError(
             f"epochs is {epochs}, but only map-style data has a known end: use steps(until=...)"
@@ -42,14 +42,17 @@ def feed_of(data: Any, epochs: int | None = None, max_damaged: int = 0) -> Feed:
             f"max_damaged is {max_damaged}, but this data cannot be read sample by sample: catch the error "
             "where the data is read"
         )
+    if isinstance(feed, IndexedFeed):
+        feed.check_order()
     return feed
 
 
-def _choose(data: Any, epochs: int | None, max_damaged: int) -> Feed:
+def unchecked_feed(data: Any, epochs: int | None = None, max_damaged: int = 0) -> Feed:
+    """Return a feed that knows the sizes of ``data``, without the slow checks that training needs."""
     if isinstance(data, Feed):
         return data
     if isinstance(data, Repeated):
-        feed = _choose(data.data, epochs, max_damaged)
+        feed = unchecked_feed(data.data, epochs, max_damaged)
         if not isinstance(feed, IndexedFeed):
             raise ConfigError(
                 "Repeated needs map-style data: give it a DataLoader over a dataset with a length"
@@ -116,6 +119,9 @@ def _remedy(data: Any) -> str:
         return "TensorDataset(inputs, targets), or a list of samples"
     if hasattr(data, "__getitem__") and hasattr(data, "__len__"):
         return ""
+    inner = [name for name, value in getattr(data, "__dict__", {}).items() if isinstance(value, DataLoader)]
+    if len(inner) == 1 and hasattr(data, "__iter__"):
+        return f"the DataLoader in its .{inner[0]}, and do in the loop what the wrapper does to each batch"
     if callable(data):
         return f"RandomBatches(function, batch_size) or {SHARDED}"
     return SHARDED if hasattr(data, "__iter__") else "a DataLoader, a Dataset or a list of samples"

@@ -9,23 +9,26 @@ from typing import Any
 
 from ftruntime.protocol.errors import ConfigError
 
+from ._progress import Progress
 from .content import fingerprint, seeded
 
 _KEPT = 2  # epochs; streams that lag are still in the one before
 
 
 class ReplayedOrder:
-    """Gives random access to the order of a custom ``sampler``. Raises ConfigError if it is not reproducible.
+    """Gives random access to the order of a custom ``sampler``. Raises ConfigError if it cannot be replayed.
 
     It iterates copies of the sampler, an epoch at a time, with seeded global generators. Epochs may differ in
     length.
 
     of_batches:  whether ``sampler`` yields lists of indices. The ledger then counts each list as one sample
     size:        the length of the first epoch
+    batch_sizes: the lengths of that epoch's lists
     """
 
     def __init__(self, sampler: Any, dataset: Any, seed: int, of_batches: bool) -> None:
         self._original = sampler
+        self._kind = f"the sampler {type(sampler).__name__}"
         self._dataset = dataset
         self.seed = seed
         self.of_batches = of_batches
@@ -34,16 +37,20 @@ class ReplayedOrder:
         if not _has_length(sampler):
             raise self._refusal("has no length")
         self._rewind()
-        first = fingerprint(self._epoch(0))
-        self._rewind()
-        if fingerprint(self._epoch(0)) != first:
-            raise self._refusal("gives another order each time, although the global generators are seeded")
+        self._first = fingerprint(self._epoch(0))
         self.size = self._ends[0]
-        self.name = f"{type(sampler).__name__} {first}"
+        self.name = f"{type(sampler).__name__} {self._first}"
+        self.batch_sizes = [len(batch) for batch in self._epoch(0) if batch] if of_batches else []
+
+    def check_repeats(self) -> None:
+        """List the first epoch again, and raise ConfigError if its order differs."""
+        self._rewind()
+        if fingerprint(self._epoch(0)) != self._first:
+            raise self._refusal("gives another order each time, although the global generators are seeded")
 
     def _refusal(self, reason: str) -> ConfigError:
         return ConfigError(
-            f"the sampler {type(self._original).__name__} {reason}, so another replica cannot continue it: "
+            f"{self._kind} {reason}, so another replica cannot continue it: "
             "change that, or give Sharded(lambda shard, shards: <the loader of that shard>, batch_size)"
         )
 
@@ -78,12 +85,19 @@ class ReplayedOrder:
     def total(self, epochs: int) -> int:
         """Return the length of the first ``epochs`` epochs."""
         if epochs > len(self._ends):
-            self._epoch(epochs - 1)
+            progress = Progress()
+            for epoch in range(len(self._ends), epochs):
+                progress.report(f"counting the samples of {self._kind}: epoch {epoch} of {epochs}")
+                self._epoch(epoch)
+            self._epoch(0)  # where the job begins, so that not every worker lists it
         return self._ends[epochs - 1] if epochs else 0
 
     def epoch_of(self, number: int) -> int:
-        while number >= self._ends[-1]:
-            self._epoch(len(self._ends))
+        if number >= self._ends[-1]:
+            progress = Progress()
+            while number >= self._ends[-1]:
+                progress.report(f"seeking in {self._kind}: item {self._ends[-1]} of {number}")
+                self._epoch(len(self._ends))
         return bisect_right(self._ends, number)
 
     def locate(self, number: int) -> tuple[int, Any]:

@@ -63,6 +63,7 @@ class FeedState:
 
     def __init__(self, *names: str) -> None:
         self.values = dict.fromkeys(names, 0)
+        self.counted: dict[str, int] = {}  # see ``Run.counted``; no part of the state, whose hash names a run
 
     def state_dict(self) -> dict[str, Any]:
         return dict(self.values)

@@ -57,19 +57,43 @@ class IndexedFeed(Feed):
         self.batch = batch = 1 if self._order.of_batches else batch
         self.epoch_size = self._order.size
         self._ramp: Ramp | None = None
-        self._total = self._order.total(epochs or 0)  # 0: no end
+        self._epochs = epochs or 0
+        self._total = self._last_epoch = 0  # no end
         if not self._order.size:
             raise ConfigError(f"the data ({type(loader.dataset).__name__}) has no samples: give at least one")
-        if epochs and getattr(loader.batch_sampler, "drop_last", False):
-            if self._total < batch:
-                raise ConfigError(f"drop_last leaves none of {self._total} samples: lower batch_size {batch}")
-            self._total -= self._total % batch
         self.state = FeedState("block", "order", "total")
         self._prefetcher: Prefetcher | None = None
         self._epoch: int | None = None  # of the last step
         self._newest_epoch = 0
         self._attributes = ""  # of the dataset, when the workers started
         self._read_again: Callable[[], None] | None = None  # in the first step of an epoch
+
+    @property
+    def batch_sizes(self) -> list[int]:
+        """The sizes of a custom batch sampler's batches in the first epoch, or [] without such a sampler."""
+        return self._order.batch_sizes if isinstance(self._order, ReplayedOrder) else []
+
+    def check_order(self) -> None:
+        """Raise ConfigError if the loader cannot give the job's samples, alike in every process."""
+        if isinstance(self._order, ReplayedOrder):
+            self._order.check_repeats()
+        else:
+            self._find_end()
+
+    def _find_end(self) -> None:
+        """Find where the last epoch ends. A custom sampler must run through all epochs for that, since their
+        lengths may differ, so the job keeps the count for its restarts."""
+        order, epochs = self._order, self._epochs
+        if not epochs:
+            return
+        key = f"{epochs} epochs of {order.name}, seed {order.seed}"
+        total = self.state.counted.get(key) or order.total(epochs)
+        self.state.counted = {key: total} if isinstance(order, ReplayedOrder) else {}
+        dropped = total % self.batch if getattr(self._loader.batch_sampler, "drop_last", False) else 0
+        if dropped == total:
+            raise ConfigError(f"drop_last leaves none of {total} samples: lower batch_size {self.batch}")
+        self._total = total - dropped
+        self._last_epoch = max(0, epochs - 1 - dropped // order.size)
 
     def settings(self) -> dict[str, object]:
         dataset = self._loader.dataset
@@ -85,6 +109,7 @@ class IndexedFeed(Feed):
         """Decide how samples are divided among the data streams (the striping), and where the data ends. A
         job that starts from a checkpoint keeps the checkpoint's striping, whatever its own batch size."""
         config = super().configure(config, ranks)
+        self._find_end()
         order = self._order
         saved = self.state.values
         content = fingerprint(_probe(self._loader.dataset))
@@ -187,7 +212,7 @@ class IndexedFeed(Feed):
         max_damaged = self._limit.max_damaged
         sharers, uneven = divmod(config.ranks_per_replica, share.ranks)
         self._agreement = Agreement(share.part, 0 if uneven else sharers, max_damaged > 0) if shared else None
-        reader = _Reader(self._loader, self._order, self.batch, max_damaged, self._total, shared)
+        reader = _Reader(self._loader, self._order, self.batch, max_damaged, self._last_epoch, shared)
         self._attributes = self._present_attributes()
         depth = config.samples_per_step // share.ranks // self.batch
         self._prefetcher = Prefetcher(reader, self._loader, depth, self._worker_seed(config))
@@ -287,7 +312,7 @@ class IndexedFeed(Feed):
             return {}
         loader = copy.copy(self._loader)
         loader.num_workers = min(loader.num_workers, 1)
-        batches = _Reader(loader, self._order, self.batch, 0, self._total, shared=False)
+        batches = _Reader(loader, self._order, self.batch, 0, self._last_epoch, shared=False)
         first = tuple(range(min(self.batch, self._order.size)))
         reader = Prefetcher(_Sampler(loader.dataset, self._order, batches), loader, 1)
         found: dict[str, str]
@@ -367,7 +392,7 @@ class _Reader(Dataset[Any]):
         order: Order | ReplayedOrder,
         batch: int,
         max_damaged: int,
-        total: int,
+        last_epoch: int,
         shared: bool,
     ) -> None:
         self._dataset: Any = loader.dataset
@@ -377,7 +402,7 @@ class _Reader(Dataset[Any]):
         self._batch = batch
         self._max_damaged = max_damaged
         self._epoch = -1
-        self._total = total
+        self._last_epoch = last_epoch
         self._shared = shared
         self._recovered = False  # a read of the present batch failed and then succeeded
 
@@ -403,7 +428,7 @@ class _Reader(Dataset[Any]):
             if not samples:
                 return None, damages
             content = self._collate(samples if self._batched else samples[0])
-        epoch = self._order.epoch_of(numbers[0] if numbers else max(self._total - 1, 0))
+        epoch = self._order.epoch_of(numbers[0]) if numbers else self._last_epoch
         damaged = tuple(damage.sample for damage in damages)
         return Batch(content, len(readable), epoch, damaged, numbers=numbers), damages
 

@@ -25,6 +25,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from ftruntime.checkpoints import BadCheckpoint, choice, folder_of
@@ -168,6 +169,12 @@ class Resumption:
         """The constants that fix the sample order of the job being joined or resumed, or None in a new
         job."""
         return None if self._previous is None else self._previous.feed
+
+    @property
+    def earlier_count(self) -> dict[str, int]:
+        """See ``Run.counted``. It also holds if the job begins anew, because it has saved no step yet."""
+        run = self._previous or self._found.run
+        return {} if run is None else run.counted or {}
 
     @property
     def inherited_feed(self) -> dict[str, int]:
@@ -634,7 +641,9 @@ class Resumption:
                 prefix = f"{self.job_id}-{number}:"
         return prefix
 
-    def record(self, config: JobConfig, feed: dict[str, int]) -> tuple[str, Run] | None:
+    def record(
+        self, config: JobConfig, feed: dict[str, int], counted: dict[str, int]
+    ) -> tuple[str, Run] | None:
         """Save the job's settings beside its checkpoints, including ``feed``, the constants that fix the
         sample order. Return their digest and them if the storage may still lack them. Raises MisfitError if
         ``config`` does not match the job being joined."""
@@ -669,6 +678,7 @@ class Resumption:
             job_id=self.job_id,
             program=program,
             key=self.key,
+            counted=counted or UNSET,
         )
         self.description = packed(described)
         keeps = self._found.running and self._found.run is not None and self._found.run.script is not None

@@ -129,6 +129,8 @@ class ShrunkProcess(RankProcess):
             raise LayoutError(str(error)) from None
         phase, key = self._script.phase or Phase(me), "" if run is None else run.key
         self.entry = Entry(me, phase, self.config, self._execution, shelf, description, key)
+        if run is not None and self._feed.state is not None:
+            self._feed.state.counted = run.counted or {}
         self._prepare_feed()
         self.drivers = [
             Driver(

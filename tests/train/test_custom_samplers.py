@@ -1,0 +1,82 @@
+"""A job counts the epochs of a script's own sampler once, and states the size of its batches."""
+
+import os
+import signal
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+from fthsdp import ConfigError, Trainer, job_size
+from ftruntime.train.feeds import _progress
+from tests.forked_jobs import run_job
+
+passes = []
+
+
+class Growing:
+    """Has one more sample in each epoch, which its length does not tell."""
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __len__(self):
+        return 8
+
+    def __iter__(self):
+        passes.append(self.epoch)
+        return iter(range(8 + self.epoch))
+
+
+def trained_rows(loader, until=None, **options):
+    torch.manual_seed(0)
+    model, rows = torch.nn.Linear(1, 1), []
+    job_size(loader)
+    for step in Trainer(model, torch.optim.SGD(model.parameters()), loader, **options).steps(until):
+        for x in step:
+            step.backward(model(x[:, None].float()).mean())
+            rows += [] if step.warm_up else x.tolist()
+        if step.number == 1 and os.environ.get("FTHSDP_LIFE") == "0":  # before the first save
+            os.kill(os.getpid(), signal.SIGKILL)
+    return rows
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("last_epochs", [5, 6])
+def test_a_restart_counts_no_future_epoch_and_ends_with_the_last_sample(last_epochs, tmp_path):
+    def start(epochs, until):
+        """Return the trained rows and the sampler's passes of a launch."""
+
+        def main():
+            _progress.EVERY_S = 0
+            rows = trained_rows(DataLoader(range(99), 2, sampler=Growing()), until, epochs=epochs)
+            torch.save((rows, passes), tmp_path / "result")
+
+        run_job(main, 1, tmp_path / "run", replicas=1)
+        return torch.load(tmp_path / "result")
+
+    first, listed = start(5, until=2)
+    assert listed == [0, 0, 0] and "Growing: epoch 4 of 5" in (tmp_path / "run/output").read_text()
+    second, listed = start(5, until=3)
+    assert listed == [0, 0, 0]
+    rest, _ = start(last_epochs, until=99)
+    assert first + second + rest == [row for epoch in range(last_epochs) for row in range(8 + epoch)]
+
+
+@pytest.mark.parametrize(("sizes", "mean", "varies"), [([4, 4, 1], 4, False), ([2, 6, 7], 5, True)])
+def test_the_global_batch_of_a_batch_sampler_is_stated_in_samples(sizes, mean, varies, capfd):
+    trained_rows(DataLoader(range(9), batch_sampler=[range(size) for size in sizes]), 1, accumulation=2)
+    said = capfd.readouterr().err
+    assert f"global batch is {2 * mean} = batch size {mean} x" in said and ("on average" in said) == varies
+
+
+def test_a_wrapper_of_a_loader_is_told_to_give_that_loader():
+    class PrefetchLoader:
+        def __init__(self, loader):
+            self.loader = loader
+
+        def __iter__(self):
+            return iter(self.loader)
+
+    with pytest.raises(ConfigError, match=r"PrefetchLoader .* the DataLoader in its \.loader"):
+        trained_rows(PrefetchLoader(DataLoader(range(9))))
