@@ -45,6 +45,7 @@ def plain_loop(program, dtype, size, replicas, notes):
 
 def check_job(program, folder, layout, dtype, size, replicas):
     with Processes(folder) as job:
+        job.patience_s *= 3  # CPUs do the arithmetic of four GPUs
         shape = [f"--replicas={replicas}", "--ranks=2", "--folder=job"]
         job.fthsdp("launch", *shape, "--", program.__file__, layout, dtype, size)
         assert job.statuses() == [0], job.diagnosis()
