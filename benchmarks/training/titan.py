@@ -20,10 +20,10 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch.distributed.fsdp import FSDPModule
 
 from benchmarks.frameworks.exports import exported_weights
 from fthsdp.titan import FaultTolerantTrainer
-from ftruntime.train.model.fsdp import fsdp_groups
 from tests.forked_jobs import REPLICAS, TIMEOUTS, Kills, run_job
 
 if FaultTolerantTrainer.__module__.endswith("titan_0_4"):
@@ -68,10 +68,10 @@ def stock_main(config: Any, folder: Path, replicas: int = REPLICAS) -> None:
     config.parallelism.data_parallel_replicate_degree = replicas
     config.dump_folder = str(folder)
     trainer = config.build()
-    for group in (
-        group for part in getattr(trainer, "engine", trainer).model_parts for group in fsdp_groups(part)
-    ):
-        group.set_force_sum_reduction_for_comms(True)  # gloo has no other reduction
+    for part in getattr(trainer, "engine", trainer).model_parts:
+        for module in part.modules():
+            if isinstance(module, FSDPModule):
+                module.set_force_sum_reduction_for_comms(True)  # gloo has no other reduction
     trainer.metrics_processor.logger = Curve(folder)
     trainer.train()
 
