@@ -23,6 +23,7 @@ from .record import Record
 from .restoring import has_spread
 
 MIN_CHAIN = 8  # commits kept for diagnosis, even if no rollback needs them
+_ROUNDS_BLAMED_ON_STALLS = 2  # of one step
 
 
 class Next(msgspec.Struct, frozen=True):
@@ -189,14 +190,16 @@ def _left_out(
     """Decide which replicas to exclude after the open round has failed. Return the updated penalties, and the
     *quarrels*: the pairs of replicas that could not communicate.
 
-    A quarrel with a stalled replica is no evidence against the other replica, and is dropped. Other quarrels
-    last until a commit, even if their cause is over. So if they leave too few replicas to train, all are
-    dropped, and the search for the culprit starts again from this round.
+    A quarrel with a stalled replica is no evidence against the other replica, and is dropped. That ends if
+    the step keeps failing, since a replica with a bad link accuses peers that merely still compute.
+    Other quarrels last until a commit, even if their cause is over. So if they leave too few replicas to
+    train, all are dropped, and the search for the culprit starts again from this round.
     """
     accused_by, live = accused(head, members)
     live -= {member.replica for member in head.plan.ring() if not head.current(member)}  # a new life is clean
     stalled = {member.replica for member in members.stalled(head)}
-    earlier = tuple(pair for pair in head.quarrels if stalled.isdisjoint(pair))
+    keeps_failing = head.closes >= _ROUNDS_BLAMED_ON_STALLS and config.revision > 7
+    earlier = tuple(pair for pair in head.quarrels if keeps_failing or stalled.isdisjoint(pair))
     out = culprits(accused_by, earlier, live)
     if len(live - out) < config.min_replicas < len(live) and len(out) > 1:
         earlier = ()

@@ -3,7 +3,14 @@
 import pytest
 
 from faultinject.fuzz import draw_case
-from faultinject.vocabulary import CorruptGradient, CorruptOptimizer, CorruptParameter, GpuBroken, LoaderStuck
+from faultinject.vocabulary import (
+    CorruptGradient,
+    CorruptOptimizer,
+    CorruptParameter,
+    GpuBroken,
+    LoaderStuck,
+    MessageLoss,
+)
 from fthsdp.selftest.explore import Bounds, explore, walk
 from ftruntime.protocol.leader import Leader
 from tests.emulator.whole_job import run
@@ -72,3 +79,11 @@ def test_two_corrupt_replicas_do_not_outvote_the_healthy_one(kind):
     lasting = {"probability": 1.0} if kind is CorruptGradient else {}
     faults = [kind(rank=(replica, 0), at=30.0, **lasting) for replica in (1, 2)]
     assert 0 not in dict(exits(run(faults, **SMALL, steps=5, recompute_every=1)))
+
+
+@pytest.mark.parametrize("revision", [7, 8])
+def test_a_replica_with_a_lossy_link_is_left_out_although_the_peers_that_it_accuses_still_compute(revision):
+    fault = MessageLoss(at=92.8, rack=(0, 0), duration=58.5, share=0.9)
+    job = {"replicas": 4, "min_replicas": 3, "step_seconds": 20.0, "jitter": 0.0, "buckets": 3, "steps": 5}
+    job |= {"chunk_mib": 1, "catch_up": "zeros", "overrides": {"prove": True, "ftar": {"sums": "ftar"}}}
+    assert bool(run([fault], **SMALL, **job, revision=revision).result.failures) == (revision == 7)
