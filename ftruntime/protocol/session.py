@@ -33,6 +33,7 @@ from .errors import ConfigError
 from .head import Head, Status
 from .ids import MemberId, Replica, Step
 from .intent import Intent, evaluate
+from .ledger import exhausted
 from .plan import beginning
 from .planner import Members
 from .record import Record, Stance, held_at
@@ -358,12 +359,15 @@ class Session:
 
     def _with_own_end(self, head: Head, out: list[Effect]) -> Head:
         """Return ``head`` with ``until`` lowered to this process's last step, if the job is stopped and this
-        process may reconfigure it."""
+        process may reconfigure it. A process without a last step trains until its data ends."""
         is_alone = not any(m.replica != self._replica and head.current(m) for m in self.client.members.leased)
         may_change = is_alone and self._config.replaces == identity(head) and head.steering.goal is None
-        if not (may_change and head.end.step < self._until < head.until):
+        ends = self._config.stream_ends
+        is_lifted = head.until and not self._until and ends and not exhausted(head.plan.base.ledger, ends)
+        if not (may_change and (is_lifted or head.end.step < self._until < head.until)):
             return head
-        out.append(Note("until", head.round, f"the job changes until from {head.until} to {self._until}"))
+        until = self._until or "the end of its data"
+        out.append(Note("until", head.round, f"the job changes until from {head.until} to {until}"))
         return msgspec.structs.replace(head, until=self._until)
 
     def _take_over(self, head: Head, out: list[Effect]) -> None:

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 
 import pytest
 import torch
@@ -15,7 +16,7 @@ passes = []
 
 
 class Growing:
-    """Has one more sample in each epoch, which its length does not tell."""
+    """Has more samples in each epoch, which its length does not tell."""
 
     def set_epoch(self, epoch):
         self.epoch = epoch
@@ -25,7 +26,7 @@ class Growing:
 
     def __iter__(self):
         passes.append(self.epoch)
-        return iter(range(8 + self.epoch))
+        return iter(range(8 + int(sys.argv[1]) * self.epoch))
 
 
 def trained_rows(loader, until=None, **options):
@@ -44,11 +45,12 @@ def trained_rows(loader, until=None, **options):
 @pytest.mark.slow
 @pytest.mark.parametrize("last_epochs", [5, 6])
 def test_a_restart_counts_no_future_epoch_and_ends_with_the_last_sample(last_epochs, tmp_path):
-    def start(epochs, until):
+    def start(epochs, until, growth=1):
         """Return the trained rows and the sampler's passes of a launch."""
 
         def main():
             _progress.EVERY_S = 0
+            sys.argv[1:] = [str(growth)]
             rows = trained_rows(DataLoader(range(99), 2, sampler=Growing()), until, epochs=epochs)
             torch.save((rows, passes), tmp_path / "result")
 
@@ -59,7 +61,9 @@ def test_a_restart_counts_no_future_epoch_and_ends_with_the_last_sample(last_epo
     assert listed == [0, 0, 0] and "Growing: epoch 4 of 5" in (tmp_path / "run/output").read_text()
     second, listed = start(5, until=3)
     assert listed == [0, 0, 0]
-    rest, _ = start(last_epochs, until=99)
+    with pytest.raises(SystemExit, match="cannot change stream_ends"):  # although the first epoch is the same
+        start(5, until=None, growth=2)
+    rest, _ = start(last_epochs, until=None)
     assert first + second + rest == [row for epoch in range(last_epochs) for row in range(8 + epoch)]
 
 

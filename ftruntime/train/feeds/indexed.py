@@ -242,6 +242,8 @@ class IndexedFeed(Feed):
         """Return the first batches of an epoch from new workers, as a plain loop would. The loop's body
         learns the epoch from these batches, so it may yet change the dataset before it takes them."""
         is_next = self._epoch is not None and epoch > self._newest_epoch  # lagging streams go back and forth
+        # New workers inherit this process's place in a custom sampler, and need not seek it again.
+        has_sought = self._epoch is None and epoch > 0 and isinstance(self._order, ReplayedOrder)
         self._epoch, self._newest_epoch = epoch, max(epoch, self._newest_epoch)
         if self._loader.persistent_workers:
             return self.batches(ranges, plan)
@@ -254,7 +256,7 @@ class IndexedFeed(Feed):
             batches[: len(fresh)] = fresh
             self._attributes = self._present_attributes()
 
-        read(is_next or self._attributes != self._present_attributes())
+        read(is_next or has_sought or self._attributes != self._present_attributes())
         self._read_again = read
         return batches
 

@@ -172,9 +172,13 @@ class Resumption:
 
     @property
     def earlier_count(self) -> dict[str, int]:
-        """See ``Run.counted``. It also holds if the job begins anew, because it has saved no step yet."""
+        """See ``Run.counted``. It also holds if the job begins anew, because it has saved no step yet.
+        An edit of the script may have changed only the later epochs, which are then counted again."""
         run = self._previous or self._found.run
-        return {} if run is None else run.counted or {}
+        if run is None or run.program is None or self._program is None:
+            return {}
+        own = self._program.own
+        return {} if own.edits(run.program) or own.surroundings(run.program) else run.counted or {}
 
     @property
     def inherited_feed(self) -> dict[str, int]:
