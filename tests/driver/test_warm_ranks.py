@@ -246,6 +246,12 @@ def test_a_hook_takes_no_name_from_the_script_and_shares_our_modules_with_it(hos
     assert calls == (["enter", "True"] if preload == "slow" else ["prepare", "enter", "False"])
 
 
+@pytest.mark.parametrize(("owner", "is_implied"), [("model", True), ("re", False)])
+def test_a_models_own_compile_implies_the_compiler(tmp_path, owner, is_implied):
+    (script := tmp_path / "train.py").write_text(f"import re, torch\n{owner}.compile()")
+    assert bool(LibraryImports([str(script)]).implied) == is_implied
+
+
 def test_names_of_lazy_libraries_imply_their_imports(tmp_path):
     script = "import fthsdp, torch, wandb, transformers as hf\nfthsdp.Trainer(hf.Trainer, torch.compile)"
     assert len(found(tmp_path, train=script)) == 4

@@ -139,7 +139,8 @@ class LibraryImports:
 
     def _note_use(self, package: str, name: str) -> None:
         """``name`` may also be an attribute of one of the package's classes, whose import just fails."""
-        if (package, name) == ("torch", "compile"):
+        may_be_model = not package and name == "compile" and "torch" in map(library_of, self._at_top)
+        if (package, name) == ("torch", "compile") or may_be_model:
             self.implied += _COMPILER
         elif package in _LAZY_LIBRARIES and self._is_library(package):
             self.implied.append(f"from {package} import {name}")

@@ -106,13 +106,15 @@ def _import(statements: list[str], variables: frozenset[str]) -> Refusal | None:
     checks_by_nvml = NVML_CHECK in os.environ
     os.environ.setdefault(NVML_CHECK, "1")
     for statement in statements:
+        known = set(sys.modules)
         with variables_read() as read, contextlib.suppress(Exception):  # a rank will report the error
             exec(statement, {})
         library = library_of(statement)
         if reason := _obstacle(read) or _failure_of(library):
             return Refusal(library, reason, statement)
-        # Only its own variables count, since some libraries look through the whole environment.
-        if early := sorted(name for name in read & variables if name.startswith(f"{library.upper()}_")):
+        # Only the variables of what it loads count, since some libraries look through the whole environment.
+        loaded = sys.modules.keys() - known | {library}
+        if early := sorted(name for name in read & variables if name.partition("_")[0].lower() in loaded):
             return Refusal(library, f"reads {early[0]}, which the script sets", statement)
     if not checks_by_nvml:
         del os.environ[NVML_CHECK]
