@@ -34,7 +34,7 @@ MAP_DATA: Final = (
 DATA: Final = (*MAP_DATA, "drawn", "sharded", "iterable", "bookmarked", "old_stream", "old_shards", "source")
 REPEATING_DATA: Final = ("epochs", "drawn", "weighted")
 LAYOUTS: Final = (*["single"] * 6, "fsdp", "copies", "tp", "pp", "shrink", "shrink_tp")
-CLUSTERS: Final = (*["local"] * 4, "gpu", "warm", "nodes", "spare", "tcp", "etcd", "etcd", "torchrun", "none")
+CLUSTERS: Final = (*["local", "gpu"] * 4, "warm", "nodes", "spare", "tcp", "etcd", "etcd", "torchrun", "none")
 CHANGES: Final = ("unseeded", "new_settings", "new_rate")  # habits that show only in a second submission
 SIMPLE: Final = ("phases", "own_gradients")  # habits that go with a plain model and optimizer
 EARLY_ENDS: Final = ("early_stop", "break")
@@ -104,7 +104,8 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
              and ``unsaved`` has state that a restart resets (``unsaved.py``)
     hasty:   its timeouts are short enough for a test to wait for them
     numerics: ``dropout``, autocast to ``bfloat16``, ``noise`` in the last bits of every kernel's result, or
-             ``all`` three. The plain loop can repeat only an ``exact`` job
+             ``all`` three. On mock GPUs, ``bfloat16`` is the weights' type. The plain loop can repeat only an
+             ``exact`` job
     """
 
     model: str = "mlp"
@@ -193,7 +194,7 @@ def _with_numerics(recipe: Recipe, decks: _Decks) -> Recipe:
     if recipe.model == "balanced":  # noise moves its router's gradient by more than two runs foretell
         excluded += ["all"]
     if recipe.cluster == "gpu":
-        excluded += ["bfloat16", "noise", "all"]
+        excluded += ["noise", "all"]
     return msgspec.structs.replace(recipe, numerics=decks.draw("numerics", NUMERICS, but=excluded))
 
 
@@ -203,10 +204,12 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
     layouts = {
         "none": ["single"],
         "warm": ["single"],
-        "gpu": ["single", "fsdp"],
         "torchrun": ["single", "fsdp", "copies"],
     }
-    layout = draw("layout", LAYOUTS, layouts.get(cluster, ()))
+    if cluster == "gpu":  # a deck of its own, since most GPU jobs have several ranks
+        layout = draw("layout on GPUs", ("single", "fsdp", "copies"))
+    else:
+        layout = draw("layout", LAYOUTS, layouts.get(cluster, ()))
     shrinks = layout.startswith("shrink")
     split = shrinks or layout in ("tp", "pp")
     data = draw(
@@ -248,7 +251,7 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
         and cluster == "local"
         and not shrinks
         and (sums != "ring" or draw("hasty", (False, True))),
-        offload=optimizer == "adamw" and not shrinks and (cluster == "gpu" or draw("offload", (False, True))),
+        offload=optimizer == "adamw" and not shrinks and draw("offload", (False, True)),
         audit=draw("audit", (False, False, True)),
         config=config | ({"lr_scaling": "none"} if shrinks else {}),
     )

@@ -43,6 +43,30 @@ def test_drawn_job_equals_the_plain_loop_under_faults(trial_of, seed, recipe):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("numerics", ["exact", "bfloat16"])
+@pytest.mark.parametrize("layout", ["copies", "fsdp"])
+def test_a_job_on_mock_gpus_trains_the_same_through_a_crash(trial_of, layout, numerics, replicas):
+    trial = trial_of(Recipe(cluster="gpu", layout=layout, numerics=numerics, replicas=replicas))
+    crash = {"kind": "crash", "rank": [replicas - 1, 1], "step": 5, "point": "compute.bucket"}
+    trial.run_trial(read_case([crash]), 0)
+    report = trial.report
+    assert not (report.failures or report.unstruck_cases), str(report)
+    assert report.exercised[Aspect.SUMS] and (numerics != "exact" or report.reference >= 2 * report.steps)
+
+
+@pytest.mark.slow
+def test_the_search_for_a_hang_spares_a_job_with_a_slow_step(trial_of):
+    """Real steps are long enough for the ranks and the launcher to look for what holds them up."""
+    trial = trial_of(Recipe(cluster="gpu", layout="copies"))
+    at = {"point": "compute.launch"}
+    slow = {"kind": "loader_slow", "rank": [0, 1], "step": 3, "seconds": 14, "duration": 10, **at}
+    trial.run_trial(read_case([slow, {"kind": "crash", "rank": [1, 0], "step": 6, **at}]), 0)
+    assert not (trial.report.failures or trial.report.unstruck_cases), str(trial.report)
+    assert trial.report.reference >= 2 * trial.report.steps
+
+
+@pytest.mark.slow
 def test_a_replica_whose_process_keeps_unsaved_state_is_admitted_again(trial_of):
     trial = trial_of(Recipe(habit="unsaved"))
     trial.run_trial(read_case([{"kind": "crash", "rank": [1, 0], "step": 5, "point": "compute.launch"}]), 0)

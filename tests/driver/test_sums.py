@@ -63,3 +63,12 @@ def test_a_back_end_that_hangs_after_its_round_was_given_up_ends_the_rank(hangs)
     released.set()
     sums.close()
     assert [report.error_class for report in failed] == [ErrorClass.LOCAL_FATAL] * hangs
+
+
+def test_an_idle_back_end_does_not_count_as_hung_after_a_round_was_given_up():
+    loop, failed = Loop(), []
+    callbacks = SumCallbacks(lambda: None, lambda summed: None, failed.append)
+    ExternalSums(loop, lambda me: BackEnd(), lambda peer: b"there", 0.001, callbacks).give_up(2)
+    loop.after(0.1, loop.stop)
+    loop.run()
+    assert not failed

@@ -10,6 +10,7 @@ from tests.processes import Processes
 
 pytestmark = pytest.mark.slow
 TOLERANCES = {"float32": 1e-3, "bfloat16": 0.1}
+NORM_ERROR = 4e-3  # a CPU, which computes for the mock, adds millions of squares in turn in float32
 
 
 @pytest.fixture
@@ -34,7 +35,8 @@ def plain_loop(program, dtype, size, replicas, notes):
         loss.backward()
         norm = math.hypot(*(float(param.grad.double().norm()) for param in model.parameters()))
         for note in (note for note in notes if note.get("update") == step):
-            assert [note["loss"], note["norm"]] == pytest.approx([loss.item(), norm], TOLERANCES[dtype]), step
+            assert note["loss"] == pytest.approx(loss.item(), TOLERANCES[dtype]), step
+            assert note["norm"] == pytest.approx(norm, TOLERANCES[dtype] + NORM_ERROR), step
         optimizer.param_groups[0]["lr"] = optimizer.defaults["lr"] * math.sqrt(contributors[step] / replicas)
         optimizer.step()
         optimizer.zero_grad()
@@ -69,9 +71,8 @@ def test_a_job_of_small_buckets_trains_like_the_plain_loop(program, tmp_path):
     check_job(program, tmp_path, "plain", "float32", "small", replicas=2)
 
 
-@pytest.mark.parametrize(
-    ("layout", "dtype", "replicas"),  # every pair of values
-    [("plain", "float32", 1), ("plain", "bfloat16", 2), ("fsdp", "float32", 2), ("fsdp", "bfloat16", 1)],
-)
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("dtype", TOLERANCES)
+@pytest.mark.parametrize("layout", ["plain", "fsdp"])
 def test_a_job_of_real_buckets_trains_like_the_plain_loop(program, tmp_path, layout, dtype, replicas):
     check_job(program, tmp_path, layout, dtype, "real", replicas)

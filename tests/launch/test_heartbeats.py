@@ -21,4 +21,4 @@ def test_only_a_workers_own_connection_shows_an_advance(monkeypatch, is_inherite
     for _ in range(5 * SCAN_POLLS):
         connection["socket:[1]"] += 1 << 20
         vitals = heartbeats.poll(is_plain=True)
-    assert (vitals.advances > 0) is advances
+    assert vitals.advances >= 2 if advances else not vitals.advances  # lasting work keeps advancing
