@@ -101,15 +101,18 @@ class Training:
     def _time_updates(self) -> None:
         """Give AdamW's kernels their time. A step hook would send the Trainer down another path."""
         module: Any = import_module("torch.optim.adam")
-        adam, tensors, updated = module.adam, len(list(self._model.parameters())), 0
+        own = set(map(id, self._model.parameters()))
+        adam, tensors, updated = module.adam, len(own), 0
         update_s = (FUSED_BYTES if self._row.fused else FOREACH_BYTES) * SCALE * self._size / MEMORY_BPS
 
         def timed(params: list[Tensor], *more: Any, **options: Any) -> None:
             nonlocal updated
             adam(params, *more, **options)
+            if not params or id(params[0]) not in own:  # the self-test of a replica has an optimizer too
+                return
             self._driver.queue_kernel(None, ctypes.c_double(update_s * len(params) / tensors))
             updated += len(params)
-            if params and updated % tensors == 0:
+            if updated % tensors == 0:
                 self._updated()
 
         module.adam = timed

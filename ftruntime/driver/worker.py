@@ -207,7 +207,7 @@ class Work:
         self.before_ready: Callable[[int, Any], Any] | None = None
         self.withdraw: Callable[[], object] | None = None
         self._release: Callable[[], object] = lambda: None  # ``withdraw``, which also frees a GPU's buckets
-        self._drop_views: Callable[[], object] = lambda: None  # of the buckets, before they are replaced
+        self._drop_views: Callable[[], object] = lambda: None  # of the buckets, before they are refilled
         self.note_wait: Callable[[], object] = lambda: None
         self._why_late = ""  # why its buckets have not left during the backward pass, if the loop knows
         self._ready_after: dict[int, Any] = {}  # the events that ``ready`` has got, by bucket

@@ -23,6 +23,10 @@ class SingleReplica:
             check_given_up(wanted.given_up)
             wanted.news.wait(DOZE_S)
             wanted.news.clear()
+        if wanted.news is not None:  # most buckets share an event, and the GPU idles during each query
+            with_own_event = {id(wanted.event(bucket)): bucket for bucket in range(len(wanted.sums))}
+            if all(is_there(wanted, bucket) for bucket in with_own_event.values()):
+                return
         for _ in as_they_come(wanted):
             pass
 

@@ -171,6 +171,28 @@ def case_the_default_adamw_is_split_only_as_far_as_the_memory_needs():
     assert calls_and_growth(optimizer, activation_mib=512) == (16, 16)
 
 
+def case_a_whole_step_is_planned_anew_only_if_the_memory_has_changed():
+    optimizer, _ = with_gradients(torch.optim.AdamW, 2048)
+    optimizers, held = Optimizers(optimizer), []
+
+    def calls_and_plans():
+        with (
+            patch.object(type(optimizer), "step", autospec=True, side_effect=type(optimizer).step) as step,
+            patch.object(torch.cuda, "mem_get_info", side_effect=torch.cuda.mem_get_info) as plan,
+        ):
+            optimizers.step()
+        return step.call_count, plan.call_count
+
+    gc.collect()
+    torch.cuda.reset_peak_memory_stats()
+    torch.empty(256 << 18, device="cuda")
+    assert [calls_and_plans(), calls_and_plans()] == [(1, 1), (1, 0)]
+    held.append(torch.empty(128 << 18, device="cuda"))
+    assert calls_and_plans() == (2, 1)
+    with patch.object(torch.cuda, "memory_stats_as_nested_dict", side_effect=RuntimeError):  # as under RMM
+        assert calls_and_plans() == (16, 0)
+
+
 def case_no_optimizer_raises_the_peak_by_joining_its_parts():
     for name in "Adam AdamW NAdam RAdam Adamax Adadelta Adagrad RMSprop ASGD".split():
         make = partial(getattr(torch.optim, name), weight_decay=0.1, maximize=True)

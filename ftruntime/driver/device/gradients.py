@@ -186,11 +186,12 @@ class Gradients:
         assert work is not None and len(finished) < len(work.grads), "the round cannot have committed (!)"
         finished.clear()
         accumulation.forget()
+        work._ready_after.clear()
+        work._drop_views()
         is_free = work.grads.is_free if frees and isinstance(work.grads, BucketViews) else None
         # The ring sends from the buckets, with checksums. A GPU sends copies, and has no room for new ones.
         blocks = None
         if self._memory.on_cpu or frees:
-            work._drop_views()
             blocks = GradientBlocks(self._memory, self.bucket_bytes, self.narrow)
             work.grads = blocks.gradients()
 

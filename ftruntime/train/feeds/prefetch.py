@@ -47,6 +47,8 @@ class Prefetcher:
 
     def get(self, requests: Sequence[Any], forecast: Iterator[Any]) -> list[Any]:
         """Return the results of ``requests``, and go on to prefetch the requests in ``forecast``."""
+        if not (self._loader.num_workers or self._loader.pin_memory):  # spares an iterator for each batch
+            return [self._loader.dataset[request] for request in requests]
         results = []
         sent = self._requests.sent
         for done, request in enumerate(requests):

@@ -106,9 +106,12 @@ class StepBuckets:
             if param not in self.job.marked:
                 flat[start : start + numel].zero_()
 
-    def send(self, bucket: int) -> None:
-        self.sent.add(bucket)
-        self.work.ready(bucket, self.job.place.mark())
+    def send(self, *buckets: int) -> None:
+        """Report ``buckets`` with one event."""
+        self.sent.update(buckets)
+        event = self.job.place.mark() if buckets else None
+        for bucket in sorted(buckets, reverse=True):  # the driver awaits the lowest, and takes all at once
+            self.work.ready(bucket, event)
 
     @property
     def has_totals(self) -> bool:

@@ -17,6 +17,7 @@ from .bucket_groups import Group, is_narrow
 from .replica_collectives import distinct
 
 UNUSED: Final = -0.0
+_UNUSED_BITS: Final = frozenset(torch.iinfo(kind).min for kind in (torch.int16, torch.int32))
 
 
 def markable(groups: Sequence[Group], names: dict[Tensor, str]) -> set[Tensor]:
@@ -79,6 +80,8 @@ class UnusedParameters:
         copy holds no negative zero, all parameters were used, and the call does not wait for the device.
         """
         firsts = self.firsts(sums) if firsts is None else firsts
+        if _UNUSED_BITS.isdisjoint(firsts.tolist()):
+            return set()
         kinds = self._bit_types(sums)
         marks = [torch.iinfo(kind).min for kind in kinds]
         pairs = zip(self._pieces, firsts.tolist(), strict=True)

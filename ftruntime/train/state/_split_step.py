@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import compress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn, optim
@@ -32,9 +32,10 @@ class SplitStep:
     def __init__(self, optimizer: optim.Optimizer) -> None:
         self._optimizer = optimizer
         self._parts = _Parts(optimizer, [])
+        self._whole_at: tuple[torch.device, _Usage] | None = None  # where one call last took all parameters
 
     def step(self) -> None:
-        if len(calls := self._params_of_calls()) < 2:
+        if self._fits_as_before() or len(calls := self._params_of_calls()) < 2:
             self._optimizer.step()
             return
         pairs = [(params, [param.grad for param in params]) for params in calls]
@@ -47,7 +48,16 @@ class SplitStep:
         for params, grads in pairs:
             give(params, grads)
 
+    def _fits_as_before(self) -> bool:
+        """Return whether the memory is as it was for the last whole step. The GPU idles during a new plan."""
+        if self._whole_at is None:
+            return False
+        device, before = self._whole_at
+        now = _usage(device)
+        return now.allocated_bytes <= before.allocated_bytes and now.reserved_bytes == before.reserved_bytes
+
     def _params_of_calls(self) -> list[list[nn.Parameter]]:
+        self._whole_at = None
         groups = self._optimizer.param_groups
         on_gpu = any(not param.is_cpu for group in groups for param in group["params"][:1])
         if not any(_takes_lists(group, on_gpu) for group in groups):
@@ -57,14 +67,23 @@ class SplitStep:
             self._parts = _Parts(self._optimizer, params)
         if not self._parts.may_join:
             return self._parts.params
-        return list(self._parts.joined(self._most_param_bytes(params[0].device)))
+        device = params[0].device
+        try:
+            usage = _usage(device)
+        except RuntimeError:  # a pluggable allocator, such as RMM, has no statistics
+            return self._parts.params
+        calls = list(self._parts.joined(self._most_param_bytes(device, usage)))
+        trained = sum(p.requires_grad or p.grad is not None for group in groups for p in group["params"])
+        if len(calls) == 1 and len(params) == trained:
+            self._whole_at = device, usage
+        return calls
 
-    def _most_param_bytes(self, device: torch.device) -> int:
+    def _most_param_bytes(self, device: torch.device, usage: _Usage) -> int:
         """Return the size of the parameters that one call may update now."""
         optimizer, param_bytes = self._optimizer, sum(self._parts.sizes_bytes)
         is_frugal = type(optimizer) in ADAMS and not any(map(_copies_gradients, optimizer.param_groups))
         copies = 1 if is_frugal else MOST_COPIES
-        below_peak_bytes, free_bytes = _unused_bytes(device)
+        below_peak_bytes, free_bytes = usage.peak_bytes - usage.allocated_bytes, _free_bytes(device, usage)
         if copies * param_bytes <= SMALL_BYTES:
             below_peak_bytes = max(below_peak_bytes, SMALL_BYTES)
         room_bytes = min(below_peak_bytes, free_bytes // 2)  # the allocator rounds sizes up
@@ -127,11 +146,21 @@ def _suits_foreach_kernels(param: Tensor) -> bool:
     return type(shard) in (Tensor, nn.Parameter) and shard.is_cuda and is_dense and is_alike
 
 
-def _unused_bytes(device: torch.device) -> tuple[int, int]:
-    """Return how far the allocated memory is below its peak, and how much more the allocator could reserve.
-    Its cache does not count as free, since that may be fragmented, or belong to a CUDA graph."""
+class _Usage(NamedTuple):
+    allocated_bytes: int
+    peak_bytes: int
+    reserved_bytes: int
+
+
+def _usage(device: torch.device) -> _Usage:
     stats = torch.cuda.memory_stats_as_nested_dict(device)
     allocated, reserved = stats["allocated_bytes"]["all"], stats["reserved_bytes"]["all"]
+    return _Usage(allocated["current"], allocated["peak"], reserved["current"])
+
+
+def _free_bytes(device: torch.device, usage: _Usage) -> int:
+    """Return how much more the allocator could reserve. Its cache does not count. That may belong to a CUDA
+    graph, or have only small blocks, which each step would then have to release and reserve anew."""
     free_bytes, total_bytes = torch.cuda.mem_get_info(device)
     allowed_bytes = int(torch.cuda.get_per_process_memory_fraction(device) * total_bytes)
-    return allocated["peak"] - allocated["current"], min(free_bytes, allowed_bytes - reserved["current"])
+    return min(free_bytes, allowed_bytes - usage.reserved_bytes)

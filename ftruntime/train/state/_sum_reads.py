@@ -31,11 +31,20 @@ class SumReads:
         self._firsts = list(_first_elements(sums, groups))
         spans = norm.spans_of(sums).items()
         self._pieces = [(list(norm_pieces(blocks, dtype)), copies) for (copies, dtype), blocks in spans]
+        self._has_queued_gradients = False
+
+    def queue_gradients(self) -> None:
+        """Queue the reads of all but the totals, once. The views are freed while the device is still busy."""
+        if self._has_queued_gradients:
+            return
+        self._has_queued_gradients = True
+        self._norms = [(_to_host(norms_of(pieces)), copies) for pieces, copies in self._pieces]
+        self.firsts = _to_host(torch.cat(self._firsts)) if self._firsts else torch.empty(0, device="cpu")
+        self._pieces, self._firsts = [], []
 
     def queue(self) -> None:
-        self._norms = [(_to_host(norms_of(pieces)), copies) for pieces, copies in self._pieces]
+        self.queue_gradients()
         self.head = _to_host(self._head)
-        self.firsts = _to_host(torch.cat(self._firsts)) if self._firsts else torch.empty(0, device="cpu")
 
     def square_norm(self) -> float:
         """Return the same bits as ``SquareNorm`` does."""

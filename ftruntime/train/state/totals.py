@@ -104,7 +104,7 @@ class TotalsFormat:
     def read(self, blocks: Sequence[Tensor], head: Tensor | None = None) -> tuple[Totals, Tensor]:
         """Unpack the summed loss, counts and metrics, and the buffer changes, from ``blocks``. This waits for
         the device, unless ``head`` is a host copy of the result of ``head_of``."""
-        bucket = torch.cat(list(blocks)).view(torch.float32)
+        bucket = (torch.cat(list(blocks)) if len(blocks) > 1 else blocks[0]).view(torch.float32)
         loss, weight, samples, damaged, *pairs = (self.head_of(blocks[0]) if head is None else head).tolist()
         is_scaled_up = self.scaler is not None and pairs.pop() > 0
         sums = dict(zip(self.names, pairs[::2], strict=True))
