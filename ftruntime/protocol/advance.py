@@ -191,7 +191,8 @@ def _left_out(
     *quarrels*: the pairs of replicas that could not communicate.
 
     A quarrel with a stalled replica is no evidence against the other replica, and is dropped. That ends if
-    the step keeps failing, since a replica with a bad link accuses peers that merely still compute.
+    the step keeps failing, since a replica with a bad link accuses peers that merely still compute. The
+    price is one more failed round if two peers of a healthy replica then hang in turn.
     Other quarrels last until a commit, even if their cause is over. So if they leave too few replicas to
     train, all are dropped, and the search for the culprit starts again from this round.
     """

@@ -373,10 +373,13 @@ class Session:
     def _take_over(self, head: Head, out: list[Effect]) -> None:
         """Continue a stopped job with this process's configuration. If the job has changed meanwhile, exit,
         so that the next process examines it again."""
-        changed = take_over(self._config, head, self._replica, self.client.members.leased, self._until)
+        notes: list[Effect] = []
+        ending = self._with_own_end(head, notes)  # afterwards the job is no longer the one that it replaces
+        changed = take_over(self._config, ending, self._replica, self.client.members.leased, self._until)
         if changed is None:
             self._refuse(head, "the job has changed while this process started", out, restart=True)
         else:
+            out += notes if changed.epoch == head.epoch else []  # a new run has no earlier end
             self._cas(changed, out)
 
     def _refuse(self, head: Head, reason: str, out: list[Effect], restart: bool = False) -> None:

@@ -57,6 +57,13 @@ def test_a_starting_leader_takes_over_or_exits_to_look_again():
     assert [end.restart for end in Chair(SMALLER, HEAD, leased=lives(1)).exits()] == [True]
 
 
+@pytest.mark.parametrize(("samples", "until"), [(1000, 0), (0, 4)])
+def test_a_leader_without_a_last_step_lifts_the_jobs_unless_the_data_has_ended(samples, until):
+    config = replace(RETIMED, stream_ends=tuple(at + samples for at in ledger(OLD, 4)))
+    (request,) = Chair(config, replace(HEAD, until=4), leased=()).requests(store.Cas)
+    assert request.head.until == until
+
+
 def test_a_member_that_was_cut_off_exits_when_it_sees_the_other_configuration():
     c = Chair(OLD, HEAD, replica=1)
     c.see(after(HEAD, job=RETIMED.digest()))

@@ -35,8 +35,13 @@ class SplitStep:
         self._whole_at: tuple[torch.device, _Usage] | None = None  # where one call last took all parameters
 
     def step(self) -> None:
-        if self._fits_as_before() or len(calls := self._params_of_calls()) < 2:
+        if self._fits_as_before():
             self._optimizer.step()
+            return
+        if len(calls := self._params_of_calls()) < 2:
+            self._optimizer.step()
+            if not self._fits_as_before():  # it has needed more than the cache, which may not stay free
+                self._whole_at = None
             return
         pairs = [(params, [param.grad for param in params]) for params in calls]
         for params in calls:
