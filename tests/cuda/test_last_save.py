@@ -56,5 +56,7 @@ def test_a_rank_that_waits_in_inductors_launcher_is_not_blamed(gpus, tmp_path):
     variables = {**gpus, "TORCHINDUCTOR_USE_STATIC_CUDA_LAUNCHER": "1", "FTHSDP_HANG_SECONDS": "40"}
     outputs, reasons, _ = lives(variables, tmp_path, "hangs+compiled", "raises+compiled")
     assert not re.search("waits for rank 0|rank 0 is frozen", "".join(outputs))
-    assert "TORCHINDUCTOR_USE_STATIC_CUDA_LAUNCHER=0" in reasons[0]
+    # Rank 1 and the launcher reach the same limit within a second, and the first of them gives the reason.
+    said = outputs[0] if "has had no heartbeat" in reasons[0] else reasons[0]
+    assert "TORCHINDUCTOR_USE_STATIC_CUDA_LAUNCHER=0" in said
     assert "a read has failed" in outputs[1]
