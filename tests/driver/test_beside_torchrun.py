@@ -65,7 +65,8 @@ def outcome(launcher, folder, port, does, *lines):
         for line in lines:
             words = re.sub(r"\bPORT", str(port), line).split()
             own = dict(word.split("=") for word in words if word.startswith("PET_"))
-            job.start(*launcher, *words[len(own) :], stdout=stdout, **own)
+            # Under nohup the tests ignore SIGHUP, and the launcher would leave it so.
+            job.start("env", "--default-signal", *launcher, *words[len(own) :], stdout=stdout, **own)
         if does.startswith("SIG"):
             job.runs_until(lambda: len(list(folder.glob("seen-*"))) == 2)
             for host in job.processes:
