@@ -18,6 +18,7 @@ class SingleReplica:
         raise AssertionError("a single replica has no peers")
 
     def all_reduce(self, wanted: Summing) -> None:
+        """Return when the device has computed all buckets. Raises Failure if the round is given up."""
         # The driver also sets ``news`` when the device has finished the last bucket.
         while wanted.news is not None and not is_there(wanted, len(wanted.sums) - 1):
             check_given_up(wanted.given_up)

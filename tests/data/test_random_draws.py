@@ -382,8 +382,7 @@ def test_the_legacy_loop_keeps_the_seeds_of_its_stored_jobs():
 
 def _openings(library, draws):
     def make(shard, shards):
-        copy = {"python": random.getstate, "numpy": np.random.get_state}[library]
-        made.append({"nothing": int, "a number": DRAW[library], "from a copy": copy}[draws]())
+        made.append(DRAW[library]() if draws else 0)
         return DataLoader(range(shard, ROWS, shards), BATCH)
 
     def data(rank, ranks):
@@ -397,8 +396,8 @@ def _openings(library, draws):
 @pytest.mark.slow
 @pytest.mark.parametrize("library", ["python", "numpy"])
 def test_only_a_generator_from_which_the_stream_draws_gets_trial_seeds(library, tmp_path_factory):
-    (own, few), (same, many), with_copy = (
+    (own, few), (same, many) = (
         at_two_ranks(tmp_path_factory.mktemp("ranks"), _openings, library, draws)[0]
-        for draws in ("nothing", "a number", "from a copy")
+        for draws in (False, True)
     )
-    assert own == same != 0 and few == many - 7 and tuple(with_copy) == (same, many)
+    assert own == same != 0 and few == many - 7

@@ -9,10 +9,8 @@ from __future__ import annotations
 import enum
 import pickle
 import random
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -81,26 +79,6 @@ def present_keys() -> Keys:
     keys = int(torch.randint(1 << 62, (), device="cpu")), np.random.randint(1 << 62), random.getrandbits(62)
     set_states(states)
     return keys
-
-
-@contextmanager
-def noting_copies() -> Iterator[set[Library]]:
-    """Collect the generators of NumPy and Python whose states the script's code reads in the block. It may
-    then draw from a copy, or put the state back, and neither shows in the generator."""
-    copied: set[Library] = set()
-
-    def noting(library: Library, read: Callable[..., Any], *given: Any, **options: Any) -> Any:
-        if sys._getframe(1).f_globals.get("__package__") != __package__:
-            copied.add(library)
-        return read(*given, **options)
-
-    of_numpy, of_python = np.random.get_state, random.getstate
-    np.random.get_state = partial(noting, Library.NUMPY, of_numpy)
-    random.getstate = partial(noting, Library.PYTHON, of_python)
-    try:
-        yield copied
-    finally:
-        np.random.get_state, random.getstate = of_numpy, of_python
 
 
 def differing(one: Keys, other: Keys) -> Library:

@@ -37,7 +37,6 @@ from ._generators import (
     Seeding,
     States,
     differing,
-    noting_copies,
     present_keys,
     present_states,
     set_states,
@@ -85,7 +84,7 @@ class _Reading(NamedTuple):
     made:    the keys of the generators after ``make``
     trace:   where they are before the first batch and after each, in the first worker if there are workers
     fields:  for each field of a row, its hash in each row
-    used:    the generators of the rank's own process that were changed or copied, also in ``make``
+    used:    the generators of the rank's own process that have changed, also in ``make``
     """
 
     made: Keys
@@ -205,7 +204,7 @@ class ShardSeeds:
 
     def _may_depend_on(self, libraries: Library) -> bool:
         """Return whether trial seeds can matter. Torch's always can, since ``torch.initial_seed()`` reads it
-        without a draw. A copy that ``noting_copies`` misses shows only in the batches."""
+        without a draw. A stream that draws and then restores a generator shows only in its batches."""
         return Library.TORCH in libraries or any(
             libraries & self._read(shard).used
             or self._read(shard, libraries).batches != self._read(shard).batches
@@ -293,9 +292,7 @@ class ShardSeeds:
     def _read_with(self, shard: int, seeding: Seeding | None, batches: int = _BATCHES) -> _Reading:
         key = shard, seeding, batches
         if key not in self._readings:
-            with noting_copies() as copied:
-                read = _Observer(partial(self._make, shard)).read(seeding, batches, self._batch)
-            read = read._replace(used=read.used | int(sum(copied)))
+            read = _Observer(partial(self._make, shard)).read(seeding, batches, self._batch)
             self._readings[key] = read if self._part is None else self._of_part(shard, read, _Reading)
             self._progress.report(
                 f"choosing seeds for the stream's shards: trial {len(self._readings)} is done"

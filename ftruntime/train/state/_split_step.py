@@ -35,6 +35,7 @@ class SplitStep:
         self._whole_at: tuple[torch.device, _Usage] | None = None  # where one call last took all parameters
 
     def step(self) -> None:
+        """Take one step, in as few calls as the memory allows."""
         if self._fits_as_before():
             self._optimizer.step()
             return
