@@ -28,17 +28,20 @@ def train(recipe: Recipe, steps: list[ObservedStep]) -> None:
     for number, step in enumerate(steps):
         batches = [[index_of[digest] for digest in batch] for batch in step.batches]
         weights = [parts.weight_of(recipe, targets[batch]) for batch in batches]
-        sums = [torch.zeros_like(param) for param in optimization.params]
+        sums: dict[torch.Tensor, torch.Tensor] = {}  # an unused parameter has none, and so does not decay
         for batch, weight in zip(batches, weights, strict=True):
             loss = parts.summed_loss(model(inputs[batch]), targets[batch]) / weight
             gradients = torch.autograd.grad(
-                loss / recipe.accumulation, optimization.params, materialize_grads=True
+                loss / recipe.accumulation, optimization.params, allow_unused=True
             )
-            for total, gradient in zip(sums, gradients, strict=True):
-                total += gradient * (recipe.accumulation * weight / sum(weights))
-        for param, total in zip(optimization.params, sums, strict=True):
+            for param, gradient in zip(optimization.params, gradients, strict=True):
+                if gradient is not None:
+                    sums[param] = sums.get(param, 0) + gradient * (
+                        recipe.accumulation * weight / sum(weights)
+                    )
+        for param in optimization.params:
             rests = parts.phase(recipe, number) == "head" and param is not model[-1].weight
-            param.grad = None if rests else total
+            param.grad = None if rests else sums.get(param)
         if recipe.max_norm:
             torch.nn.utils.clip_grad_norm_(optimization.params, recipe.max_norm)
         present = step.replicas / recipe.replicas if recipe.batch == "elastic" else 1.0
