@@ -7,8 +7,8 @@ import multiprocessing
 import random
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
-from itertools import count
-from unittest.mock import Mock
+from itertools import count, product
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
@@ -21,6 +21,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.train.feeds import Batch, Sharded, Share, feed_of
+from ftruntime.train.feeds._shard_seeds import ShardSeeds
 from ftruntime.train.feeds.content import seeded
 from ftruntime.train.loop.forms import SourceForm
 from tests.data.fed import FedJob
@@ -395,9 +396,66 @@ def _openings(library, draws):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("library", ["python", "numpy"])
-def test_only_a_generator_from_which_the_stream_draws_gets_trial_seeds(library, tmp_path_factory):
+def test_ranks_divide_the_trial_seeds_of_a_generator_from_which_the_stream_does_not_draw(
+    library, tmp_path_factory
+):
     (own, few), (same, many) = (
         at_two_ranks(tmp_path_factory.mktemp("ranks"), _openings, library, draws)[0]
         for draws in (False, True)
     )
-    assert own == same != 0 and few == many - 7
+    assert own == same != 0 and few == many - 5
+
+
+GLOBALS = {"python": (random.getstate, random.setstate), "numpy": (np.random.get_state, np.random.set_state)}
+ORDERS = {
+    "python": [
+        lambda n: random.sample(range(n), n),
+        lambda n: sorted(range(n), key=lambda _: random.random()),
+    ],
+    "numpy": [np.random.permutation, lambda n: np.roll(range(n), np.random.randint(n))],
+}
+
+
+class RestoresItsGenerator(IterableDataset):
+    """Shuffles its files before it splits them, which leaves no trace in the generator."""
+
+    def __init__(self, library, order, files, is_early, shard, shards):
+        self.library, self.order = library, partial(order, files)
+        self.share = slice(shard, None, shards)
+        self.files = self.shuffled() if is_early else None
+
+    def shuffled(self):
+        get_state, set_state = GLOBALS[self.library]
+        state, files = get_state(), list(self.order())
+        set_state(state)
+        return files[self.share]
+
+    def __iter__(self):
+        return (1000 * file + row for file in self.files or self.shuffled() for row in range(1000))
+
+
+def _choices(library, splits_itself):
+    """Return the seeds that each stream gets, and those that it gets if each rank tries all seeds."""
+
+    def choice(*stream):
+        def make(shard, shards):
+            return DataLoader(RestoresItsGenerator(library, *stream, shard, shards), BATCH)
+
+        def data(rank, ranks):
+            Stream("script", library).run_script(rank)
+            return make(rank, ranks) if splits_itself else Sharded(make, BATCH)
+
+        return opened(data, 0).state.values["own_seeds"]
+
+    streams = list(product(ORDERS[library], [2, 3], [False, True]))
+    chosen = [choice(*stream) for stream in streams]
+    with patch.object(ShardSeeds, "_may_depend_on", return_value=True):
+        return chosen, [choice(*stream) for stream in streams]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", ORDERS)
+@pytest.mark.parametrize("splits_itself", [False, True])
+def test_a_shuffle_that_restores_its_generator_gets_the_seeds_of_all_trials(library, splits_itself, tmp_path):
+    chosen, with_all_trials = at_two_ranks(tmp_path, _choices, library, splits_itself)[0]
+    assert chosen == with_all_trials and 0 in chosen

@@ -18,7 +18,7 @@ import random
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial, reduce
-from itertools import islice, pairwise
+from itertools import count, islice, pairwise
 from operator import or_
 from typing import Any, Final, NamedTuple
 
@@ -119,6 +119,7 @@ class ShardSeeds:
     make_all:   builds one loader of all shards; None if the stream splits itself
     of_script:  the states of the generators when the script made its Trainer
     part:       this rank's data-parallel index, or None if there is no other
+    parts:      the number of data-parallel ranks
     warnings:   what the user must check, after ``choose``
     """
 
@@ -129,6 +130,7 @@ class ShardSeeds:
         batch: int,
         of_script: States,
         part: int | None,
+        parts: int,
     ) -> None:
         self.warnings: list[str] = []
         self._make = make
@@ -136,6 +138,9 @@ class ShardSeeds:
         self._batch = batch
         self._of_script = of_script
         self._part = part
+        self._parts = parts
+        self._alike: _Reading | None = None  # of this rank's own shard, with one seed for all shards
+        self._trials = count(1)
         self._readings: dict[tuple[int, Seeding | None, int], _Reading] = {}
         self._progress = Progress()
 
@@ -203,13 +208,34 @@ class ShardSeeds:
         )
 
     def _may_depend_on(self, libraries: Library) -> bool:
-        """Return whether trial seeds can matter. Torch's always can, since ``torch.initial_seed()`` reads it
-        without a draw. A stream that draws and then restores a generator shows only in its batches."""
-        return Library.TORCH in libraries or any(
-            libraries & self._read(shard).used
-            or self._read(shard, libraries).batches != self._read(shard).batches
-            for shard in (0, 1)
-        )
+        """Return whether each rank must try all seeds. Torch's generator always needs that, since
+        ``torch.initial_seed()`` reads it without a draw.
+
+        A stream that draws from a copy of a generator, or restores it, shows that only in its batches. So
+        the ranks divide the seeds among them: eight ranks need one reading for all, and two need four.
+        """
+        assert self._part is not None
+        if Library.TORCH in libraries:
+            return True
+        shard = min(self._part, 1)
+        if self._alike is None:
+            self._alike = self._observe(shard, Seeding(shard))
+            self._remember(self._alike, NONE)
+        if largest(libraries & self._alike.used):
+            return True
+        seeds = [first + self._part for first in range(0, _SEEDS, self._parts)]
+        trials = [self._observe(shard, Seeding(seed, libraries)) for seed in seeds]
+        if largest(any(trial.batches != self._alike.batches for trial in trials)):
+            return True
+        self._remember(trials[0], libraries)
+        return False
+
+    def _remember(self, reading: _Reading, own: Library) -> None:
+        """Keep what the first two data-parallel ranks have read of their shards, each with its own seed."""
+        for shard in (0, 1):
+            if found := first_given(_encoded(reading) if self._part == shard else ""):
+                key = shard, Seeding(shard, own), _BATCHES
+                self._readings.setdefault(key, msgspec.json.decode(found.value, type=_Reading))
 
     def _warn_of_own(self, own: Library) -> None:
         if own:
@@ -292,18 +318,24 @@ class ShardSeeds:
     def _read_with(self, shard: int, seeding: Seeding | None, batches: int = _BATCHES) -> _Reading:
         key = shard, seeding, batches
         if key not in self._readings:
-            read = _Observer(partial(self._make, shard)).read(seeding, batches, self._batch)
+            read = self._observe(shard, seeding, batches)
             self._readings[key] = read if self._part is None else self._of_part(shard, read, _Reading)
-            self._progress.report(
-                f"choosing seeds for the stream's shards: trial {len(self._readings)} is done"
-            )
         return self._readings[key]
+
+    def _observe(self, shard: int, seeding: Seeding | None, batches: int = _BATCHES) -> _Reading:
+        read = _Observer(partial(self._make, shard)).read(seeding, batches, self._batch)
+        self._progress.report(f"choosing seeds for the stream's shards: trial {next(self._trials)} is done")
+        return read
 
     def _of_part(self, part: int, own: Any, kind: Any) -> Any:
         """Return at all ranks the value ``own`` of the data-parallel rank ``part``. The others have read
         their loaders too, since these may use collectives. A dry run may have no process for that rank."""
-        found = first_given(msgspec.json.encode(own).decode() if self._part == part else "")
+        found = first_given(_encoded(own) if self._part == part else "")
         return of_first_rank(own) if found is None else msgspec.json.decode(found.value, type=kind)
+
+
+def _encoded(value: Any) -> str:
+    return msgspec.json.encode(value).decode()
 
 
 def _named(libraries: Library) -> str:
@@ -333,7 +365,7 @@ class _Observer:
             loader.collate_fn = partial(self._in_worker.collate, loader.collate_fn)
         return made
 
-    def read(self, seeding: Seeding | None, count: int, batch: int) -> _Reading:
+    def read(self, seeding: Seeding | None, wanted: int, batch: int) -> _Reading:
         passes = Passes("the stream", self._observed, True, NO_PAST, seeding)
 
         def point() -> _Point:
@@ -347,7 +379,7 @@ class _Observer:
             passes.begin(0)
             trace.append(point())
             workers = 0 if self._loader is None else self._loader.num_workers
-            for offset in range(max(count, workers + 1)):  # up to the first worker's second batch
+            for offset in range(max(wanted, workers + 1)):  # up to the first worker's second batch
                 if (content := passes.read(offset)) is END:
                     break
                 trace.append(point())

@@ -111,18 +111,21 @@ class IteratedFeed(Feed):
         self._config = config
         self._is_new = earlier is None
         self.has_one_reader = self._stride == self._shards and config.max_stream_lag <= _MAX_CACHED_LAG
-        self._read_first(ranks)
+        has_repeated = self._read_first(ranks)
         if earlier is None:  # or a replica would train on data that only the owner of a shard refuses
-            for shard in [0, 1] if self._stride < self._shards else [0]:
-                self._check_repeats(shard)
+            if not has_repeated:
+                self._check_repeats(0)
+            if self._stride < self._shards:
+                self._check_repeats(1)
         return with_identity(config, f"first batch {self._identity}")
 
     def first_shape(self) -> tuple[int, ...]:
         shapes = (tuple(getattr(leaf, "shape", ())) for leaf in leaves(self._first))
         return max(shapes, key=math.prod, default=())
 
-    def _read_first(self, ranks: int) -> None:
-        """Read the first batch, and find out whether the loader splits itself among the ``ranks``."""
+    def _read_first(self, ranks: int) -> bool:
+        """Read the first batch, and find out whether the loader splits itself among the ``ranks``. Return
+        whether every rank has got its batch from two loaders on the way."""
         loader = self._loader
         if (
             loader is not None
@@ -146,8 +149,11 @@ class IteratedFeed(Feed):
             _, own, later = seeds.choose()
             self.state.values.update(own_seeds=int(own), later_seeds=int(later))
             self._seed_warnings = seeds.warnings
+        has_repeated = False
         if self.state.values.get("own_seeds") and (self._is_new or self._is_whole):
+            before = fingerprint(self._first)
             self._first, _ = self._open_shard(0, Bookmarks(None, 1)).get(0)
+            has_repeated = self._is_new and not largest(fingerprint(self._first) != before)
         self._identity = fingerprint(self._first)
         if self._shares > 1:
             self._identity = replica_digest(self._identity.encode())
@@ -156,6 +162,7 @@ class IteratedFeed(Feed):
                 "shard 0 begins with another batch at each rank: split and seed it by the arguments "
                 "of Sharded's function, not by the rank, which is the same in every replica"
             )
+        return has_repeated
 
     def _shard_seeds(self, ranks: int) -> ShardSeeds | None:
         """Return None if all shards take turns in one loader, whose batches each have their own draws."""
@@ -170,6 +177,7 @@ class IteratedFeed(Feed):
             self.batch,
             self._of_script,
             part,
+            ranks,
         )
 
     def _seeding(self, shard: int) -> Seeding | None:
