@@ -362,8 +362,9 @@ class Session:
         process may reconfigure it. A process without a last step trains until its data ends."""
         is_alone = not any(m.replica != self._replica and head.current(m) for m in self.client.members.leased)
         may_change = is_alone and self._config.replaces == identity(head) and head.steering.goal is None
-        ends = self._config.stream_ends
-        is_lifted = head.until and not self._until and ends and not exhausted(head.plan.base.ledger, ends)
+        ledger, ends = head.plan.base.ledger, self._config.stream_ends
+        has_data = len(ends) == len(ledger) and not exhausted(ledger, ends)  # other streams begin a new run
+        is_lifted = head.until and not self._until and has_data
         if not (may_change and (is_lifted or head.end.step < self._until < head.until)):
             return head
         until = self._until or "the end of its data"

@@ -64,6 +64,13 @@ def test_a_leader_without_a_last_step_lifts_the_jobs_unless_the_data_has_ended(s
     assert request.head.until == until
 
 
+@pytest.mark.parametrize("streams", [OLD.stream_count - 1, OLD.stream_count + 1])
+def test_a_next_phase_with_other_streams_trains_to_the_end_of_its_data(streams):
+    config = replace(RETIMED, replicas=2, streams=streams, stream_ends=(1,) * streams)
+    (request,) = Chair(config, replace(HEAD, until=4), leased=()).requests(store.Cas)
+    assert (request.head.until, request.head.plan.base.ledger) == (0, (0,) * streams)
+
+
 def test_a_member_that_was_cut_off_exits_when_it_sees_the_other_configuration():
     c = Chair(OLD, HEAD, replica=1)
     c.see(after(HEAD, job=RETIMED.digest()))
