@@ -69,6 +69,11 @@ def found(folder, **files):
             [],
         ),
         ({"train": "def main():\n    import torch\nimport os\nos.environ |= {}\nmain()"}, []),
+        ({"train": "import hydra\n@hydra.main()\ndef main():\n    import datasets"}, ["import hydra"]),
+        (
+            {"train": "import hydra, torch\n@hydra.main()\ndef main():\n    import fthsdp"},
+            ["import hydra", "import torch", "import fthsdp"],
+        ),
         ({"train": "import sys\nsys.path.insert(0, '..')\nimport torch"}, []),
         ({"train": "import torch\n)"}, []),
     ],

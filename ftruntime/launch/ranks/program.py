@@ -96,7 +96,17 @@ class LibraryImports:
             self._search_module(f"{command[1]}.__main__", self._at_top, is_program=True)
         else:
             self._search_file(command[0], "", self._at_top)
+        self._heed_hydra()
         self.statements = list(dict.fromkeys(self._at_top + (self._in_functions if self.complete else [])))
+
+    def _heed_hydra(self) -> None:
+        """Hydra sets variables before it calls the script's function, and so before the imports there."""
+        at_top, later = ({*map(library_of, found)} for found in (self._at_top, self._in_functions))
+        loaded = {*at_top, "hydra", "omegaconf", *(ALWAYS_LIBRARIES if "torch" in at_top else ())}
+        if self.complete and "hydra" in at_top | later and later - loaded:
+            self._stop_for_change(
+                "Hydra may change os.environ (hydra.job.env_set): import libraries outside of functions"
+            )
 
     def _search_file(self, file: str, package: str, found: list[str] | None) -> None:
         """Scan ``file`` for environment changes, and append its library imports to ``found``. For a file of
@@ -146,10 +156,13 @@ class LibraryImports:
             self.implied.append(f"from {package} import {name}")
 
     def _stop_at(self, file: str, node: ast.AST) -> None:
-        self._stop(
+        self._stop_for_change(
             f"{file}, line {getattr(node, 'lineno', 0)} may change os.environ or sys.path: do that outside "
             "the script, or name the package that does it in FTHSDP_PRELOAD"
         )
+
+    def _stop_for_change(self, obstacle: str) -> None:
+        self._stop(obstacle)
 
     def _stop(self, obstacle: str) -> None:
         self.complete = False
@@ -198,7 +211,7 @@ class LibraryImports:
 
 
 class _PastChanges(LibraryImports):
-    def _stop_at(self, file: str, node: ast.AST) -> None:
+    def _stop_for_change(self, obstacle: str) -> None:
         """Search on, since nothing is preloaded."""
 
 
