@@ -27,6 +27,7 @@ EVALUATION_STARTS: Final = (
 )
 FUSED: Final = ("_fused_adam_", "_fused_adamw_")
 _INHERITED: Final = object()
+Wrap = Callable[[Any], object]  # returns a function that calls the given one
 
 
 @contextmanager
@@ -40,29 +41,74 @@ def _replaced(owner: Any, **values: object) -> Iterator[None]:
         # A loop that was left may be closed only during a later job, whose replacement must then stay.
         first = next(iter(values))
         for name, original in originals.items() if vars(owner).get(first) is values[first] else ():
-            if original is _INHERITED:
-                delattr(owner, name)
-            else:
-                setattr(owner, name, original)
+            _restore(owner, name, original)
+
+
+def _restore(owner: Any, name: str, original: object) -> None:
+    if original is _INHERITED:
+        delattr(owner, name)
+    else:
+        setattr(owner, name, original)
+
+
+class _Wrappers:
+    """Holds the wrappers around one attribute. They may end in any order, as the steps of two Trainers that
+    take turns do. The outermost one refers to this object, so that the next can find it."""
+
+    def __init__(self, owner: Any, name: str) -> None:
+        self._owner, self._name = owner, name
+        self._original, self._inner = vars(owner).get(name, _INHERITED), getattr(owner, name)
+        self._wraps: list[Wrap] = []
+        self._outermost: Any = None
+
+    @classmethod
+    def of(cls, owner: Any, name: str) -> _Wrappers:
+        found: _Wrappers | None = getattr(vars(owner).get(name), "_fthsdp_wrappers", None)
+        return found if found is not None and found._is_installed() else cls(owner, name)
+
+    @contextmanager
+    def with_one_more(self, wrap: Wrap) -> Iterator[None]:
+        self._wraps.append(wrap)
+        self._install()
+        try:
+            yield
+        finally:
+            self._wraps.remove(wrap)
+            if self._is_installed():  # or the script has put its own replacement over ours
+                self._install()
+
+    def _is_installed(self) -> bool:
+        return vars(self._owner).get(self._name) is self._outermost
+
+    def _install(self) -> None:
+        if self._wraps:
+            self._outermost = functools.reduce(lambda inner, wrap: wrap(inner), self._wraps, self._inner)
+            self._outermost._fthsdp_wrappers = self
+            setattr(self._owner, self._name, self._outermost)
+        else:
+            self._outermost = None  # its cycle would keep a step's memory until a garbage collection
+            _restore(self._owner, self._name, self._original)
 
 
 @contextmanager
-def _wrapped(places: Iterable[tuple[Any, str]], wrap: Callable[[Any], object]) -> Iterator[None]:
+def _wrapped(places: Iterable[tuple[Any, str]], wrap: Wrap) -> Iterator[None]:
     with ExitStack() as stack:
         for owner, name in places:
-            stack.enter_context(_replaced(owner, **{name: wrap(getattr(owner, name))}))
+            stack.enter_context(_Wrappers.of(owner, name).with_one_more(wrap))
         yield
 
 
 def around_backward(context: Callable[[Any], AbstractContextManager[object]]) -> AbstractContextManager[None]:
     """Run each backward pass of the block inside ``context(root)``."""
-    backward = torch.autograd.backward
 
-    def announced(tensors: Any, *args: Any, **kwargs: Any) -> None:
-        with context(tensors):
-            backward(tensors, *args, **kwargs)
+    def wrap(backward: Callable[..., None]) -> Callable[..., None]:
+        def announced(tensors: Any, *args: Any, **kwargs: Any) -> None:
+            with context(tensors):
+                backward(tensors, *args, **kwargs)
 
-    return _replaced(torch.autograd, backward=announced)
+        return announced
+
+    return _wrapped([(torch.autograd, "backward")], wrap)
 
 
 def before_backward(callback: Callable[[Any], object]) -> AbstractContextManager[None]:
@@ -118,15 +164,17 @@ def after_pipeline_loss(
     schedules: Any, callback: Callable[[Any, Any], object]
 ) -> AbstractContextManager[None]:
     """Call ``callback`` with each loss that a class of the module ``schedules`` trains, and its target."""
-    compute = schedules._PipelineSchedule._compute_loss
 
-    def examined(schedule: Any, output: Any, target: Any, *args: Any, **kwargs: Any) -> Any:
-        loss = compute(schedule, output, target, *args, **kwargs)
-        if schedule._has_backward:
-            callback(loss, target)
-        return loss
+    def wrap(compute: Callable[..., Any]) -> Callable[..., Any]:
+        def examined(schedule: Any, output: Any, target: Any, *args: Any, **kwargs: Any) -> Any:
+            loss = compute(schedule, output, target, *args, **kwargs)
+            if schedule._has_backward:
+                callback(loss, target)
+            return loss
 
-    return _replaced(schedules._PipelineSchedule, _compute_loss=examined)
+        return examined
+
+    return _wrapped([(schedules._PipelineSchedule, "_compute_loss")], wrap)
 
 
 def scaler_calls_refused(scaler: object, refuse: Callable[..., None]) -> AbstractContextManager[None]:

@@ -49,14 +49,33 @@ def test_the_manual_lists_each_replacement_and_each_is_undone():
     assert not changed_since(before)
 
 
-def test_a_job_that_is_closed_late_leaves_the_next_ones_replacement(monkeypatch):
-    monkeypatch.setattr(torch.autograd, "backward", torch.autograd.backward)
-    first, roots = contextlib.ExitStack(), []
-    first.enter_context(patches.before_backward(id))
+def test_a_job_that_is_closed_late_leaves_the_next_ones_replacement():
+    before, first, roots = attributes(), contextlib.ExitStack(), []
+    first.enter_context(patches.before_backward(roots.append))
     with patches.before_backward(roots.append):
         first.close()
         torch.ones((), requires_grad=True).backward()
-    assert len(roots) == 1
+    assert len(roots) == 1 and not changed_since(before)
+
+
+def test_two_jobs_whose_steps_take_turns_train_as_alone_and_leave_torch_as_it_was():
+    def make(name):
+        torch.manual_seed(0)
+        model = nn.Linear(2, 2)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        return model, Trainer(model, optimizer, DataLoader(torch.arange(16.0).sin().view(8, 2)), job=name)
+
+    def train(*names):
+        models, jobs = zip(*map(make, names), strict=True)
+        for steps in zip(*(job.steps(3) for job in jobs), strict=True):
+            for model, step in zip(models, steps, strict=True):
+                for x in step:
+                    step.backward(model(x).square().mean())
+        return [model.weight.tolist() for model in models]
+
+    before = attributes()
+    assert train("first", "second") == 2 * train("alone")
+    assert not changed_since(before)
 
 
 @pytest.mark.parametrize("end", ["until", "break", "exception"])
