@@ -287,6 +287,17 @@ def test_an_argument_that_cannot_work_is_refused_by_name(tmp_path, given):
         trainer_of(TolerantTrainer, tmp_path, **given).train()
 
 
+def test_a_schedule_that_float16_holds_back_is_checked_like_any_other(tmp_path, monkeypatch):
+    monkeypatch.setattr(TolerantTrainer, "_holds_schedule", True)
+    trainer = trainer_of(TolerantTrainer, tmp_path)
+    trainer.lr_scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(trainer.create_optimizer())
+    with pytest.raises(ConfigError, match=r"^ReduceLROnPlateau cannot be used"):
+        trainer.train()
+    monkeypatch.setattr(TolerantTrainer, "job_options", {"lr": float})
+    with pytest.raises(ConfigError, match=r"^both lr= "):
+        trainer_of(TolerantTrainer, tmp_path).train()
+
+
 def test_a_checkpoint_that_cannot_continue_the_training_is_refused(tmp_path):
     trainer_of(transformers.Trainer, tmp_path / "stock", max_steps=1, save_only_model=True).train()
     for folder, given in (("stock", True), ("own", "stock/checkpoint-1"), ("own", "absent/checkpoint-1")):
