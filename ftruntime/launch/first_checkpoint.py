@@ -95,14 +95,18 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
                 note_job(checkpoints, job_id, start.note)
     base = location(choice.checkpoint).resolve()
     if choice.action is Action.BRANCH and base.parent.parent == checkpoints.resolve():
-        protect(base)
+        try:
+            protect(base)
+        except OSError:  # another job's folder may be read-only, and the branch links or copies its base
+            if choice.own:
+                raise
     flag.store()
     if choice.message:
         say(choice.message)
     if was_applied:
         say(
             f"the job has saved since it began there, so --begin-with {given} is not used again; "
-            "to go back once more, first launch without it"
+            "to go back once more, first launch without it; a new trial needs its own --folder"
         )
     elif given is not None and choice.action is Action.CONTINUE:
         inform(f"{checkpoints} holds the job's own checkpoints, so --begin-with {given} is not used")

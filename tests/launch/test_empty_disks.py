@@ -221,6 +221,24 @@ def test_a_begin_with_that_an_earlier_release_has_applied_is_not_used_again(pods
         assert pods.origin.step == step
 
 
+def test_a_branch_begins_from_a_run_in_which_it_cannot_write(pods, monkeypatch):
+    pods.launch(1, 2, 3)
+    monkeypatch.setattr("ftruntime.checkpoints._kept.durable", refusing(pods.run))
+    pods.launch(10, name="branch", given=pods.path_of(2))
+    assert pods.origin.step == 2
+
+
+def refusing(folder):
+    """Root may write anywhere, so permissions cannot stand for a read-only folder."""
+
+    def write(file):
+        if file.parent == folder:
+            raise PermissionError(file)
+        durable(file)
+
+    return write
+
+
 def test_the_files_of_a_user_stay(pods):
     pods.launch(1)
     files = [pods.path_of(1) / "export.pt", pods.run / "notes.json", pods.run / "initial.backup" / METADATA]
