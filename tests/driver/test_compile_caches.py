@@ -1,5 +1,6 @@
 """A spare copies the compile caches of hosts that train: which files, how many, and from whom."""
 
+import gc
 import os
 import time
 from threading import get_ident
@@ -85,6 +86,24 @@ def test_a_file_that_shrinks_during_the_copy_leaves_nothing_behind(host, tmp_pat
     monkeypatch.setattr(source, "_listing", lambda request: [("inductor/graph", 8)])
     copy(host("b"), source)
     assert files(tmp_path / "b") == {}
+
+
+@pytest.mark.parametrize("end", ["lost", "replaced"])
+def test_a_copy_that_ends_within_a_file_leaves_nothing_behind(host, tmp_path, monkeypatch, request, end):
+    gc.disable()  # the collector would end that copy too, at some time
+    request.addfinalizer(gc.enable)
+    put(tmp_path / "a", "inductor/graph")
+    source, spare = host("a"), host("b")
+    reply = source._reply
+    monkeypatch.setattr(source, "_reply", lambda to, make: type(*make.args) is ReadPiece or reply(to, make))
+    spare.copy_from(source.endpoint)
+    turn_until(spare._loop, lambda: any(tmp_path.glob("b/*/.copy-*")), 30)
+    if end == "lost":
+        spare._source.lose("the source has died")
+    else:
+        monkeypatch.setattr(compile_caches, "SILENT_S", 0.0)
+        copy(spare, host("c"))
+    turn_until(spare._loop, lambda: not any(tmp_path.glob("b/*/*")), 10)
 
 
 def test_a_nearly_full_disk_gets_nothing(host, tmp_path, monkeypatch):

@@ -147,16 +147,26 @@ class CompileCaches:
 
     def _begin(self, source: Endpoint, connection: Connection, who: PeerIdentity) -> None:
         if self._source is not None:
-            self._source.close()
+            self._source.lose("another copy has begun")
         self._source, self._answered_at = connection, self._loop.now()
-        copy = self._copy(source)
+        copy, is_running = self._copy(source), threading.Lock()
+
+        def resume(answer: CacheAnswer) -> ListFiles | ReadPiece:
+            with is_running:
+                return copy.send(answer)
+
+        def abandon() -> None:
+            """Delete the unfinished file, which would stay until a garbage collection."""
+            with is_running, contextlib.suppress(OSError):
+                copy.close()
 
         def answered(answer: CacheAnswer, payload: object) -> None:
             self._answered_at = self._loop.now()
-            self._reply(connection, partial(copy.send, answer))
+            self._reply(connection, partial(resume, answer))
 
         connection.payloads = 0
         connection.on_message = answered
+        connection.on_lost = lambda _: threading.Thread(target=abandon, name="ft-caches", daemon=True).start()
         connection.send(Frame(next(copy)))
 
     def _copy(self, source: Endpoint) -> Copy:
