@@ -194,6 +194,18 @@ def test_without_a_spare_a_silent_node_is_given_up_only_for_a_preempted_holder(t
 
 
 @pytest.mark.real_time
+def test_a_node_that_is_given_up_as_soon_as_it_is_silent_counts_as_a_lost_host(site, capsys):
+    turn_until(site.loop, lambda: site.pool._nodes["c"].report.pids)
+    site.wait_out_silence()  # the spare has now been heard for long enough
+    site.pool._grace_s = lambda *facts: 0.0
+    part = site.pool._busy["c"]
+    site.mute("c")
+    turn_until(site.loop, lambda: part.is_given_up, 30)
+    assert part.loss is not None and part.loss.code == "lost_host"
+    assert "do not end" not in capsys.readouterr().err
+
+
+@pytest.mark.real_time
 def test_a_new_node_may_be_silent_until_it_has_started_ranks(site, monkeypatch):
     monkeypatch.setattr(node_pool, "JOIN_TICKS", 10**6)
     site.mute("e")

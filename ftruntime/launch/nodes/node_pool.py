@@ -903,7 +903,8 @@ class NodePool:
 
     def _give_up(self, part: _Part, limit: Limit | None = None) -> None:
         error = f"node {part.node or '(unknown)'} does not answer"
-        if part.node in self._nodes:
+        node = self._nodes.get(part.node)  # one that this tick has dropped is removed only at the turn's end
+        if node is not None and node.connection.open:
             say(f"ranks on node {part.node} do not end: the node is not used until they do")
             self._unseat(part)
         elif part.loss is None:
