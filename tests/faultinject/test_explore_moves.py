@@ -87,4 +87,5 @@ def test_exploration_catches_a_client_that_discards_a_read_overtaken_by_the_watc
             take(client, view, sent)
 
     monkeypatch.setattr(StoreClient, "_take", all_or_nothing)
-    assert "wrong about records or leases" in walk(job, 60, seed=0).violation.invariant
+    # About one walk in a thousand has that order, so a change of the explorer's moves needs a new seed.
+    assert "wrong about records or leases" in walk(job, 60, seed=46).violation.invariant
