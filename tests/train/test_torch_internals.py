@@ -22,6 +22,7 @@ OF_OTHERS |= {"_ex_iterable", "_starting_state_dict"}  # of datasets
 OF_OTHERS |= {"_datasets"}  # of litdata; those below are of mosaicml-streaming
 OF_OTHERS |= {"_next_epoch", "_parallel_rank_world", "_shared_barrier", "_shm_prefix_int"}
 OF_OTHERS |= {"_unique_rank_world"}
+OF_OTHERS |= {"_fthsdp_wrappers"}  # our own mark on a wrapper
 
 
 def private_names(tree):
