@@ -93,7 +93,7 @@ def settle(folder: Path, listed: Sequence[Checkpoint], kept: int, resumed_at: St
 
 
 def superseded(kept: int) -> str:
-    return f"an earlier start has saved it, and there are newer ones (checkpoints_kept is {kept})"
+    return f"it was saved before this process began, and there are newer ones (checkpoints_kept is {kept})"
 
 
 def seal_all(folder: Path, listed: Sequence[Checkpoint]) -> None:
