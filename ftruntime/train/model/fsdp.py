@@ -84,7 +84,8 @@ class FsdpGroup:
         self.tied = {param.sharded_param for param in trained if distinct[param.sharded_param] is not param}
         *self.starts, self.elements = accumulate(map(_padded, distinct.values()), initial=0)
         self.before_reduce: Callable[[Tensor, Tensor, float], None] | None = None  # gets unsharded gradients
-        self.sums_in_float16 = (group.mp_policy.reduce_dtype or group.mp_policy.param_dtype) == torch.float16
+        policies = [param.mp_policy for param in group.fsdp_params]  # in torch 2.16 the group has none
+        self.sums_in_float16 = torch.float16 in {one.reduce_dtype or one.param_dtype for one in policies}
         self.predivisor = 1  # of each rank's gradients, before they are summed
         self.marked: set[Tensor] = set()
         starts = dict(zip(self.params, self.starts, strict=True))
