@@ -148,7 +148,8 @@ def errors(folder: Path, name: str) -> tuple[float, float]:
     for key in results.keys() - {"train_loss", "eval_loss", "perplexity"}:
         if results[key] != expected[key]:  # stock's evaluation can depend on its processes, see the page
             print(f"{name} has {key} {results[key]}, and stock {expected[key]}")
-    files = [sorted(file.name for file in (folder / run).iterdir()) for run in ("stock", name)]
+    # A job keeps the history of its logs in _logs, for a resume.
+    files = [sorted({file.name for file in (folder / run).iterdir()} - {"_logs"}) for run in ("stock", name)]
     assert files[0] == files[1], f"{name} writes {files[1]}, and stock {files[0]}"
     worst = (logged(folder, name) / logged(folder, "stock") - 1).abs().max()
     return float((own - stock).norm() / (stock - first).norm()), float(worst)
