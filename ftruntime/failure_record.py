@@ -67,7 +67,10 @@ def write_failure(record: FailureRecord) -> None:
             return
         short = msgspec.structs.replace(record, message=record.message[:MESSAGE_CHARACTERS])
         with contextlib.suppress(OSError, UnicodeError):
-            Path(path).write_bytes(msgspec.json.encode(short))
+            # A hang is recorded anew each second, and a kill in that moment must not leave an empty file.
+            draft = Path(f"{path}.new")
+            draft.write_bytes(msgspec.json.encode(short))
+            draft.replace(path)
 
 
 def is_debugger_quit(error: BaseException | None) -> bool:

@@ -211,6 +211,21 @@ def test_a_killed_launcher_leaves_an_account_of_all_but_its_last_seconds(tmp_pat
     assert LostTime(tmp_path, 0.0).totals(0.0).useful_s == pytest.approx(20)
 
 
+def test_a_rank_that_is_killed_while_it_writes_a_record_leaves_the_one_before(tmp_path, monkeypatch):
+    path = tmp_path / "failure.json"
+    monkeypatch.setenv(VARIABLE, str(path))
+    write_failure(record(3, 7))
+
+    def killed_after_opening(file, content):
+        file.open("wb").close()
+        raise SystemExit
+
+    monkeypatch.setattr(type(path), "write_bytes", killed_after_opening)
+    with pytest.raises(SystemExit):
+        write_failure(record(4, 7))
+    assert take_failure(path) == record(3, 7)
+
+
 def test_a_record_is_read_once_and_a_damaged_one_counts_as_none(tmp_path, monkeypatch):
     path = tmp_path / "failure.json"
     monkeypatch.setenv(VARIABLE, str(path))
