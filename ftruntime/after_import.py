@@ -40,8 +40,9 @@ class _Finder:
         execute = loader.exec_module
 
         def execute_and_act(module: ModuleType) -> None:
+            is_awaited = module.__name__ == name  # pytest and zip files have one loader for many modules
             execute(module)
-            if self in sys.meta_path:
+            if is_awaited and self in sys.meta_path:
                 sys.meta_path.remove(self)
                 self._act()
 
