@@ -293,6 +293,11 @@ def test_a_schedule_that_float16_holds_back_is_checked_like_any_other(tmp_path, 
     trainer.lr_scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(trainer.create_optimizer())
     with pytest.raises(ConfigError, match=r"^ReduceLROnPlateau cannot be used"):
         trainer.train()
+    by_loss = type("ByLoss", (torch.optim.lr_scheduler.ReduceLROnPlateau,), {"step": lambda self, loss: None})
+    trainer = trainer_of(TolerantTrainer, tmp_path)
+    trainer.lr_scheduler = by_loss(trainer.create_optimizer())
+    with pytest.raises(ConfigError, match=r"^ByLoss cannot be used"):
+        trainer.train()
     monkeypatch.setattr(TolerantTrainer, "job_options", {"lr": float})
     with pytest.raises(ConfigError, match=r"^both lr= "):
         trainer_of(TolerantTrainer, tmp_path).train()
