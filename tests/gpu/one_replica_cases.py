@@ -18,7 +18,7 @@ from torch.testing import assert_close
 
 from emulator.gpu import install
 from emulator.gpu.streams import Streams
-from fthsdp import Trainer, replica_mesh
+from fthsdp import Job, Trainer, replica_mesh
 from ftruntime.train.loop.body import Body
 from ftruntime.train.model.bucket_groups import local
 from ftruntime.train.model.copy_lanes import copy_queue_of
@@ -108,6 +108,36 @@ def case_a_prepared_update_has_the_bits_of_one_that_a_recovering_replica_makes()
         with mock.patch.object(Body, "_buckets_for_update", lambda body, work: []):
             unprepared = run()
         assert_close(run(), unprepared, rtol=0, atol=0)
+
+
+def submit_on(*streams):
+    """Train a Job that submits a shard on each of ``streams``, which it never orders, and then its loss."""
+    machine.streams, norms = Streams(1), []
+    shards = {f"shard{index}": torch.zeros(8, device="cuda") for index in range(len(streams))}
+    job = Job(shards, None, scripts.loader(), apply=lambda update: norms.append(update.grad_norm))
+    for step in job.steps(STEPS):
+        for _ in step:
+            for name, stream in zip(shards, streams, strict=True):
+                with torch.cuda.stream(stream):
+                    step.submit({name: torch.full((8,), 1.0 + step.number, device="cuda")})
+            step.record(torch.ones((), device="cuda"), weight=1)
+    assert norms == pytest.approx([4.0, 8.0, 12.0, 16.0]), norms
+    assert not machine.races
+
+
+def case_a_job_may_submit_on_a_side_stream():
+    side = torch.cuda.Stream()
+    submit_on(side, side)
+
+
+def case_a_job_may_submit_on_a_side_stream_and_then_on_the_default_one():
+    submit_on(torch.cuda.Stream(), torch.cuda.current_stream())
+
+
+def case_a_job_of_several_replicas_may_submit_on_two_side_streams():
+    sum_as_several_replicas_do()
+    os.environ["FTHSDP_SUMS"] = "nccl"
+    submit_on(torch.cuda.Stream(), torch.cuda.Stream())
 
 
 def case_a_step_that_the_script_keeps_holds_no_gradients():
