@@ -76,7 +76,7 @@ def test_a_host_whose_cuda_cannot_start_fails_with_its_error_and_a_spare_replace
         options = f"--replicas=1 --ranks=1 --ranks-per-node=1 --interface=lo --port={port}".split()
         job.fthsdp("launch", *options, f"--store-port={free_port()}")
         job.fthsdp("node", f"127.0.0.1:{port}", "--host", "a", "--", script, STAND_IN_INIT_ERROR="802")
-        job.until_printed("node a")
+        job.until_printed("has joined the launcher")  # or else b might join first, and get the replica
         job.fthsdp("node", f"127.0.0.1:{port}", "--host", "b", "--", script)
         job.until_printed("had 1")
     on_a, _, on_b = job.output.partition("starts on host b")
