@@ -13,6 +13,7 @@ from ftruntime.protocol.config import Timeouts
 
 from .assumptions import Assumption, assumptions
 from .availability import (
+    INITIAL_WEIGHTS,
     MAINTENANCE,
     NO_SPARE,
     ROLLBACKS,
@@ -245,7 +246,7 @@ def _compared(job: PlannedJob, emulated: Spread, lost: dict[str, float]) -> list
     Maintenance and a lack of spare hosts cost each of them the same share."""
     losses = long_term_losses(job)
     absent = 1 - (1 - losses.get(MAINTENANCE, 0.0)) * (1 - losses.get(NO_SPARE, 0.0))
-    trains = emulated.mean - lost.get(ROLLBACKS, 0.0)
+    trains = emulated.mean - lost.get(ROLLBACKS, 0.0) - lost.get(INITIAL_WEIGHTS, 0.0)
     found = systems(job, trains, lost[AWAY] + lost.get(SHRUNK, 0.0), mtbf_seconds(job))
     return [with_absence(system, absent) for system in found]
 

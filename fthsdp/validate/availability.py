@@ -11,21 +11,24 @@ from faultinject.spares import BREAK_HOSTS
 
 from .emulated import away_seconds, hang_share, mtbf_seconds
 from .job import MONTH_HOURS, PlannedJob
-from .sizes import read_seconds
+from .sizes import initial_weights_seconds, read_seconds
 from .survey import survey
 
 ROLLBACKS = "rollbacks"
+INITIAL_WEIGHTS = "initial weights"
 NO_SPARE = "no spare host"
 MAINTENANCE = "maintenance"
 NEGLIGIBLE = 5e-4  # With enough spare hosts, waiting for one costs less than this share of the time.
 UNLIKELY = 0.05  # With fewer expected outages, a plan has none with 95 % confidence.
+LEAST_SHOWN = 5e-5  # A report would list a smaller share as 0.00 %.
 TAIL_DEVIATIONS = 10
 
 
 def long_term_losses(job: PlannedJob) -> dict[str, float]:
-    """Return the nonzero shares of training time lost to rollbacks, missing spares and maintenance."""
+    """Return the nonzero shares of training time lost to rollbacks, reads, missing spares and maintenance."""
     losses = {
         ROLLBACKS: _rollback_share(job),
+        INITIAL_WEIGHTS: _recovery_reads_share(job),
         NO_SPARE: 0.0 if job.layout.spare_hosts is None else waiting_share(job, job.layout.spare_hosts),
         MAINTENANCE: maintenance_share(job),
     }
@@ -102,10 +105,19 @@ def steps_per_rollback(job: PlannedJob) -> float:
     return min(job.runtime.checkpoint_every or planned_steps, planned_steps) / 2
 
 
+def _recovery_reads_share(job: PlannedJob) -> float:
+    """Return the share of time in which recovering replicas read the initial weights while others train."""
+    replicas = job.layout.replicas
+    share = initial_weights_seconds(job) / replicas / mtbf_seconds(job)
+    return share if replicas > 1 and share >= LEAST_SHOWN else 0.0
+
+
 def _rollback_share(job: PlannedJob) -> float:
     """Return the share of time that outages of all replicas cost. Each outage loses the steps since the last
-    checkpoint and the time to read that checkpoint. Restart time is counted with the other failures."""
+    checkpoint, and the time in which one replica reads that checkpoint and each reads the initial weights.
+    Restart time is counted with the other failures."""
     seconds = steps_per_rollback(job) * job.model.step_seconds + read_seconds(job)
+    seconds += job.layout.replicas * initial_weights_seconds(job)
     if job.layout.replicas == 1:  # It saves before it restarts for a hang.
         seconds -= hang_share(job) * steps_per_rollback(job) * job.model.step_seconds
     return outages_in_plan(job) * seconds / (86_400 * job.plan.days)

@@ -11,7 +11,7 @@ from html import escape
 from typing import Any
 
 from .answer import Answer
-from .availability import MAINTENANCE, NO_SPARE, ROLLBACKS
+from .availability import INITIAL_WEIGHTS, MAINTENANCE, NO_SPARE, ROLLBACKS
 from .gpu_loss import Curve, GpuLossEstimate
 from .history import CATCHING_UP, DOWN, TRAINING, History, Strike
 from .lanes import Lanes
@@ -52,6 +52,7 @@ REASONS = {
     NO_SPARE: "waiting for a spare host",
     MAINTENANCE: "maintenance",
     ROLLBACKS: "going back to a checkpoint",
+    INITIAL_WEIGHTS: "a replica read the initial weights",
     "detect": "detecting a failure",
     "reconfigure": "forming a ring",
     "retry": "retrying a step",
@@ -111,7 +112,7 @@ def waterfall(found: Answer) -> Figure:
 
 
 def _colour(name: str) -> str:
-    return "@away" if name in (AWAY, SHRUNK, NO_SPARE, MAINTENANCE) else "@lost"
+    return "@away" if name in (AWAY, SHRUNK, NO_SPARE, MAINTENANCE, INITIAL_WEIGHTS) else "@lost"
 
 
 def _a_day(share: float) -> str:

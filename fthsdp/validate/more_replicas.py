@@ -6,7 +6,7 @@ from typing import Final
 
 from ftruntime.protocol.config import Timeouts
 
-from .availability import ROLLBACKS, long_term_losses
+from .availability import INITIAL_WEIGHTS, ROLLBACKS, long_term_losses
 from .capacity import gpu_memory, network
 from .emulated import away_seconds, hang_share, lost_host_share, mtbf_seconds, silent_host_seconds
 from .job import PlannedJob, changed
@@ -56,7 +56,9 @@ def _failures_cost(job: PlannedJob) -> float:
     for share, silent_s in silences:
         stall_s = min(silent_s, 2 * timeouts.chunk)  # After it, only the silent replica is idle.
         each_s += share * (stall_s + (silent_s - stall_s) / replicas)
-    return min(1.0, each_s / mtbf_seconds(job) + long_term_losses(job).get(ROLLBACKS, 0.0))
+    losses = long_term_losses(job)
+    of_storage = losses.get(ROLLBACKS, 0.0) + losses.get(INITIAL_WEIGHTS, 0.0)
+    return min(1.0, each_s / mtbf_seconds(job) + of_storage)
 
 
 def _all_reduce_cost(job: PlannedJob) -> float:

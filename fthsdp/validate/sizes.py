@@ -27,6 +27,7 @@ from .job import GIB, PlannedJob, changed
 
 # The bytes of a gradient value, by the precision that the model computes in.
 VALUE_BYTES = {"bf16": GRADIENT_VALUE_BYTES, "fp32": GRADIENT_VALUE_BYTES}
+WEIGHT_BYTES = 4
 OPTIMIZER_BYTES = {"adamw": 12, "sgd": 8}  # A float32 weight takes 4 bytes, and so does each moment.
 # GB a second for each GPU of the job, from 523 checkpoints on 504 B200s (arXiv 2605.09370).
 WRITE_GBYTES = 40 / 504
@@ -95,6 +96,12 @@ def storage_seconds(job: PlannedJob) -> float:
 
 def read_seconds(job: PlannedJob) -> float:
     return checkpoint_bytes(job) / ((job.checkpoints.storage_gbytes or READ_GBYTES * job.cluster.gpus) * 1e9)
+
+
+def initial_weights_seconds(job: PlannedJob) -> float:
+    """Return how long a restart reads the run's initial weights, on which its warm-up runs. Only a seeded job
+    in its first run is spared that, and every new pod or size begins another run."""
+    return read_seconds(job) * WEIGHT_BYTES / OPTIMIZER_BYTES[job.model.optimizer]
 
 
 def with_best_storage(job: PlannedJob) -> PlannedJob:
