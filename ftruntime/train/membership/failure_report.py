@@ -24,6 +24,7 @@ from ftruntime.observe import echo, say, say_error
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.shrink_rules import ShrinkRules, write_rules
 
+from .script_inputs import _variables_of
 from .standalone import launched
 
 BAD_INPUT: Final = 2
@@ -97,6 +98,8 @@ class FailureReport:
                 yield
             finally:
                 timer.cancel()
+                if timer.is_alive():  # its thread holds the error, and so the script's tensors
+                    timer.join(_CAUGHT_S)
         else:
             self._show(error, _traceback_of(error))
             yield
@@ -168,6 +171,9 @@ class _Unwinding:
 
     def follow(self) -> None:
         if sys.gettrace() is None and not sys.is_finalizing():  # a debugger or coverage may be tracing
+            # If anybody has read a frame's variables, tracing would copy them all, and so defeat ``del``.
+            for frame in self._frames:
+                _variables_of(frame)
             self._trace_frames(self._at_instruction)
             sys.settrace(self._at_call)
 

@@ -9,6 +9,7 @@ It is frozen (CONTRIBUTING.md): a script that it misreads names its trials with 
 from __future__ import annotations
 
 import ast
+import ctypes
 import dataclasses
 import functools
 import inspect
@@ -179,6 +180,20 @@ class ScriptInputs:
         return ""
 
 
+def _variables_of(frame: FrameType) -> dict[str, Any]:
+    """Return the local variables of ``frame``, and leave nothing behind that would outlast their ``del``."""
+    names = frame.f_locals
+    found = dict(names)
+    # Before Python 3.13 the frame keeps ``names`` as a copy. That is also what locals() returns, so it must
+    # stay if anybody but the frame, this variable and the call below holds it.
+    is_copy = sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED
+    if is_copy and sys.getrefcount(names) <= 3:
+        names.clear()
+        # This writes nothing back. It marks the copy as unused, or any trace function would fill it again.
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
+    return found
+
+
 class _Code:
     """The syntax trees of the files that ``frames`` run, the innermost first, and if it ``follows_calls``
     also of the script's modules that these call.
@@ -280,7 +295,7 @@ class _Code:
     def value(self, scope: ast.AST, name: Name) -> Any:
         stack = self._frames.get(self._top(scope), [])
         frames = [frame for frame in stack if frame.f_code.co_name.endswith(("comp>", "genexpr>"))]
-        tables = [frame.f_locals for frame in (*frames, self._frame(scope)) if frame]
+        tables = [_variables_of(frame) for frame in (*frames, self._frame(scope)) if frame]
         tables += [self.modules.get(scope, {})]
         found: Any = next((table[name[0]] for table in tables if name[0] in table), _UNKNOWN)
         for part in name[1:]:  # statically, since a property may do anything

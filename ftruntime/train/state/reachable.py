@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.utils.data import Dataset
 
 from ftruntime.train.membership.own_code import is_own_module
+from ftruntime.train.membership.script_inputs import _variables_of
 
 MOST_OBJECTS: Final = 100_000  # are searched, the nearest first
 MOST_FOREIGN: Final = 2  # objects of libraries on the way to a tensor, as a framework and its callbacks
@@ -86,13 +87,7 @@ def _used_globals(function: Any) -> list[tuple[str, Any]]:
 def _variables(frame: FrameType | None) -> Iterator[tuple[str, Any]]:
     while frame is not None:
         if _is_own_code(frame.f_globals):
-            names = frame.f_locals
-            yield from _public(names) + _public(frame.f_globals)
-            # Before Python 3.13 the frame keeps this copy, and with it this step's tensors. It is also what
-            # locals() returns, so it must stay if anybody but the frame, ``names`` and this call holds it.
-            is_copy = sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED
-            if is_copy and sys.getrefcount(names) <= 3:
-                names.clear()
+            yield from _public(_variables_of(frame)) + _public(frame.f_globals)
         frame = frame.f_back
 
 
