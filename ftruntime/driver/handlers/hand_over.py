@@ -74,7 +74,10 @@ class HandOver:
         # A save that has begun has its own copy of an earlier state.
         if (damage and not self._writer.is_writing) or not self._parts.me.incarnation:
             self.end()
-        if not self.over.done():
+        # Even if nothing is saved, the leader must learn of it, since other replicas wait for this rank.
+        settings = self._parts.settings
+        is_awaited = self._parts.me.incarnation and settings.position and settings.config.replicas > 1
+        if not self.over.done() or (damage and is_awaited):
             self._give_up_after(waited_s=0.0)
             self._parts.handle(e.TrainingStopped(is_break))
 
