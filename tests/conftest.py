@@ -7,6 +7,7 @@ import atexit
 import gc
 import os
 import signal
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -92,6 +93,25 @@ def kept_ranks():
     yield
     for name in unset:
         os.environ.pop(name, None)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def race_log():
+    """The file to which mock GPUs in any process add their races. Crash-tested jobs may write in /dev."""
+    with tempfile.NamedTemporaryFile("r", dir="/dev/shm", prefix="fthsdp-races-") as file:
+        os.environ["_MOCK_GPU_RACE_LOG"] = file.name
+        yield file
+
+
+@pytest.fixture(autouse=True)
+def no_race(request, race_log):
+    """A race fails the test, whatever it asserts itself. Planted ones show that the log works."""
+    yield
+    races = race_log.read()
+    if request.node.get_closest_marker("plants_race"):
+        assert races, "the planted race was not logged"
+    elif races:
+        pytest.fail(f"mock GPUs have found races:\n{races}", pytrace=False)
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -46,5 +46,5 @@ def chosen(slow_items, seconds):
 
 def _shared_fixtures(item):
     used = (definitions[-1] for definitions in item._fixtureinfo.name2fixturedefs.values())
-    general = ("frozen_heap", "tmp_path_factory", "_session_faker")
+    general = ("frozen_heap", "race_log", "tmp_path_factory", "_session_faker")
     return {each for each in used if each.scope != "function" and each.argname not in general}

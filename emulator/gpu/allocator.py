@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from .models import GIB, MIB, format_bytes
 from .races import History
-from .streams import Stream
+from .streams import Clock, Stream
 
 if TYPE_CHECKING:
     import torch
@@ -158,15 +158,16 @@ class Allocator:
         self.peak_reserved_bytes = max(self.peak_reserved_bytes, self.reserved.current)
         return block
 
-    def free(self, block: Block) -> None:
-        """Give a block back to its stream's pool, and merge it with its free neighbours."""
+    def free(self, block: Block, awaited: Clock | None = None) -> None:
+        """Give a block back to its stream's pool, and merge it with its free neighbours. ``awaited`` is the
+        work for which ``record_stream`` has held it back."""
         if self._at_peak is None:
             self._at_peak = list(self.uses.values())
         del self.uses[block.address]
         self.allocated.remove(block.size)
         self.requested.remove(block.requested)
         self.count.remove(1)
-        block.history.free(block.address, block.address + block.requested, block.recorded_streams)
+        block.history.free(block.address, block.address + block.requested, awaited or {})
         block.requested, block.recorded_streams = 0, ()
         free = self._free[block.pool]
         for other in (block.previous, block.next):

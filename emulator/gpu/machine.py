@@ -26,7 +26,7 @@ from .models import EXPERT_SKEW, Model, allowance_bytes, visible_gpus
 from .origins import in_backward, origin
 from .places import program_place
 from .races import Operation, Race, Region
-from .streams import Action, Clock, Stream, Streams
+from .streams import Action, Clock, Stream, Streams, join
 from .trend import Trend
 from .workloads import distinct_bytes
 
@@ -111,7 +111,8 @@ class Machine:
     races:       one data race for each pair of source lines, and for each line that frees memory too early
     ignores:     given the description of a race, returns whether to leave it out
     is_withdrawn: returns whether an all-reduce whose result is discarded may be reading the gradients
-    on_finding:  called with a line about each race
+    on_finding:  called with a line about each race or other mistake
+    on_race:     called with each race
     on_folded_peer: called with the ranks that a call needs and that have no process, before the call fails
     flops:       the FLOPs of matrix products and convolutions, whether computed or skipped
     recorder:    lists the operations of the first steps, to predict their time
@@ -144,6 +145,7 @@ class Machine:
         self.ignores: Callable[[str], bool] = lambda line: False
         self.is_withdrawn: Callable[[], bool] = lambda: False
         self.on_finding: Callable[[str], object] = lambda line: print(line, file=sys.stderr, flush=True)
+        self.on_race: Callable[[Race], object] = lambda race: None
         self.on_folded_peer: Callable[[list[int]], object] = lambda ranks: None
         self.on_substitute: Callable[[str, str], object] = lambda part, instead: None
         self.on_skip: Callable[[str], object] = lambda name: None
@@ -272,11 +274,13 @@ class Machine:
                 self._events.pop(-address, None)
                 continue
             block = self._blocks.pop(address, None) or self._pinned.pop(address)
+            awaited: Clock = {}
             for stream in block.recorded_streams:
+                join(awaited, self.streams.clocks[stream])  # with all that this stream has waited for
                 with PlainTorch():
                     self.streams.execute(self.streams.clocks[stream])
             owner = block.pool[0]
-            (self._host if owner == HOST else self.allocators[owner % MAX_DEVICES]).free(block)
+            (self._host if owner == HOST else self.allocators[owner % MAX_DEVICES]).free(block, awaited)
 
     def _move(self, target: int, source: int, size: int) -> None:
         """Copy the content of a resized storage from its old block to its new one."""
@@ -381,6 +385,8 @@ class Machine:
         if race.reused:  # The lines that get this memory next are innocent, and there may be dozens.
             self._freed_early.add(race.first.place)
         self.races.append(race)
+        race.log()
+        self.on_race(race)
         self.on_finding(str(race))
 
     def submit(self, stream: Stream, action: Action) -> None:
@@ -417,6 +423,7 @@ class Machine:
 
     def _wait(self, event: int, stream: Stream) -> None:
         with self.lock:
+            self.collect()  # this wait does not protect what was freed before it
             self.streams.wait(stream, self._events[event][0])
             self.recorder.add(recording.WAIT, stream, event)
 

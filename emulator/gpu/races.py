@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+import os
+from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from ..timing.recording import stream_name
-from .streams import Stream, Streams
+from .streams import Clock, Stream, Streams
 
 MAX_REGIONS = 4096  # remembered for each allocation and stream
 MAX_OVERLAP_WORK: Any = 100_000  # numpy's stubs allow only 0 and -1
+_LOG_VARIABLE = "_MOCK_GPU_RACE_LOG"  # a file by which this project's tests see the races of all processes
 
 
 class Region(NamedTuple):
@@ -69,6 +71,11 @@ class Race(NamedTuple):
         remedy = "order them with wait_stream or an event"
         return f"race: {self.second} and {self.first} use the same memory, and one writes: {remedy}"
 
+    def log(self) -> None:
+        if path := os.environ.get(_LOG_VARIABLE):
+            with open(path, "a", encoding="utf-8") as file:
+                file.write(f"{self}\n")
+
 
 class History:
     """Records the accesses to one block of memory, by its present tensor and by earlier ones."""
@@ -101,11 +108,11 @@ class History:
         if len(accesses) > MAX_REGIONS:
             del accesses[next(iter(accesses))]
 
-    def free(self, start: int, end: int, awaited: Collection[Stream]) -> None:
-        """Note that the block's tensor was freed. Streams in ``awaited`` finish before any reuse."""
+    def free(self, start: int, end: int, awaited: Clock) -> None:
+        """Note that the block's tensor was freed. The work that ``awaited`` covers ends before any reuse."""
         for stream, accesses in self._live.items():
-            if stream not in awaited:
-                self._freed[stream] = start, end, next(reversed(accesses.values()))
+            if (last := next(reversed(accesses.values()))).tick > awaited.get(stream, 0):
+                self._freed[stream] = start, end, last
         self._live = {}
 
     def inherit(self, other: History) -> None:

@@ -480,6 +480,22 @@ def case_memory_that_is_freed_too_early_is_a_race():
         assert [race.reused for race in machine.races] == ([] if recorded else [True])
 
 
+def case_a_recorded_stream_protects_only_the_work_that_it_has_awaited_before_the_free():
+    side, recorded = torch.cuda.Stream(), torch.cuda.Stream()
+    for is_in_time in (True, False):
+        x = torch.zeros(8, device="cuda")
+        side.wait_stream(torch.cuda.current_stream())
+        with torch.cuda.stream(side):
+            x.add_(1)
+        x.record_stream(recorded)
+        if is_in_time:
+            recorded.wait_stream(side)
+        del x
+        recorded.wait_stream(side)
+        torch.ones(8, device="cuda")
+        assert [race.reused for race in machine.races] == ([] if is_in_time else [True])
+
+
 def case_pinned_memory_is_stale_until_the_host_waits():
     machine.streams = Streams(seed=0)
     host = torch.zeros(2, pin_memory=True)
