@@ -13,6 +13,7 @@ from torch import Tensor
 
 from ftruntime.train.model._own_memory import is_borrowed, move_to_own_memory
 
+from ._devices import GradientStreams
 from ._gradient_checks import Checksums
 
 
@@ -20,14 +21,16 @@ class BorrowedGradients:
     """Knows which gradients of a step still lie where autograd has got them. ``bucket_of`` has the bucket of
     each parameter outside FSDP by its ``id``."""
 
-    def __init__(self, bucket_of: Mapping[int, int], checksums: Checksums) -> None:
+    def __init__(self, bucket_of: Mapping[int, int], checksums: Checksums, streams: GradientStreams) -> None:
         self._without_gradient = dict(bucket_of)
         self._checksums = checksums
+        self._streams = streams
         self._new: dict[int, list[Tensor]] = {}  # parameters by bucket
 
     def arrived(self, param: Tensor) -> None:
         if param.grad is not None and (bucket := self._without_gradient.pop(id(param), None)) is not None:
             self._new.setdefault(bucket, []).append(param)
+            self._streams.note_arrival()
 
     @contextmanager
     def moved_after(self) -> Iterator[None]:
@@ -41,4 +44,4 @@ class BorrowedGradients:
         for params in new.values():
             borrowed = [param for param in params if is_borrowed(param.grad)]
             with self._checksums.own_write(borrowed):  # a GPU's sum depends on the alignment
-                move_to_own_memory(param.grad for param in borrowed)
+                move_to_own_memory((param.grad for param in borrowed), self._streams.before_free)

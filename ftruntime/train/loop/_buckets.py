@@ -16,6 +16,7 @@ from ftruntime.train.model.unused import UNUSED, UsedMarks, mark_used
 from ftruntime.train.state.named_losses import NamedLosses
 from ftruntime.train.torch_internals import views_like
 
+from ._devices import GradientStreams
 from .loss_scale import Number, copy_scaled, is_one, multiply
 
 
@@ -45,6 +46,7 @@ class JobBuckets:
         self.count = len(groups) + (len(losses.bucket_bytes) if losses else 0)
         self.marked: set[Tensor] = set()
         self.has_one_scale = False
+        self.gradient_streams = GradientStreams(torch.device("cpu" if place.on_cpu else place.device))
         self._marks = UsedMarks()
 
     def group(self, bucket: int) -> Group:

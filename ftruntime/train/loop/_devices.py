@@ -1,4 +1,4 @@
-"""Holds all that differs between a GPU and a CPU when the all-reduce overlaps the backward pass."""
+"""Holds all that differs between a GPU and a CPU while the gradients of a step are collected."""
 
 from __future__ import annotations
 
@@ -50,6 +50,32 @@ class CpuStreams:
 
     def join(self) -> None:
         """Return at once, since the host has finished the all-reduces itself."""
+
+
+class GradientStreams:
+    """Knows the streams on which autograd has delivered gradients outside FSDP. A CPU has none.
+
+    A gradient's memory returns to its stream when it is freed, or autograd has recorded that stream on it.
+    ``record_stream`` could replace this class, but would also act on the memory pools of CUDA graphs.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._has_streams = device.type != "cpu"
+        self._seen: set[torch.Stream] = set()
+
+    def note_arrival(self) -> None:
+        if self._has_streams:
+            self._seen.add(self._current())
+
+    def before_free(self) -> None:
+        """Make them wait for the current stream, which has yet to read the gradients that are freed next."""
+        for stream in self._seen:
+            if stream != (current := self._current()):
+                stream.wait_stream(current)
+
+    def _current(self) -> torch.Stream:
+        return torch._C._accelerator_getStream(self._device.index)
 
 
 class GpuAllocator:

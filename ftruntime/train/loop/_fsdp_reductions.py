@@ -26,9 +26,9 @@ class FsdpReductions:
 
     expected:  after how many reductions in the last microbatch each bucket is full
     counts:    how many each has had there
-    newest:    the latest flat gradient of each bucket that has had one. Its memory belongs to the
-               reduce-scatter stream, which could reuse it before this stream has read it. FSDP waits for this
-               stream before it reduces the group again, and when the backward pass ends
+    newest:    the latest flat gradient of each bucket that has had one. Its memory belongs to another
+               stream, which could reuse it before this stream has read it. FSDP waits for this stream before
+               it reduces the group again, and when the backward pass ends
     """
 
     def __init__(self, buckets: StepBuckets, checks: StepChecks, expected: Counter[int]) -> None:

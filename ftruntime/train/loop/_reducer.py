@@ -50,6 +50,7 @@ class Reducer:
 
     def free_gradients(self, bucket: int) -> None:
         if not self._job.place.on_cpu:  # where the update reuses them
+            self._job.gradient_streams.before_free()
             for piece in self._job.group(bucket).pieces:
                 piece.param.grad = None
 

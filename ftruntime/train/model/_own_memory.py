@@ -9,7 +9,7 @@ device. To move all gradients would be simpler, but fragments the memory of jobs
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import torch
 from torch import Tensor
@@ -29,14 +29,19 @@ def is_borrowed(gradient: Tensor | None) -> bool:
     return has_other_holders or not storage.resizable() or has_graph_trees()
 
 
-def move_to_own_memory(gradients: Iterable[Tensor | None]) -> None:
-    """Give borrowed ``gradients`` new memory. They keep their values, identities and versions."""
+def move_to_own_memory(
+    gradients: Iterable[Tensor | None], before_free: Callable[[], None] = lambda: None
+) -> None:
+    """Give borrowed ``gradients`` new memory. They keep their values, identities and versions.
+    ``before_free`` is called when copies are queued, and their sources not yet freed."""
     by_type: dict[torch.dtype, list[Tensor]] = {}
     for shard in map(_shard_of, gradients):
         assert shard is not None
         by_type.setdefault(shard.dtype, []).append(shard)
     for shards in by_type.values():
-        for shard, copy in zip(shards, torch._foreach_mul(shards, 1), strict=True):  # one launch for all
+        copies = torch._foreach_mul(shards, 1)  # one launch for all
+        before_free()
+        for shard, copy in zip(shards, copies, strict=True):
             shard.data = copy
 
 

@@ -193,8 +193,12 @@ class FsdpGroup:
             for param in self.params:
                 param.grad = None  # or FSDP would add to the total a second time (!)
         if total is not None and whole:
-            # The flat gradient is freed here, and the next reduce-scatter must not get it too early (!).
-            self._group.comm_ctx.reduce_scatter_stream.wait_stream(torch.accelerator.current_stream())
+            # The flat gradient is freed here, while this stream may not have read it yet. If its memory is
+            # the reduce-scatter stream's, the wait protects it, and ``record_stream`` does nothing. If it is
+            # any other stream's, as for a group of one rank in torch 2.16, the allocator holds it back.
+            scattering = self._group.comm_ctx.reduce_scatter_stream
+            scattering.wait_stream(torch.accelerator.current_stream())
+            flat.record_stream(scattering)
             flat.data = total
         elif divisor is not None and divisor != 1:
             flat.div_(divisor)
