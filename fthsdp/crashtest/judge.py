@@ -34,7 +34,7 @@ from .checkpoints import exported_weights, exports, has_content, kind_of_file, s
 from .compare import Comparison, scheduled_rate_differs
 from .findings import UNDISTURBED, Aspect, Finding, Held, Leeway, describe
 from .history import History, Step, Whole, history_of
-from .records import AWAITED_STEPS, Ended, FailedTrial, Refused, Saved, Struck, Update, Wrote
+from .records import AWAITED_STEPS, Ended, FailedTrial, Raced, Refused, Saved, Struck, Update, Wrote
 from .restores import Restores, overwritten_values, replicas_differ
 from .run import Run
 from .sums import wrong_sums
@@ -96,6 +96,11 @@ def why_unfinished(run: Run) -> str:
     if last.status and not last.cut:
         return f"the job exits with status {last.status}: {last_error(run)}"
     return ""
+
+
+def _races(run: Run) -> list[Finding]:
+    """The test's mock GPUs run work in the order of its launch, so no comparison would show a race."""
+    return [Finding(Aspect.GRADIENTS, None, each.text) for each in run.records if isinstance(each, Raced)]
 
 
 def _was_caught_up(step: Step) -> bool:
@@ -213,7 +218,7 @@ class Judge:
         exported = [] if explains_exports else list(self._export_differences(run, history))
         findings += [Finding(Aspect.EXPORTS, None, problem) for problem in exported if problem]
         findings += [Finding(Aspect.OPERATOR, None, problem) for problem in told if problem]
-        for finding in dict.fromkeys(findings):
+        for finding in dict.fromkeys([*_races(run), *findings]):
             if self.leeway.is_allowed(finding):
                 verdict.allowed.append(finding)
             else:

@@ -151,6 +151,13 @@ class FailedTrial(Record):
 
 
 @dataclass(kw_only=True)
+class Raced(Record):
+    """Records a race between two streams of a mock GPU."""
+
+    text: str
+
+
+@dataclass(kw_only=True)
 class LeftOut(Record):
     """Records that the test does not cover a ``part`` of what the job runs on GPUs."""
 

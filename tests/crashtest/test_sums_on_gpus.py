@@ -1,6 +1,7 @@
 """On mock GPUs, the crash test checks every sum of sound jobs, and finds bugs that are planted in FTAR."""
 
 import contextlib
+import re
 import shutil
 from pathlib import Path
 
@@ -9,9 +10,10 @@ import pytest
 from fthsdp.crashtest.faults import read_case
 from fthsdp.crashtest.findings import Aspect
 from fthsdp.crashtest.job import CrashTestJob
+from fthsdp.crashtest.judge import Judge
 from fthsdp.crashtest.session import CrashTest
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.newest]
 CRASH = read_case([{"kind": "crash", "step": 2, "point": "compute.bucket", "rank": [1, 0]}])
 
 
@@ -31,14 +33,14 @@ def prepared(crashtest):
         yield prepare
 
 
-@pytest.mark.parametrize(("words", "ranks"), [("bfloat16", 1), ("fsdp", 2)])
+@pytest.mark.parametrize(("words", "ranks"), [("bfloat16", 1), ("fsdp", 1), ("fsdp", 2)])
 def test_every_sum_of_a_sound_job_is_checked_and_the_copies_race_with_nothing(prepared, words, ranks):
     test = prepared(words, ranks=ranks)
     assert test.report.ok and not test.report.left_out, str(test.report)
     # The others commit this step. A further rank of the replica might be killed before it has its sums.
     late = read_case([{"kind": "crash", "step": 10, "point": "round.reduced", "rank": [0, 0]}])
     _, run, verdict, _ = test.try_case(CRASH + late if ranks == 1 else CRASH)
-    assert not (verdict.findings or run.idle) and "race:" not in run.output.read_text()
+    assert not (verdict.findings or run.idle)
     assert verdict.exercised[Aspect.SUMS] == verdict.steps_recovered > 0
 
 
@@ -49,6 +51,20 @@ def test_the_only_replica_passes_and_the_verdict_names_what_was_left_out(prepare
     assert report.ok and report.exercised[Aspect.SUMS] == report.recovered, str(report)
     kernel, compiled = sorted(report.left_out)
     assert "fused" in kernel and "CUDA graphs" in compiled and compiled in str(report)
+
+
+@pytest.mark.plants_race
+def test_a_race_fails_the_test_unless_it_is_allowed(prepared):
+    test = prepared("race", replicas=1)
+    assert not test.report.ok and re.search(r"race: .*mul_ at \S*on_gpus.py:\d+", str(test.report))
+    (run,) = test._undisturbed
+    verdict = Judge(run, allowed=["on_gpus.py"]).judge(run)
+    assert verdict.allowed and not verdict.findings
+
+
+def test_buckets_that_are_withdrawn_and_filled_again_are_no_race(prepared):
+    report = prepared("late-pass").report
+    assert report.ok, str(report)
 
 
 @pytest.mark.parametrize("bug", ["short-tail", "rounding", "doubling"])

@@ -6,18 +6,19 @@ import atexit
 import functools
 import os
 import sys
+import weakref
 from typing import Any
 
 from ftruntime.after_import import when_imported
 
-from ..records import probe_settings
+from ..records import Raced, probe_settings
 from .alignment import align_loaders, align_trainer
 from .files import FileProbe
 from .injector import Injector
 from .own_errors import guarded, record_failure
 from .recorder import Recorder
 from .torchft import TorchftProbe
-from .training import TrainingProbe
+from .training import TrainingProbe, wrap
 
 ALL_VALUES = 1 << 62  # bytes up to which a mock GPU computes a tensor
 
@@ -48,6 +49,7 @@ def install() -> Injector | None:
 
         machine = gpu.installed() or gpu.install(settings.mock_gpu, compute_bytes=ALL_VALUES, eager=True)
         atexit.register(lambda: record_failure(own_error(machine, getattr(sys, "last_value", None))))
+        machine.on_race = lambda race: recorder.write(Raced(text=str(race)))
         machine.on_skip = lambda name: recorder.leave_out(
             f"the kernel {name}, for which mock GPUs compute no numbers, so placeholders were compared"
         )
@@ -64,6 +66,7 @@ def install() -> Injector | None:
 
         if settings.mock_gpu:
             _sum_on_mock_gpus()
+            _spare_withdrawn_buckets()
         TrainerProbe(recorder, injector, training, files).install()
         if settings.aligned:
             align_trainer()
@@ -72,6 +75,20 @@ def install() -> Injector | None:
     torchft = TorchftProbe(recorder, training)
     when_imported("torchft.manager", lambda: torchft.install(sys.modules["torchft.manager"].Manager))
     return injector
+
+
+def _spare_withdrawn_buckets() -> None:
+    """Tell the mock when buckets are filled again under an all-reduce whose result is discarded."""
+    from emulator import gpu
+    from ftruntime.train.loop.body import Body
+
+    def create(original: Any, body: Body, *arguments: Any) -> None:
+        original(body, *arguments)
+        gradients = weakref.ref(body.gradients)  # the machine outlives the model
+        if machine := gpu.installed():
+            machine.is_withdrawn = lambda: (found := gradients()) is not None and found.is_stale
+
+    wrap(Body, "__init__", create)
 
 
 def _sum_on_mock_gpus() -> None:

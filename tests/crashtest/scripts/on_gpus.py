@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 from fthsdp import Trainer, local_device, replica_mesh
 from ftruntime.ftar.device import processor
 from ftruntime.ftar.device.engine import Engine
+from ftruntime.train.model import bucket_groups
 
 wanted = set(sys.argv[1:])
 begin, result = Engine.begin, processor._result
@@ -44,6 +45,9 @@ if "stale-role" in wanted:
 if "doubling" in wanted:
     processor._result = lambda *operation: 2 * result(*operation)
 
+if "late-pass" in wanted:
+    bucket_groups.PLAIN_BYTES = 64
+
 torch.manual_seed(0)
 dtype = torch.bfloat16 if "bfloat16" in wanted else torch.float32
 model = nn.Sequential(nn.Linear(8, 6), nn.Linear(6, 8)).to(local_device(), dtype)
@@ -65,4 +69,9 @@ batch = {} if "elastic" in wanted else {"batch": "constant"}
 job = Trainer(model, torch.optim.SGD(model.parameters(), 0.1), loader, max_norm=0.5, save_every=2, **batch)
 for step in job.steps(until=12):
     for x in step:
+        if "race" in wanted:
+            with torch.cuda.stream(torch.cuda.Stream()):
+                x.mul_(0.5)
         step.backward((model(x) - x).square().mean(), weight=(x > 0).sum())
+        if "late-pass" in wanted and step.number == 5:
+            step.backward(model(x).square().mean(), weight=1)
