@@ -62,7 +62,7 @@ def test_the_workflow_runs_every_part_nightly():
 
 # A part that notes its run, and then does what the test has put into ``out/PART``.
 STEERED_TOX = """#!/bin/sh
-[ $1 = run ] || exec printf '%s\\n' lint quick package slow surveys cuda
+[ $1 = run ] || exec printf '%s\\n' lint quick package slow surveys cuda newest
 echo $3 >>out/runs
 [ ! -e out/$3 ] || . out/$3
 """
@@ -101,7 +101,7 @@ def clone(tmp_path):
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / ".ci/install").write_text("#!/bin/sh\n")
     (tmp_path / ".gitignore").write_text(".venv\n.tox\n__pycache__\nout\n")
-    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers =\n real_time\n slow\n nightly\n")
+    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers =\n real_time\n slow\n nightly\n newest\n")
     (tmp_path / "tests/planted/test_it.py").write_text(SLOW_TESTS)
     commit(tmp_path)
     return tmp_path
@@ -130,9 +130,18 @@ def test_the_releases_set_resumes_after_a_failure_and_ctrl_c(steered):
     (steered / "out/slow").write_text("rm out/slow; kill -INT $PPID")
     assert full(steered, status=130)[0] == ["lint", "package", "quick", "slow"]
     ran, output = full(steered)
-    assert ran == ["package", "slow", "cuda"]
+    assert ran == ["package", "slow", "cuda", "newest"]
     assert re.search(r"lint: passed earlier after \d+ s\n.*slow: passed after \d+ s in 2 runs", output, re.S)
     assert full(steered)[0] == []
+
+
+@pytest.mark.parametrize("part", ["newest", "titan", "verbs"])
+def test_a_part_that_lacks_its_programs_fails(clone, part):
+    for program in ("bash", "dirname", "grep", "uname"):
+        (clone / "out" / program).symlink_to(shutil.which(program if program != "uname" else "true"))
+    options = {"cwd": clone, "env": {"PATH": str(clone / "out")}, "capture_output": True, "text": True}
+    done = subprocess.run([f".ci/{part}"], **options)
+    assert done.returncode == 1 and "cannot run" in done.stderr, done.stderr
 
 
 @pytest.mark.parametrize("file", ["tox.ini", "untracked.py"])
@@ -148,7 +157,7 @@ def test_a_part_during_which_the_tree_has_changed_is_not_remembered(steered):
     (steered / "out/quick").write_text("rm out/quick; echo >>tox.ini")
     full(steered)
     shutil.copy(ROOT / "tox.ini", steered)
-    assert full(steered)[0] == ["quick", "slow", "cuda"]
+    assert full(steered)[0] == ["quick", "slow", "cuda", "newest"]
 
 
 @pytest.mark.slow

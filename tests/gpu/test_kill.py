@@ -74,5 +74,6 @@ def test_a_job_of_small_buckets_trains_like_the_plain_loop(program, tmp_path):
 @pytest.mark.parametrize("replicas", [1, 2])
 @pytest.mark.parametrize("dtype", TOLERANCES)
 @pytest.mark.parametrize("layout", ["plain", "fsdp"])
+@pytest.mark.newest
 def test_a_job_of_real_buckets_trains_like_the_plain_loop(program, tmp_path, layout, dtype, replicas):
     check_job(program, tmp_path, layout, dtype, "real", replicas)
