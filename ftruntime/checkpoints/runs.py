@@ -25,6 +25,7 @@ from typing import Final
 import msgspec
 
 from ftruntime.formats import refusal_of_json
+from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.config import JobConfig, Origin
 from ftruntime.protocol.description import Program
 from ftruntime.protocol.errors import ConfigError
@@ -48,6 +49,7 @@ FORMAT: Final = 2  # 1 has no checksum
 _CARRY_FORMAT: Final = 3  # only for a stream with "carry", which earlier releases would read in another order
 _SEEDS_FORMAT: Final = 4  # only for a stream with "own_seeds", to which they would give other random numbers
 _COUNT_FORMAT: Final = 5  # only with "counted"
+_JOB_SEEDS_FORMAT: Final = 6  # only with ``JobSeeds``, which earlier releases would ignore
 INITIAL: Final = "initial"  # the name of the checkpoint that holds the state with which a run begins
 SKIPS: Final = "skips.json"
 NOTED_REPLICAS: Final = (0, 1)  # two show whether a script always makes the same weights
@@ -92,6 +94,8 @@ def write_run(folder: Path, digest: str, run: Run) -> None:
         number = _SEEDS_FORMAT
     if run.counted:
         number = _COUNT_FORMAT
+    if any(JobSeeds.of(run.config)):
+        number = _JOB_SEEDS_FORMAT
     content = with_checksum(msgspec.structs.replace(run, format=number))
     if not (file.exists() and file.read_bytes() == content):
         durable(file, content)
@@ -108,7 +112,7 @@ def read_run(folder: Path, digest: str = "*") -> Run | None:
             return None
         file = files[-1]
         content = file.read_bytes().removeprefix(codecs.BOM_UTF8)
-        if why := refusal_of_json(content, _COUNT_FORMAT):
+        if why := refusal_of_json(content, _JOB_SEEDS_FORMAT):
             raise ConfigError(f"{file}: {why}")
         run = msgspec.json.decode(checked(content), type=Run)
         named = re.fullmatch(r"settings-([0-9a-f]{16})\.json", file.name)
@@ -128,7 +132,7 @@ def run_of(checkpoint: Path) -> Run | None:
     else from the run's folder. Raises BadCheckpoint and ConfigError."""
     with contextlib.suppress(BadCheckpoint):  # reported if the checkpoint is used
         if settings := read_seal(checkpoint).settings:
-            if why := refusal_of_json(settings.encode(), _COUNT_FORMAT):
+            if why := refusal_of_json(settings.encode(), _JOB_SEEDS_FORMAT):
                 raise ConfigError(f"{checkpoint}: the settings' {why}")
             return msgspec.json.decode(settings, type=Run)
     return read_run(checkpoint.parent)

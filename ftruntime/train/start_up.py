@@ -4,7 +4,7 @@ The order is fixed, because each stage needs the one before:
 
 1. The script's arguments give a configuration.
 2. ``Resumption`` finds the job, imposes its settings, and loads a checkpoint if a new run begins.
-3. The data is compared with the job's. The constants of its order become part of the state.
+3. The data gets the job's seed, and is compared with the job's. Its constants become part of the state.
 4. The state, which is now complete, is hashed. That names the run and its folder of checkpoints.
 5. The initial state and the run's description are stored in that folder.
 """
@@ -12,6 +12,7 @@ The order is fixed, because each stage needs the one before:
 from __future__ import annotations
 
 from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -27,6 +28,7 @@ from ftruntime.driver.device.gradient_blocks import takes_scales
 from ftruntime.failure_record import FailureRecord, write_failure
 from ftruntime.observe import inform, say
 from ftruntime.observe._global_batch import GlobalBatch
+from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.config import JobConfig, Origin, check
 from ftruntime.protocol.description import LAYOUT
 from ftruntime.protocol.errors import ConfigError
@@ -50,7 +52,7 @@ from .feeds.iterated import IteratedFeed
 from .feeds.ramp import Ramp
 from .feeds.source import SourceFeed
 from .loop.body import Body
-from .loop.forms import LoopForm
+from .loop.forms import LoopForm, SourceForm
 from .membership.environment import Environment
 from .membership.failure_report import MisfitError, final_refusals
 from .membership.restarts import Request
@@ -58,6 +60,7 @@ from .membership.script_inputs import ScriptInputs
 from .membership.standalone import Standalone
 from .model.layout import ReplicaLayout
 from .model.replica_collectives import at_first_rank, largest
+from .runs._seed_choice import choose_seeds
 from .runs.phases import Phase
 from .runs.resumption import Resumption
 from .runs.script_program import ScriptProgram, layout_of
@@ -138,6 +141,7 @@ class StartUp:
         self._feed = script.feed
         self.trainee = trainee
         self.phase = script.phase or Phase(me)
+        self._seeds = JobSeeds()
 
     def enter(self, body: Body, execution: type[Execution]) -> Entry:
         """Run all stages, or only the first two if the job has finished this phase."""
@@ -310,6 +314,13 @@ class StartUp:
             same_data = False
             if me.position == 0:
                 say(f"replica {me.replica}: the script draws its data with {draw} {WITHOUT_SEED}")
+        # A launched job with source= draws by its id, and may be of a release that has stored no settings.
+        if program is not None and (script.standalone or not isinstance(script.form, SourceForm)):
+            choose = partial(choose_seeds, me, self._resumption, program.own, bool(self.phase.earlier))
+            self._seeds = at_first_rank(me.position, choose)
+        elif (run := self._resumption.predecessor) is not None:
+            self._seeds = JobSeeds.of(run.config)
+        apply_seeds(self._seeds, self._feed, trainee)
         config = self._with_data(program, same_data)
         if (request := script.request) and request.load and request.export and self._resumption.begins_anew:
             request.load()
@@ -349,7 +360,7 @@ class StartUp:
         """Add the digest of the initial state to ``config``, and return the job's checkpoint storage, if
         any."""
         me = self._me
-        of_data = self.config.initial_digest
+        of_data = self._seeds.tag + self.config.initial_digest
         if substitute := self._execution.state_digest:
             self.config = msgspec.structs.replace(self.config, initial_digest=substitute + of_data)
             return None
@@ -400,6 +411,12 @@ class StartUp:
         such a run, and the next restart finds that checkpoint again, so it needs no copy."""
         is_restart = self._script.standalone is not None and self._resumption.continues
         return self._me.begin_with if is_restart else None
+
+
+def apply_seeds(seeds: JobSeeds, feed: Feed, trainee: TorchTrainee) -> None:
+    """Seed the data and the updates. The loop's body gets the seeds through ``JobConfig.random_key``."""
+    feed.set_seeds(seeds)
+    trainee.update_key = f"update{seeds.tag}"
 
 
 def tell_trainee(trainee: TorchTrainee, me: Environment, config: JobConfig, ramp: Ramp | None) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
@@ -21,7 +22,8 @@ class RandomBatches(Feed):
     with a global CPU random generator.
 
     The generators of torch, NumPy and Python are seeded from the batch's place in the ledger, so a repeated
-    step gets the same draws. ``draw`` runs on the training thread and may use the device.
+    step gets the same draws. ``draw`` runs on the training thread and may use the device. The ``seed`` 0
+    stands for the script's.
     """
 
     def __init__(self, draw: Callable[[], Any], batch_size: int, *, seed: int = 0) -> None:
@@ -29,7 +31,11 @@ class RandomBatches(Feed):
             raise ConfigError(f"batch_size is {batch_size}: it must be at least 1")
         self._draw = self.maker = draw
         self.batch = batch_size
-        self._seed = seed
+        self._seed = self._given_seed = seed
+
+    def set_seeds(self, seeds: JobSeeds) -> None:
+        """Take the job's seed, unless ``seed`` is given."""
+        self._seed = self._given_seed or seeds.draws
 
     def open(self, config: JobConfig, share: Share, checkpoints: Path | None = None) -> None:
         """Check that two draws with one seed give the same batch. Raises ConfigError if they do not."""
@@ -42,6 +48,7 @@ class RandomBatches(Feed):
 
     def sample(self, position: int) -> dict[str, str]:
         """Hash the first batch, under a key that names its shape, so that only equal shapes are compared."""
+        self._seed = self._given_seed  # an earlier Trainer may have used this object
         first = self._drawn(0, 0)
         return {f"the first batch of shape {shapes(first)}": fingerprint(first)}
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from ftruntime.data import LedgerSampler, SampleId
 from ftruntime.data.sampler import batch_starts
+from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
@@ -109,6 +110,9 @@ class Feed(ABC):
                 f"data-parallel ranks: make it a multiple of {self.batch * ranks}"
             )
         return replace(config, microbatch=math.lcm(config.microbatch, self.batch * ranks))
+
+    def set_seeds(self, seeds: JobSeeds) -> None:  # noqa: B027
+        """Take the job's seeds, unless the data has its own. Call it between ``sample`` and ``configure``."""
 
     def first_shape(self) -> tuple[int, ...]:
         """Return the shape of the first batch's largest array, if ``configure`` has read that batch."""

@@ -15,6 +15,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, TensorD
 
 from ftruntime.data.order import Striping, random_bits
 from ftruntime.observe import say
+from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange, exhausted
@@ -30,7 +31,7 @@ from .mixture import HISTORY, Mixture, continue_mixture
 from .prefetch import Prefetcher
 from .ramp import Ramp
 from .repeated import sample_in, slots_for
-from .samplers import Order, order_of
+from .samplers import Order, _generator_of, order_of
 
 Numbers = tuple[int, ...]  # the samples of one batch, by their places in the job's sequence
 _PROBES = 8
@@ -54,6 +55,7 @@ class IndexedFeed(Feed):
         self.maker = loader.dataset
         self._limit = DamageLimit(max_damaged)
         self._order = order_of(loader)
+        self._seed = self._order.seed  # of what the dataset and the collator draw
         self.batch = batch = 1 if self._order.of_batches else batch
         self.epoch_size = self._order.size
         self._ramp: Ramp | None = None
@@ -79,6 +81,12 @@ class IndexedFeed(Feed):
             self._order.check_repeats()
         else:
             self._find_end()
+
+    def set_seeds(self, seeds: JobSeeds) -> None:
+        if _generator_of(self._loader) is None and not self._order.seed:
+            self._seed = seeds.draws
+            if seeds.order:
+                self._order = order_of(self._loader, seeds.order)
 
     def _find_end(self) -> None:
         """Find where the last epoch ends. A custom sampler must run through all epochs for that, since their
@@ -212,7 +220,9 @@ class IndexedFeed(Feed):
         max_damaged = self._limit.max_damaged
         sharers, uneven = divmod(config.ranks_per_replica, share.ranks)
         self._agreement = Agreement(share.part, 0 if uneven else sharers, max_damaged > 0) if shared else None
-        reader = _Reader(self._loader, self._order, self.batch, max_damaged, self._last_epoch, shared)
+        reader = _Reader(
+            self._loader, self._order, self._seed, self.batch, max_damaged, self._last_epoch, shared
+        )
         self._attributes = self._present_attributes()
         depth = config.samples_per_step // share.ranks // self.batch
         self._prefetcher = Prefetcher(reader, self._loader, depth, self._worker_seed(config))
@@ -227,7 +237,7 @@ class IndexedFeed(Feed):
         seeded from ``get_worker_info()``. Otherwise return 0, so that any replica reads samples alike."""
         if of_first_rank(self._is_repeatable and not self._may_differ):  # also at ranks without workers
             return 0
-        return random_bits(self._order.seed, config.origin.step, *self._share)
+        return random_bits(self._seed, config.origin.step, *self._share)
 
     def batches(self, ranges: Sequence[SampleRange], plan: Plan | None) -> list[Batch]:
         """Return this rank's batches. An unreadable sample counts towards ``max_damaged`` when its batch is
@@ -314,7 +324,7 @@ class IndexedFeed(Feed):
             return {}
         loader = copy.copy(self._loader)
         loader.num_workers = min(loader.num_workers, 1)
-        batches = _Reader(loader, self._order, self.batch, 0, self._last_epoch, shared=False)
+        batches = _Reader(loader, self._order, self._seed, self.batch, 0, self._last_epoch, shared=False)
         first = tuple(range(min(self.batch, self._order.size)))
         reader = Prefetcher(_Sampler(loader.dataset, self._order, batches), loader, 1)
         found: dict[str, str]
@@ -392,6 +402,7 @@ class _Reader(Dataset[Any]):
         self,
         loader: DataLoader[Any],
         order: Order | ReplayedOrder,
+        seed: int,
         batch: int,
         max_damaged: int,
         last_epoch: int,
@@ -401,6 +412,7 @@ class _Reader(Dataset[Any]):
         self._collate = loader.collate_fn
         self._batched = loader.batch_sampler is not None
         self._order = order
+        self._seed = seed
         self._batch = batch
         self._max_damaged = max_damaged
         self._epoch = -1
@@ -422,7 +434,7 @@ class _Reader(Dataset[Any]):
         raise SampleError(f"reads of one batch failed in {_BATCH_ATTEMPTS} attempts: check the storage")
 
     def _collated(self, numbers: Numbers) -> tuple[Batch | None, list[Damage]]:
-        with seeded(self._order.seed, *numbers[:1]):
+        with seeded(self._seed, *numbers[:1]):
             results = list(self._read(numbers))
             damages = [result for result in results if isinstance(result, Damage)]
             readable = [result for result in results if not isinstance(result, Damage)]

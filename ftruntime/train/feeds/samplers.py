@@ -43,20 +43,28 @@ class Order(NamedTuple):
         return epoch, int(self.index_at(random_bits(self.seed, epoch), place))
 
 
-def order_of(loader: Any) -> Order | ReplayedOrder:
-    """Return the sample order that the sampler of ``loader`` defines for the whole job. Raises ConfigError
-    for a sampler that cannot be replayed."""
+def _generator_of(loader: Any) -> Any:
+    """Return the ``generator=`` of ``loader`` or of its sampler, or None."""
+    batches = loader.batch_sampler
+    if batches is not None and _library_class(batches) != "BatchSampler":
+        return loader.generator
+    sampler = loader.sampler if batches is None else batches.sampler
+    # torchdata's samplers make themselves an unseeded generator.
+    own = None if type(sampler).__module__.startswith("torchdata") else getattr(sampler, "generator", None)
+    return own or loader.generator
+
+
+def order_of(loader: Any, seed: int = 0) -> Order | ReplayedOrder:
+    """Return the sample order that the sampler of ``loader`` defines for the whole job, with ``seed`` unless
+    it has its own. Raises ConfigError for a sampler that cannot be replayed."""
+    if generator := _generator_of(loader):
+        seed = generator.initial_seed()
     sampler = loader.sampler
     batches = loader.batch_sampler
     if batches is not None:
         if _library_class(batches) != "BatchSampler":
-            seed = loader.generator.initial_seed() if loader.generator else 0
             return ReplayedOrder(batches, loader.dataset, seed, of_batches=True)
         sampler = batches.sampler
-    # torchdata's samplers make themselves an unseeded generator.
-    own = None if type(sampler).__module__.startswith("torchdata") else getattr(sampler, "generator", None)
-    generator = own or loader.generator
-    seed = generator.initial_seed() if generator else 0
     match _library_class(sampler):
         case "SequentialSampler":
             return _listed(range(len(sampler)), seed, shuffle=False)

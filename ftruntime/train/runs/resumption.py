@@ -50,6 +50,7 @@ from ftruntime.failure_record import DAMAGED_CHECKPOINT, FailureRecord, write_fa
 from ftruntime.launch.preflight import leaders_answer
 from ftruntime.log.noted_config import noted_config
 from ftruntime.observe import inform, say
+from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.config import JobConfig, Origin, check, setting_of
 from ftruntime.protocol.description import LAYOUT, Program, packed, some
@@ -108,6 +109,9 @@ class Resumption:
         self._script = script
         self._previous: Run | None = None  # the run in the same folder that this one is or continues
         self._abandoned: Run | None = None  # a stopped run that has saved nothing, and that this one replaces
+        self._source: Run | None = (
+            None  # the run from whose checkpoint this one begins, perhaps another job's
+        )
         self._number = 0
         self._began_with = "" if me.begin_with is None or self._is_own(me.begin_with) else me.begin_with.name
         # Buckets differ between ranks, and rank 0 describes a run. All ranks must decide alike (!).
@@ -133,6 +137,15 @@ class Resumption:
     @property
     def found(self) -> Found:
         return self._found
+
+    @property
+    def predecessor(self) -> Run | None:
+        """The run that this process joins, continues, branches from or replaces, or else the last phase's."""
+        run, path = self._source or self._found.run, self._me.begin_with
+        if run is None and path is not None and self._phase.is_new:
+            with contextlib.suppress(BadCheckpoint):  # that phase's Trainer has reported it
+                return run_of(path)
+        return run
 
     @property
     def earlier_data_digest(self) -> str | None:
@@ -496,6 +509,7 @@ class Resumption:
             inform(f"replica {me.replica}: {count} samples {fate}")
         self._set_origin(origin if keeps_skips else replace(origin, skips=()))
         if run is not None:
+            self._source = run
             self.config = replace(self.config, random_key=run.config.random_key or run.config.initial_digest)
         if own:
             self._previous = run
@@ -628,6 +642,8 @@ class Resumption:
         if self.joins and run is not None and (self.stateless or run.config.initial_digest.endswith(digest)):
             digest = run.config.initial_digest
         config = replace(config, initial_digest=digest, random_key=self.config.random_key)
+        if self._source is not None and (seeds := JobSeeds.of(config)) != JobSeeds.of(self._source.config):
+            config = replace(config, random_key=f"{config.random_key}-{seeds.draws}")
         if self.joins or not self._looks or self._me.checkpoints is None:
             return config
         prefix = at_first_rank(self._me.position, lambda: self._unused_prefix(config))

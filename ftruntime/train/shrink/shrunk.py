@@ -16,6 +16,7 @@ from ftruntime.checkpoints.runs import INITIAL, read_run
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.joint_worker import JointWork, JointWorker
 from ftruntime.observe import observed
+from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.description import packed
 from ftruntime.protocol.errors import ConfigError
@@ -30,7 +31,7 @@ from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.process import RankProcess
 from ftruntime.train.runs.phases import Phase
 from ftruntime.train.runs.script_program import ScriptProgram
-from ftruntime.train.start_up import Entry, Script, tell_trainee
+from ftruntime.train.start_up import Entry, Script, apply_seeds, tell_trainee
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .body import ShrunkBody
@@ -131,6 +132,7 @@ class ShrunkProcess(RankProcess):
         self.entry = Entry(me, phase, self.config, self._execution, shelf, description, key)
         if run is not None and self._feed.state is not None:
             self._feed.state.counted = run.counted or {}
+        apply_seeds(JobSeeds.of(self.config), self._feed, trainee)
         self._prepare_feed()
         self.drivers = [
             Driver(

@@ -1,0 +1,104 @@
+"""Chooses the seeds of the job that a process enters (docs/train.md).
+
+    the start                                         its seeds
+    ------------------------------------------------  ---------------------------------------------
+    continues its job, or begins a later phase        the job's
+    begins a job                                      the script's
+    begins a job again that has saved nothing         the job's, or the script's after an edit
+    begins with another job's checkpoint              that job's
+    does so with a seed that was changed on purpose   that job's order, and the script's other draws
+
+A branch keeps the order because it begins within an epoch, where another would repeat and skip samples.
+Replicas that begin together agree through ``starts/seeds-KEY/N/seeds.json`` in the folder of checkpoints.
+"""
+
+from __future__ import annotations
+
+import time
+import zlib
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from ftruntime.checkpoints.deadline import JOIN_S, within
+from ftruntime.checkpoints.notes import create_note, read_note
+from ftruntime.checkpoints.runs import Run, noted_weights
+from ftruntime.observe import inform, say
+from ftruntime.protocol._job_seeds import JobSeeds
+from ftruntime.protocol.config import JobConfig
+from ftruntime.protocol.description import Program
+from ftruntime.train.checkpoints.initial_state import POLL_S, mark_start
+from ftruntime.train.membership.environment import Environment
+from ftruntime.train.membership.script_inputs import CHOSEN_SEED, SYSTEM_SEED
+from ftruntime.train.membership.standalone import launched
+
+from .resumption import Resumption
+
+FIRST_REPLICA_S: Final = 30.0  # the longest wait for the seed of replica 0
+
+
+def script_seed(program: Program) -> int | None:
+    """Return the seed that the script has set, or None. torch adds 2**64 to a negative one."""
+    return program.seed if min(program.seed, (1 << 64) - program.seed) < SYSTEM_SEED else None
+
+
+def has_other_seed(own: Program, run: Run) -> bool:
+    """Whether the script has a seed that is neither the job's, nor the one that it had in ``run``."""
+    return script_seed(own) not in (None, JobSeeds.of(run.config).draws or None, (run.program or own).seed)
+
+
+def choose_seeds(me: Environment, resumption: Resumption, own: Program, is_later_phase: bool) -> JobSeeds:
+    """Return the job's seeds. Only rank 0 of a replica calls it. Raises ConfigError."""
+    run, config = resumption.predecessor, resumption.config
+    if run is None and (resumption.found.head is not None or config.origin.ledger):
+        return JobSeeds()  # its release has stored no settings
+    if me.checkpoints is None and launched():  # nothing would tell a restart the first seed
+        if script_seed(own) and not me.replica and (run is None or has_other_seed(own, run)):
+            say(f"FTHSDP_CHECKPOINTS is not set, so the seed {own.seed} changes neither order nor dropout")
+        return JobSeeds() if run is None else JobSeeds.of(run.config)
+    if run is not None and (resumption.continues or is_later_phase):
+        seeds = JobSeeds.of(run.config)
+    else:
+        seeds = _proposed(own, run, me.begin_with)
+        if me.checkpoints is not None and me.replicas > 1:
+            seeds = _agreed(me, me.checkpoints, resumption.job_id, config, seeds)
+        if seeds.order != seeds.draws and not me.replica:
+            say(
+                f"the seed {seeds.draws} changes this branch's augmentation, dropout and noise, but not its "
+                "order of samples: for another order, give the loader a generator="
+            )
+    if script_seed(own) not in (None, seeds.draws) and not me.replica:
+        if run is None or has_other_seed(own, run):
+            inform(f"the job keeps the random numbers of its first start, so the seed {own.seed} is not used")
+    return seeds
+
+
+def _proposed(own: Program, run: Run | None, base: Path | None) -> JobSeeds:
+    """Return the seeds for a job that replaces ``run``, or that branches from its checkpoint ``base``."""
+    seed = script_seed(own) or 0
+    if run is None:
+        return JobSeeds(seed, seed)
+    kept, is_edited = JobSeeds.of(run.config), bool(own.edits(run.program or own))
+    if base is None:
+        return JobSeeds(seed, seed) if is_edited else kept
+    if not (has_other_seed(own, run) and (is_edited or seed < CHOSEN_SEED)):
+        return kept
+    is_of_a_replica = any(one.seed == seed for one in noted_weights(base.parent).values())
+    return kept if is_of_a_replica else kept._replace(draws=seed)
+
+
+def _agreed(me: Environment, checkpoints: Path, job_id: str, config: JobConfig, own: JobSeeds) -> JobSeeds:
+    """Return the seeds that were noted first. Replica 0 gets a lead, or the model of a script with
+    ``seed + replica`` would depend on which process starts faster."""
+    key = zlib.crc32(repr((job_id, me.token, config.replaces, config.origin)).encode())
+    lead_s = min(config.timeouts.start_grace, FIRST_REPLICA_S) if me.replica and any(own) else 0.0
+    deadline_s = time.monotonic() + lead_s
+    try:
+        mark = partial(mark_start, checkpoints / "starts" / f"seeds-{key:08x}", me)
+        file = within(JOIN_S, mark).with_name("seeds.json")
+        while time.monotonic() < deadline_s and not within(JOIN_S, file.exists):
+            time.sleep(POLL_S)
+        within(JOIN_S, partial(create_note, file, own))
+        return within(JOIN_S, partial(read_note, file, JobSeeds)) or own
+    except OSError:  # the store admits only replicas with equal seeds
+        return own

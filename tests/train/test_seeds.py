@@ -1,0 +1,138 @@
+"""The script's seed decides a new job's draws, and no later start changes them."""
+
+import os
+import shutil
+import signal
+import sys
+import time
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampler
+
+from fthsdp import Mixture, RandomBatches, Trainer
+from ftruntime.checkpoints.runs import read_run
+from tests.forked_jobs import run_job
+
+ALL = {"order", "augmentation", "noise", "hook"}
+
+
+class Images:
+    def __len__(self):
+        return 64
+
+    def __getitem__(self, index):
+        return index, torch.rand(1)
+
+
+class Shuffler:
+    def __len__(self):
+        return 64
+
+    def __iter__(self):
+        return iter(torch.randperm(64).tolist())
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return (Images()[index] for index in Shuffler())
+
+
+def loader(**options):
+    return lambda: DataLoader(Images(), 4, **options)
+
+
+DATA = {
+    "shuffled": (loader(shuffle=True), ALL),
+    "weighted": (loader(sampler=WeightedRandomSampler([1.0] * 64, 64)), ALL),
+    "custom": (loader(sampler=Shuffler()), ALL),
+    "mixture": (lambda: DataLoader(Mixture([Images(), Images()], [1, 1]), 4, shuffle=True), ALL),
+    "drawn": (lambda: RandomBatches(lambda: (torch.randint(64, (4,)), torch.rand(4, 1)), 4), ALL),
+    "in order": (loader(), ALL - {"order"}),
+    "distributed": (loader(sampler=DistributedSampler(Images(), 1, 0)), ALL - {"order"}),
+    "generator": (loader(shuffle=True, generator=torch.Generator().manual_seed(0)), {"noise", "hook"}),
+    "stream": (lambda: DataLoader(Stream(), 4), {"noise", "hook"}),
+}
+
+
+def fine_tune(seed, data="shuffled", until=2, in_step=lambda step: None, **options):
+    """Return the last step's draws of a job whose initial weights do not depend on ``seed``."""
+    torch.seed() if seed is None else torch.manual_seed(seed)
+    model, drawn = torch.nn.Linear(1, 1, bias=False), {}
+    torch.nn.init.ones_(model.weight)
+    options["after_update"] = lambda update: drawn.update(hook=torch.rand(1))
+    job = Trainer(model, torch.optim.SGD(model.parameters(), 0.1), DATA[data][0](), **options)
+    for step in job.steps(until):
+        for index, x in step:
+            drawn.update(order=index, augmentation=x, noise=torch.rand_like(x))
+            step.backward(model(x * drawn["noise"] + index[:, None] / 64).square().mean())
+        in_step(step)
+    return {name: value.tolist() for name, value in drawn.items()} | {"weight": model.weight.item()}
+
+
+def differing(one, other):
+    return {name for name in ALL if one[name] != other[name]}
+
+
+@pytest.mark.parametrize("data", DATA)
+def test_the_seed_reaches_all_draws_that_have_no_seed_of_their_own(data):
+    first = fine_tune(1, data)
+    assert differing(first, fine_tune(2, data)) == DATA[data][1]
+    assert fine_tune(1, data) == first
+
+
+def test_an_unseeded_script_draws_as_with_the_seed_0_and_a_negative_seed_counts():
+    assert fine_tune(None) == fine_tune(0) != fine_tune(-1)
+
+
+def launch(folder, train, ranks=1, replicas=1, **options):
+    def main():
+        sys.argv[1:] = []
+        result = train()
+        if os.environ["FTHSDP_REPLICA"] == os.environ["RANK"] == "0":
+            torch.save(result, folder / "result")
+
+    run_job(main, ranks, folder, replicas=replicas, **options)
+    return torch.load(folder / "result")
+
+
+@pytest.mark.slow
+def test_a_seed_from_the_clock_holds_through_a_kill_a_new_run_and_a_new_pod(tmp_path):
+    def kill(step):
+        if step.number == 1 and os.environ["FTHSDP_LIFE"] == "0":  # before the first save
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def start(seed, until, **options):
+        def train():
+            return fine_tune(10**9 + seed + int(os.environ["FTHSDP_LIFE"]), "custom", until, **options)
+
+        return launch(tmp_path / "run", train, checkpoints=str(tmp_path / "volume"))
+
+    start(0, 2, in_step=kill, epochs=3)
+    start(10, 4, epochs=4)
+    shutil.rmtree(tmp_path / "run")
+    assert start(20, 6, epochs=4) == fine_tune(10**9, "custom", 6, epochs=3)
+    assert {read_run(file.parent).format for file in tmp_path.glob("volume/*/settings-*")} == {6}
+
+
+@pytest.mark.slow
+def test_with_seed_plus_rank_the_job_takes_that_of_replica_0_even_if_it_is_late(tmp_path):
+    def plus_rank():
+        replica = int(os.environ["FTHSDP_REPLICA"])
+        while not replica and not any(tmp_path.glob("own/checkpoints/starts/seeds-*/*/1-0")):
+            time.sleep(0.1)
+        return fine_tune(7 + 2 * replica + int(os.environ["RANK"]), config={"min_replicas": 2})
+
+    expected = launch(tmp_path / "equal", lambda: fine_tune(7, config={"min_replicas": 2}), 2, 2)
+    assert launch(tmp_path / "own", plus_rank, 2, 2) == expected
+
+
+@pytest.mark.slow
+def test_a_branch_with_another_seed_keeps_only_the_order_and_says_so(tmp_path):
+    launch(tmp_path / "base", lambda: fine_tune(1))
+    base = tmp_path / "base/checkpoints"
+    same = launch(tmp_path / "same", lambda: fine_tune(1, until=4), begin_with=base)
+    other = launch(tmp_path / "other", lambda: fine_tune(2, until=4), begin_with=base)
+    assert same == fine_tune(1, until=4)
+    assert differing(same, other) == ALL - {"order"}
+    assert "generator=" in (tmp_path / "other/output").read_text()
