@@ -13,6 +13,7 @@ import os
 import shutil
 import socket
 import sys
+import time
 import uuid
 from collections.abc import Collection, Iterator
 from signal import SIGKILL, SIGSTOP, Signals
@@ -21,6 +22,7 @@ from typing import Final, NamedTuple, NoReturn
 import click
 import msgspec
 
+from ftruntime.observe import say
 from ftruntime.wire import Endpoint
 from ftruntime.wire.ends import family
 from ftruntime.wire.interface import own_addresses
@@ -43,6 +45,7 @@ MEETING: Final = ("master_addr", "rdzv_endpoint", "node_rank")
 JOIN_KEYS: Final = ("join_timeout", "timeout")
 NOTICE: Final = "FTHSDP_NOTICE_SECONDS"
 SHUTDOWN_S: Final = "30"
+_NAME_WAIT_S: Final = 120  # a cluster's DNS learns a new pod's name late, and remembers a miss for 30 s
 
 
 class Translation(NamedTuple):
@@ -206,7 +209,7 @@ class _Line:
             options.append(f"--ranks-per-node={self._each}")
         if nodes > 1 and self._program:
             head, port = self._endpoint()
-            address = _address(head)
+            address = _address(head) or self._late_address(head)
             if address.startswith("127.") and head not in (address, "localhost"):
                 head = address = _outer_address(head, address)
             is_head = self._is_head(head, address, port)
@@ -295,6 +298,17 @@ class _Line:
         if not (host and port.isdecimal() and int(port) < 1 << 16):
             raise click.UsageError(f"{host}:{port} is no HOST:PORT: name the first host, as head:29400")
         return host.strip("[]"), int(port)
+
+    def _late_address(self, host: str) -> str:
+        """Wait for the address of ``host`` if this may be the pod of that name. Others wait as nodes."""
+        variables = ("PET_MASTER_ADDR", "PET_RDZV_ENDPOINT", "KUBERNETES_SERVICE_HOST")
+        if not any(name in os.environ for name in variables) or (self._is_static and self._args.node_rank):
+            return ""
+        say(f"waiting up to {_NAME_WAIT_S} s for DNS to resolve {host}, the name of the job's first pod")
+        deadline = time.monotonic() + _NAME_WAIT_S
+        while not (address := _address(host)) and time.monotonic() < deadline:
+            time.sleep(1)
+        return address
 
     def _is_head(self, host: str, address: str, port: int) -> bool:
         """Return whether this command runs the launcher. Without a node rank, the first on ``host`` does."""
