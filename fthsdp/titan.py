@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from .adapters.versions import needs
+from .adapters.versions import check_torchtitan, needs
 
+check_torchtitan()
 with needs("torchtitan"):
     import torchtitan.config
     from torchtitan.observability import structured_logger

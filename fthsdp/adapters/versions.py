@@ -1,6 +1,7 @@
 """Checks a framework for the names that its adapter uses, many of which are private.
 
-Version numbers are not checked. A release that has these names works; otherwise the error names one it lacks.
+A release that has these names works; otherwise the error names one it lacks. Only torchtitan is also refused
+by its number, because each of its releases has needed another adapter.
 """
 
 from __future__ import annotations
@@ -8,9 +9,11 @@ from __future__ import annotations
 import inspect
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from importlib import metadata
 from typing import Any, Final, NoReturn
+
+from torch.torch_version import TorchVersion
 
 from ftruntime.train import ConfigError, final_refusals
 
@@ -34,6 +37,17 @@ def refuse(package: str, missing: str) -> NoReturn:
         f"{package} {version} lacks {missing}, which its adapter needs: install a release that "
         "docs/frameworks.md in fthsdp's sources lists, or a newer fthsdp"
     )
+
+
+@final_refusals()
+def check_torchtitan() -> None:
+    """Raise ConfigError for a release beyond those of the extra. A checkout may have no number."""
+    with suppress(metadata.PackageNotFoundError):
+        if TorchVersion(version := metadata.version("torchtitan")) >= "0.5.0a0":
+            raise ConfigError(
+                f"torchtitan {version} is installed, and fthsdp works with 0.3 and 0.4: "
+                "run pip install 'torchtitan<0.5'"
+            )
 
 
 @contextmanager
