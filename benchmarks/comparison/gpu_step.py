@@ -38,16 +38,16 @@ ROWS = {
     "FSDP2, 288 tensors": Row("FSDP2", 32, matmuls_s=0.8),
     "FSDP2, with fused AdamW": Row("FSDP2", 32, matmuls_s=0.8, fused=True),
     "DDP, 864 tensors": Row("DDP", 96, matmuls_s=1.2),
+    "FSDP2, with one rank": Row("FSDP2", 32, matmuls_s=0.8, ranks=1),
 }
 HEADINGS = ("job", "plain, ms", "floor", "fthsdp", "cost, ms", "plain CPU, ms", "CPU, ms", "waits")
-RANKS = 2
 SHORT_STEP_S = 0.3
 
 
-def _run_plain(main: Callable[[], None]) -> None:
-    shared = {"WORLD_SIZE": str(RANKS), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+def _run_plain(main: Callable[[], None], size: int) -> None:
+    shared = {"WORLD_SIZE": str(size), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
     with open("errors", "wb") as errors:
-        own = ({"RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(RANKS))
+        own = ({"RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(size))
         ranks = [Forked(main, [], shared | variables, errors) for variables in own]
     for rank in ranks:
         rank.wait()
@@ -56,13 +56,13 @@ def _run_plain(main: Callable[[], None]) -> None:
 
 
 @functools.cache
-def costs_of(loop: Callable[[Training], None], row: Row, steps: int, ranks: int = RANKS) -> list[Cost]:
+def costs_of(loop: Callable[[Training], None], row: Row, steps: int) -> list[Cost]:
     folder = Path(tempfile.mkdtemp(dir=Path.cwd()))
     main = functools.partial(run_rank, loop, row, steps, folder / "costs")
     if loop in (Training.plain, Training.floor):
-        _run_plain(main)
+        _run_plain(main, row.ranks)
     else:
-        run_job(main, ranks // row.replicas, folder / "run", replicas=row.replicas)
+        run_job(main, row.ranks // row.replicas, folder / "run", replicas=row.replicas)
     return [Cost(*cost) for cost in json.loads((folder / "costs").read_text())]
 
 
@@ -83,7 +83,7 @@ def _line(name: str, steps: int) -> list[str]:
 
 
 def _launchers(steps: int) -> str:
-    costs = costs_of(Training.both_launchers, Row("FSDP2", 32, fused=True), 2 * steps + 1, ranks=1)[
+    costs = costs_of(Training.both_launchers, Row("FSDP2", 32, fused=True, ranks=1), 2 * steps + 1)[
         WARM_STEPS % 2 :
     ]
     pairs = list(zip(costs[::2], costs[1::2], strict=False))

@@ -46,6 +46,7 @@ class Row(NamedTuple):
     replicas: int = 1
     fused: bool | None = None
     matmuls_s: float = 0.4  # of a step
+    ranks: int = 2  # of all replicas
 
 
 class Block(nn.Module):
