@@ -79,7 +79,7 @@ def main() -> None:
     try:
         build(options.folder, options.opt_level)
     except ImportError as error:
-        sys.exit(f"{error}: pip install -c constraints.txt -e '.[compiled]' brings it")
+        sys.exit(f"{error}: pip install -e '.[compiled]' brings it")
     print(f"{VARIABLE}={options.folder} uses it")
 
 

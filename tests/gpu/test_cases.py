@@ -26,7 +26,7 @@ CASE_S = 3600  # only against a hang: the case of 200 model families needs over 
 END_S = 60
 REAL_TIME = re.compile(r"through_a_kill|that_a_fault_hits|meet_faults|a_zombie")
 NIGHTLY = re.compile(r"every_family_of|no_operator_of_the_database")
-ONLY_ON_NEWEST = ("command", "example", "witness")
+ONLY_ON_NEWEST = ("command", "witness")
 PLANTS_RACE = re.compile(r"is_a_race|race_is_reported|hides_no_race|protects_only|planted_mistakes")
 
 
