@@ -54,6 +54,8 @@ class Gap:
     again: bool = False  # the step had been committed before
     quiet: bool = True  # nothing but rounds happened
     marks: list[Mark] = field(default_factory=list)
+    shares: float = 0.0  # that its commit trained; a whole replica's step is 1
+    lacking: float = 0.0  # shares that shrunk replicas cost it
 
     @property
     def seconds(self) -> float:
@@ -172,6 +174,7 @@ class Timeline:
         gap.again = closed["step_after"] <= self._highest
         self._highest = max(self._highest, closed["step_after"])
         self.kept.append((closed["step_after"], self._shares))
+        gap.shares, gap.lacking = self._shares, self._lacking
         self._lacked += self._lacking
         self._end_gap(gap)
         self._gap = Gap(self.now)
@@ -210,10 +213,10 @@ class Timeline:
         gap.stretch, self._shares = longest / self._usual_samples, sum(samples) / self._usual_samples
         self._lacking = len(speeds) * gap.stretch - self._shares if min(speeds) < 1 else 0.0
 
-    def finish(self) -> Stalls:
-        """Compute the result. No entries may follow."""
+    def finish(self, step_s: float = 0.0) -> Stalls:
+        """Compute the result. No entries may follow. ``step_s`` is an undisturbed step's time, if known."""
         commits = len(self.gaps)
-        expected = _expected(self.gaps)
+        expected = step_s or _expected(self.gaps)
         gap, self._gap = self._gap, None
         if gap is not None and self._highest != self._steps:
             self._end_gap(gap)

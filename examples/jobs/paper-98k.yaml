@@ -19,9 +19,9 @@ failures:
   restart_seconds: 600      # a replica is away for ten minutes, as published
 
 accept:
-  effective_training_time: 0.94
+  effective_training_time: 0.93
   longest_stall_seconds: 180
 
 run:
   hours: 3
-  seeds: 40                 # 400 failures, since the threshold is close; --seeds 5 gives a first answer
+  seeds: 10                 # 100 failures; a threshold of 0.94 needs --seeds 40

@@ -22,3 +22,4 @@ failures:
 
 accept:
   lost_steps: 300           # about five times a month, the second replica fails while the first is away
+  longest_stall: 5 min      # nothing trains then until both have restarted

@@ -8,7 +8,6 @@ from pathlib import Path
 import click
 
 from ..cli import OK, WRONG, UserError
-from ..validate.emulated import steps_of
 from ..validate.job_file import read_job
 from ..validate.options import command_line, folder, run_options, tell, with_runs, write_answer
 from ..validate.report import check_libraries
@@ -61,7 +60,7 @@ def sweep(
         job = with_runs(read_job(job_file, folders, settings), seeds, hours, jobs)
         check_libraries()
         plan = Plan(job, [axis(job, text) for text in vary])
-        with ProgressBar(sum(steps_of(task.job) for task in plan.tasks), quiet) as bar:
+        with ProgressBar(sum(task.steps for task in plan.tasks), quiet) as bar:
             results = carry_out(plan.tasks, ResultCache(out / SEEDS), jobs, engine, bar.update)
         swept = plan.swept(results)
         command = command_line("sweep", job_file, folders, settings)

@@ -11,7 +11,6 @@ from ..cli import OK, WRONG
 from ..pool import LOCAL
 from ..validate.answer import Answer, refused
 from ..validate.capacity import capacity
-from ..validate.emulated import steps_of
 from ..validate.gpu_loss import estimate
 from ..validate.job import PlannedJob
 from ..validate.job_file import read_job
@@ -80,7 +79,7 @@ def _answer(
     if not all(check.ok for check in checks):
         return refused(job, checks), []
     tasks = tasks_of(job, out if engine == LOCAL else None)
-    with ProgressBar(sum(steps_of(task.job) for task in tasks), quiet) as bar:
+    with ProgressBar(sum(task.steps for task in tasks), quiet) as bar:
         found, runs = emulated(job, checks, tasks, out, jobs, engine, bar.update)
     return msgspec.structs.replace(found, gpu_loss=estimate(job, stalled_share(found.lost))), runs
 

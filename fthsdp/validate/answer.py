@@ -11,12 +11,14 @@ import msgspec
 from emulator.results.summary import release
 from ftruntime.protocol.config import Timeouts
 
+from ._failure_kinds import expected_outages, failure_kinds, unlogged_overlaps
 from .assumptions import Assumption, assumptions
 from .availability import (
     INITIAL_WEIGHTS,
     MAINTENANCE,
     NO_SPARE,
     ROLLBACKS,
+    UNLIKELY,
     long_term_losses,
     outages_in_plan,
     steps_per_rollback,
@@ -24,8 +26,9 @@ from .availability import (
 from .capacity import Check
 from .compare import Part, System, parts, systems, with_absence
 from .emulated import away_seconds, mtbf_seconds
-from .gpu_loss import GpuLossEstimate
+from .gpu_loss import GpuLossEstimate, shrunk_share
 from .job import Accept, PlannedJob
+from .job_file import MOST_RUN_HOURS, MOST_RUN_STEPS
 from .more_replicas import more_replicas
 from .plan import Plan, plan
 from .record import duration_text, reading
@@ -37,6 +40,7 @@ from .survey import Survey, survey
 SCHEMA = 1
 TRAINING_TIME = "effective training time"  # name of the check that compares it with what is asked for
 LONGEST_STALL = "longest stall"
+FAILURES_A_SEED = 4  # that are advised if the sample is too small
 
 
 class Lever(msgspec.Struct, frozen=True):
@@ -44,6 +48,20 @@ class Lever(msgspec.Struct, frozen=True):
 
     what: str
     gain: float
+
+
+class _KindResult(msgspec.Struct, frozen=True):
+    """Holds what the worst form of a kind of failure did in a run of its own.
+
+    share, expected:  its part of all failures, and their number in the planned days
+    cost_seconds:     an upper bound on the training time that one of them costs
+    """
+
+    name: str
+    share: float
+    expected: float
+    stall_seconds: float
+    cost_seconds: float
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,6 +84,8 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     gpu_loss:     restarting against shrinking (``gpu_loss.py``); null where it was not estimated
     invariants:   name -> [times checked, times violated]
     seeds:        (seed, effective training time, failures that struck, trace hash) of each run
+    virtual_hours:  the time that those runs cover; ``skipped_hours`` of it were steady, and not emulated
+    kinds:        the stall and the cost of each kind of failure that the job can expect
     assumptions:  the figures that the answer rests on, each with its source
     survey:       statistics of the whole failure log (``survey.py``)
     bursts:       report lines on the worst bursts of failures
@@ -93,6 +113,8 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     invariants: dict[str, tuple[int, int]] = {}
     seeds: list[tuple[int, float, int, str]] = []
     virtual_hours: float = 0.0
+    skipped_hours: float = 0.0
+    kinds: list[_KindResult] = []
     min_replicas: int = 0
     assumptions: list[Assumption] = []
     survey: Survey = Survey()
@@ -123,13 +145,16 @@ def answer(
     runs: Sequence[SeedResult],
     drill: SeedResult,
     bursts: Sequence[SeedResult] = (),
+    struck: Sequence[SeedResult] = (),
 ) -> Answer:
     """Build the go or no-go verdict from the emulated ``runs``. The stress run ``drill`` is checked only for
-    invariants. The runs of the worst failure ``bursts`` are also checked for stalls and lost steps."""
-    emulated = _effective(job, runs)
+    invariants. The runs of the worst failure ``bursts`` are also checked for stalls and lost steps. Those in
+    ``struck`` show what each kind of failure does, whether or not ``runs`` have drawn it."""
+    kinds = _kind_results(job, struck)
+    emulated = _effective(job, runs, kinds)
     effective, lost = _with_long_term_losses(job, runs, emulated)
     compared = _compared(job, emulated, lost)
-    stall = _stall_check(job, [*runs, *bursts])
+    stall = _stall_check(job, [*runs, *bursts], kinds)
     limits_stalls = applies(job, "longest_stall_seconds")
     trains = _effective_check(job, effective, lost, runs)
     best = with_best_storage(job)
@@ -140,7 +165,7 @@ def answer(
         trains,
         *([stall] if limits_stalls else []),
         *([_lost_steps_check(job, runs, bursts)] if applies(job, "lost_steps") else []),
-        _safety_check(runs, drill, bursts),
+        _safety_check(runs, drill, bursts, {kind.name: run for kind, run in zip(kinds, struck, strict=True)}),
     ]
     reasons = _reasons([*checks, *accepted])
     return Answer(
@@ -159,11 +184,13 @@ def answer(
         plan=plan(job, effective, lost, compared, go=not reasons, longest_stall_s=stall.used * limits_stalls),
         parts=parts(runs),
         levers=_levers(lost),
-        invariants=_invariants([*runs, drill, *bursts]),
+        invariants=_invariants([*runs, drill, *bursts, *struck]),
         bursts=_burst_lines(job, bursts),
         more_replicas=more_replicas(job),
         seeds=[(run.seed, run.effective, len(run.history.strikes), run.trace_hash) for run in runs],
         virtual_hours=sum(run.seconds for run in runs) / 3600,
+        skipped_hours=sum(run.skipped_seconds for run in runs) / 3600,
+        kinds=kinds,
         min_replicas=job.min_replicas,
         assumptions=assumptions(job),
         survey=survey(job),
@@ -186,32 +213,51 @@ def _struck(job: PlannedJob, run: SeedResult) -> float:
     return sum(min(1.0, (run.seconds - strike.at) / away) for strike in run.history.strikes)
 
 
-def _effective(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
+def _kind_results(job: PlannedJob, struck: Sequence[SeedResult]) -> list[_KindResult]:
+    found = []
+    for kind, run in zip(failure_kinds(job), struck, strict=False):
+        cost_s = (1 - run.effective) * run.seconds / max(1, len(run.history.strikes)) + run.pending_seconds
+        if run.pending_seconds:  # Only the first run has seen how long all wait for a replica that returns.
+            cost_s += struck[0].lost["join"] * struck[0].seconds
+        found.append(_KindResult(kind.name, kind.share, kind.expected, run.longest_stall_seconds, cost_s))
+    return found
+
+
+def _effective(job: PlannedJob, runs: Sequence[SeedResult], kinds: Sequence[_KindResult]) -> Spread:
     """Return the effective training time of ``runs``, with its confidence interval.
 
     Most losses are estimated per failure. The time lost to shrunk replicas is averaged over the runs instead,
     because it stems mostly from failures that happened before a run began.
     """
-    left = _left_by_failures(job, runs)
+    left = share_left(_with_undrawn(_failure_cost(job, runs), runs, kinds), mtbf_seconds(job))
     if not job.shrinks:
         return left
     shrunk = mean_share([run.lost[SHRUNK] for run in runs])
+    if not all(run.lost[SHRUNK] for run in runs):  # Shortages are then too rare for these runs to measure.
+        shrunk = msgspec.structs.replace(shrunk, high=max(shrunk.high, shrunk_share(job)))
     shares = (left.mean - shrunk.mean, left.low - shrunk.high, left.high - shrunk.low)
     return Spread(*(max(0.0, share) for share in shares))
 
 
-def _left_by_failures(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
-    """Return the effective training time at the job's failure rate, with its confidence interval.
+def _with_undrawn(cost: Spread, runs: Sequence[SeedResult], kinds: Sequence[_KindResult]) -> Spread:
+    """Widen the interval of a failure's ``cost`` by the kinds of failure that no run has drawn."""
+    undrawn = [kind for kind in kinds if not any(kind.name in run.kinds for run in runs)]
+    more_s = sum(kind.share * (kind.cost_seconds - cost.high) for kind in undrawn)
+    return msgspec.structs.replace(cost, high=cost.high + max(0.0, more_s))
+
+
+def _failure_cost(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
+    """Return the seconds of training that a failure costs, with a confidence interval.
 
     If the runs had no failure, the cost of one must be assumed. The mean then assumes that a failure idles
-    one replica for the time of a restart. The lower bound assumes that it idles all replicas.
+    one replica for the time of a restart. The upper bound assumes that it idles all replicas.
     """
     struck = [_struck(job, run) for run in runs]
     lost = [max(0.0, 1 - run.effective - run.lost.get(SHRUNK, 0.0)) * run.seconds for run in runs]
     if not sum(struck) or not sum(lost):
         away = away_seconds(job)
-        return share_left(Spread(away / job.layout.replicas, 0.0, away), mtbf_seconds(job))
-    return share_left(each_costs(lost, struck), mtbf_seconds(job))
+        return Spread(away / job.layout.replicas, 0.0, away)
+    return each_costs(lost, struck)
 
 
 def _lost(job: PlannedJob, runs: Sequence[SeedResult], effective: Spread) -> dict[str, float]:
@@ -238,7 +284,9 @@ def _with_long_term_losses(
     for name, share in losses.items():
         lost = lost | {name: emulated.mean * left * share}
         left *= 1 - share
-    return Spread(emulated.mean * left, emulated.low * left, emulated.high * left), lost
+    undrawn_steps = (expected_outages(job) - outages_in_plan(job)) * steps_per_rollback(job)
+    least = left * max(0.0, 1 - undrawn_steps * job.model.step_seconds / 86_400 / job.plan.days)
+    return Spread(emulated.mean * left, emulated.low * least, emulated.high * left), lost
 
 
 def _compared(job: PlannedJob, emulated: Spread, lost: dict[str, float]) -> list[System]:
@@ -263,7 +311,7 @@ def _burst_lines(job: PlannedJob, bursts: Sequence[SeedResult]) -> list[str]:
     lines = [f"{period}, all replicas {outages}. The worst bursts were emulated:"]
     for burst, run in zip(found.worst, bursts, strict=False):
         down = f"{burst.replicas} of {job.layout.replicas} replicas are down"
-        stall = duration_text(max((each.seconds for each in run.history.stalls), default=0.0))
+        stall = duration_text(run.longest_stall_seconds)
         day = burst.end % found.seconds / 86_400  # The log begins again for each part of a larger cluster.
         lines.append(f"on day {day:,.1f}, {down}, and training stands still for {stall}")
     return lines
@@ -280,10 +328,17 @@ def _lost_steps_check(job: PlannedJob, runs: Sequence[SeedResult], bursts: Seque
     outages of all replicas that are expected during the planned days."""
     lost = max(sum(run.rolled_back for run in runs), *(run.rolled_back for run in bursts), 0)
     why = f"{lost:,} committed steps were lost to rollbacks"
-    if expected := outages_in_plan(job):
+    warning = ""
+    if expected := expected_outages(job):
         outages = max(1, round(expected))
-        lost = max(lost, math.ceil(outages * steps_per_rollback(job)))
+        # One rollback loses up to twice the mean. This is the most that is not unlikely.
+        at_worst = 2 * (1 - UNLIKELY / expected)
+        lost = max(lost, math.ceil(max(outages, at_worst) * steps_per_rollback(job)))
         why = f"about {lost:,} committed steps are lost to {outages:,} rollbacks in {job.plan.days:g} days"
+    elif 2 * steps_per_rollback(job) > job.accept.lost_steps:
+        warning = _short_log_warning(job, job.layout.replicas)
+    if not (lost or warning):
+        why += f", and none is expected in {job.plan.days:g} days"
     ok = lost <= job.accept.lost_steps
     return Check(
         name="lost steps",
@@ -292,22 +347,37 @@ def _lost_steps_check(job: PlannedJob, runs: Sequence[SeedResult], bursts: Seque
         limit=job.accept.lost_steps,
         unit="steps",
         why=why,
-        mend="" if ok else "use more replicas, save checkpoints more often, or raise accept.lost_steps",
+        mend=warning if ok else "use more replicas, save checkpoints more often, or raise accept.lost_steps",
     )
 
 
-def _safety_check(runs: Sequence[SeedResult], drill: SeedResult, bursts: Sequence[SeedResult]) -> Check:
+def _short_log_warning(job: PlannedJob, replicas: int) -> str:
+    if not (count := unlogged_overlaps(job, replicas)):
+        return ""
+    return (
+        f"the log is shorter than the job, and independent failures would take {replicas} replicas down at "
+        f"once {count:,.1f} times in the rest: give a longer log, or failures.mtbf in its place"
+    )
+
+
+def _safety_check(
+    runs: Sequence[SeedResult], drill: SeedResult, bursts: Sequence[SeedResult], struck: dict[str, SeedResult]
+) -> Check:
     wrong = [f"seed {run.seed}: {line}" for run in runs for line in run.failures]
     wrong += [f"drill: {line}" for line in drill.failures]
     wrong += [f"burst {number}: {line}" for number, run in enumerate(bursts, 1) for line in run.failures]
-    checked = sum(times for times, _ in _invariants([*runs, drill, *bursts]).values())
+    wrong += [f"after {name}: {line}" for name, run in struck.items() for line in run.failures]
+    every = [*runs, drill, *bursts, *struck.values()]
+    checked = sum(times for times, _ in _invariants(every).values())
+    failures = sum(len(run.history.strikes) for run in every)
     return Check(
         name="safety",
         ok=not wrong,
         used=len(wrong),
         limit=0,
         unit="failures",
-        why="; ".join(wrong) or f"all invariants held, {checked:,} times checked",
+        why="; ".join(wrong)
+        or f"all invariants held, {checked:,} times checked in runs with {failures:,} failures",
     )
 
 
@@ -319,7 +389,7 @@ def _effective_check(
     form = percent_format(effective, least)
     remedies = []
     if effective.low < least <= effective.high:
-        remedies.append(f"more seeds may settle it: set run.seeds to {4 * len(runs)}")
+        remedies.append(_larger_sample(job, len(runs)))
     if effective.mean < least:
         (lever, *_) = _levers(lost)
         remedies.append(f"what helps most: {lever.what} (+{lever.gain:.1%})")
@@ -332,6 +402,14 @@ def _effective_check(
         why=f"{_training_time_text(job, effective, runs, form)}; {least:{form}} are asked for",
         mend="; ".join(remedies),
     )
+
+
+def _larger_sample(job: PlannedJob, seeds: int) -> str:
+    hours = math.ceil(min(MOST_RUN_HOURS, FAILURES_A_SEED * mtbf_seconds(job) / 3600))
+    hours = min(hours, int(MOST_RUN_STEPS * job.model.step_seconds / 3600))
+    if hours > 4 * job.run.hours:
+        return f"more failures may settle it: set run.hours to {hours}"
+    return f"more seeds may settle it: set run.seeds to {4 * seeds}"
 
 
 def _training_time_text(job: PlannedJob, effective: Spread, runs: Sequence[SeedResult], form: str) -> str:
@@ -347,19 +425,36 @@ def _training_time_text(job: PlannedJob, effective: Spread, runs: Sequence[SeedR
     return f"{effective.mean:{form}} of the time trains ({spread}, from {struck:,} failures)"
 
 
-def _stall_check(job: PlannedJob, runs: Sequence[SeedResult]) -> Check:
-    longest = max((stall.seconds for run in runs for stall in run.history.stalls), default=0.0)
-    if job.layout.replicas == 1:  # also if no failure has struck in the emulated hours
+def _stall_check(job: PlannedJob, runs: Sequence[SeedResult], kinds: Sequence[_KindResult]) -> Check:
+    """Check the stalls of ``runs``, and those of all kinds of failure but the unlikely worst."""
+    longest = max(run.longest_stall_seconds for run in runs)
+    if job.layout.replicas == 1:  # also if a failure is unlikely
         longest = max(longest, away_seconds(job))
-    limit = job.accept.longest_stall_seconds
+    why = f"at worst all replicas stood still for {longest:,.0f} s"
+    limit, days = job.accept.longest_stall_seconds, f"{job.plan.days:g} days"
+    warning = ""
+    if away_seconds(job) > limit:
+        warning = _short_log_warning(job, job.layout.replicas - job.min_replicas + 1)
+    expected = 0.0
+    for kind in sorted(kinds, key=lambda kind: (-round(kind.stall_seconds, 1), -kind.expected)):
+        stall = f"{kind.stall_seconds:,.0f} s after {kind.name}"
+        expected += kind.expected
+        if kind.stall_seconds <= longest:
+            break
+        if expected > UNLIKELY:
+            longest = kind.stall_seconds
+            why = f"at worst all replicas stood still for {stall} ({kind.expected:,.2f} expected in {days})"
+            break
+        if kind.stall_seconds > limit:
+            warning = warning or f"they would for {stall}, but that is unlikely in {days}"
     return Check(
         name=LONGEST_STALL,
         ok=longest <= limit,
         used=longest,
         limit=limit,
         unit="s",
-        why=f"at worst all replicas stood still for {longest:,.0f} s",
-        mend="" if longest <= limit else _stall_remedy(job, longest),
+        why=why,
+        mend=warning if longest <= limit else _stall_remedy(job, longest),
     )
 
 
@@ -371,6 +466,8 @@ def _stall_remedy(job: PlannedJob, seconds: float) -> str:
         return (
             f"set layout.min_replicas to {left}, which the worst burst leaves, or raise accept.longest_stall"
         )
+    if job.min_replicas == 1:
+        return "use more replicas, or raise accept.longest_stall"
     return "use more replicas or a lower layout.min_replicas, or raise accept.longest_stall"
 
 

@@ -1,4 +1,4 @@
-"""Converts a job file to emulator settings with only two ranks per replica, so that a run takes minutes.
+"""Converts a job file to emulator settings with only two ranks per replica, so that a run takes seconds.
 
 The cost of a failure does not depend on how many ranks of a replica are emulated. It matters only whether the
 failed rank is the replica's leader. So rank 0 stands for the leader, and rank 1 for all other ranks. Faults
@@ -101,7 +101,7 @@ def _shrinking(job: PlannedJob, settings: RunSettings) -> RunSettings:
 
 
 def steps_of(job: PlannedJob) -> int:
-    """Return the number of steps that one emulated run commits."""
+    """Return the number of steps in one run, including those that are skipped."""
     return max(1, round(job.run.hours * 3600 / job.model.step_seconds))
 
 
@@ -158,11 +158,14 @@ def faults_of(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
     A replica that restarts always finds a spare host: a shortage takes days to build up, and is computed in
     ``availability.py``.
     """
+    return as_emulated(job, whole_faults_of(job, seed))
+
+
+def whole_faults_of(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
+    """Return the faults of one seed, at the ranks of the whole job."""
     if job.shrinks:
-        found = faults_with_repairs(job, seed)
-    else:
-        found = _interruptions(job, seed, _begin_seconds(job, seed), None)
-    return as_emulated(job, found)
+        return faults_with_repairs(job, seed)
+    return _interruptions(job, seed, _begin_seconds(job, seed), None)
 
 
 def as_emulated(

@@ -127,6 +127,19 @@ def estimate(job: PlannedJob, stalled: float) -> GpuLossEstimate | None:
     return GpuLossEstimate([86_400 / gap_s for gap_s in gaps_s], spares, curves)
 
 
+def shrunk_share(job: PlannedJob) -> float:
+    """Return the share of time that a job which shrinks loses for want of spare hosts, in the long run."""
+    shrink, repair_s = job.shrink, 3600 * job.failures.repair_hours
+    end_s = repair_s + MEASURED_FAILURES * mtbf_seconds(job)
+    failures = failures_until(job, end_s)
+    spared = Policy(shrink.domain_gpus, shrink.extra_power, True, shrink.by).settings(job, 0)
+    whole, shrunk = (
+        Model(job, settings).trained_share(failures, repair_s, end_s)
+        for settings in (spared, settings_of(job, 0))
+    )
+    return max(0.0, whole - shrunk)
+
+
 class Model:
     """Simulates how replicas restart or shrink as GPUs fail and are repaired, without running the
     protocol."""

@@ -58,7 +58,8 @@ class Watcher:
     """Builds a run's ``History`` from its event log: call ``observe`` with each entry, then ``finish``."""
 
     def __init__(self, steps: int | None = None) -> None:
-        self._timeline = Timeline(steps)
+        self.timeline = Timeline(steps)
+        self.has_rolled_back = False
         self._since: dict[int, tuple[str, float]] = {}
         self._spans: list[Span] = []
         self._strikes: list[Strike] = []
@@ -67,8 +68,9 @@ class Watcher:
 
     def observe(self, entry: Entry) -> None:
         """Add the next entry of the log to the history."""
-        self._timeline.observe(entry)
+        self.timeline.observe(entry)
         kind, now = entry[0], entry[1]
+        self.has_rolled_back |= kind == "head" and entry[9] is not None
         if kind == "head" and entry[8] is not None:
             self._planned(entry[8], now)
         elif kind == "register":
@@ -100,20 +102,20 @@ class Watcher:
         if fault.get("cause"):
             self._strikes.append(Strike(now, -1 if replica is None else replica, fault["cause"]))
 
-    def finish(self) -> tuple[History, Stalls]:
-        """Return the history, and the lost time by phase."""
-        stalls = self._timeline.finish()
-        now = self._timeline.now
+    def finish(self, step_s: float = 0.0) -> tuple[History, Stalls]:
+        """Return the history, and the lost time by phase. ``step_s`` is an undisturbed step's time."""
+        stalls = self.timeline.finish(step_s)
+        now = self.timeline.now
         for replica, (state, since) in sorted(self._since.items()):
             self._spans.append(Span(replica, state, since, now))
         late = stalls.expected * (1 + TOLERANCE)
         found = [
             Stall(gap.begin, gap.seconds - stalls.expected * gap.stretch)
-            for gap in self._timeline.gaps
+            for gap in self.timeline.gaps
             if gap.seconds > late * gap.stretch
         ]
         spans = sorted(self._spans, key=lambda span: (span.replica, span.begin))
-        history = History(now, self._timeline.replicas, spans, self._strikes, found, self._catch_ups)
+        history = History(now, self.timeline.replicas, spans, self._strikes, found, self._catch_ups)
         return history, stalls
 
 

@@ -149,11 +149,13 @@ def _tiles(found: Answer) -> list[Tile]:
         return [gib]
     mean, low, high = found.effective.mean, found.effective.low, found.effective.high
     stalls = (check.used for check in found.acceptance if check.name == LONGEST_STALL)
-    longest = next(stalls, max([away_seconds(found.job), *found.stalls]))  # one replica waits for its restart
+    seen = [*found.stalls, *(kind.stall_seconds for kind in found.kinds)]
+    longest = next(stalls, max([away_seconds(found.job), *seen]))  # one replica waits for its restart
+    returns = Tile(f"{median_of(found.catch_ups) / 60:,.1f} min", "until a new process trains")
     return [
         Tile(f"{mean:.1%}", f"of the time trains; 95 % sure: {low:.1%} to {high:.1%}", "effective.mean"),
         Tile(f"{longest:,.0f} s", "all replicas waited, at worst"),
         Tile(f"{rate_text(86_400 / found.gap_seconds)} a day", "failures"),
-        Tile(f"{median_of(found.catch_ups) / 60:,.1f} min", "until a new process trains"),
+        *([returns] if found.catch_ups else []),
         gib,
     ]

@@ -24,9 +24,8 @@ from emulator.results.run_folder import RunDir, write_atomic
 from ftruntime.protocol.errors import ConfigError
 
 from ..pool import RAY, in_order, process_pool
-from .emulated import steps_of
 from .job import PlannedJob
-from .seed import GO_ON, SeedResult, run_seed
+from .seed import GO_ON, SeedResult, emulated_steps, run_seed
 
 LOOK_S = 0.5  # polling interval for progress
 
@@ -39,6 +38,11 @@ class Task(NamedTuple):
     job: PlannedJob
     seed: int
     keep: Path | None = None
+
+    @property
+    def steps(self) -> int:
+        """About how many steps are emulated."""
+        return emulated_steps(self.job, self.seed)
 
     @property
     def name(self) -> str:
@@ -101,7 +105,7 @@ def carry_out(
     """
     found = {number: kept.get(task) for number, task in enumerate(tasks)}
     missing = [number for number, result in found.items() if result is None]
-    done = sum(steps_of(task.job) for task, result in zip(tasks, found.values(), strict=True) if result)
+    done = sum(task.steps for task, result in zip(tasks, found.values(), strict=True) if result)
     on_progress(done)
     somewhere = _in_cluster if engine == RAY else _here
     for number, result in somewhere(
@@ -130,16 +134,18 @@ def _here(tasks: list[Task], jobs: int, on_progress: OnProgress) -> Iterator[tup
 def _in_pool(
     pool: ProcessPoolExecutor, tasks: list[Task], notes: list[Path], on_progress: OnProgress
 ) -> Iterator[tuple[int, SeedResult]]:
-    steps = [0] * len(notes)
+    steps, totals = [0] * len(notes), [task.steps for task in tasks]
     waiting: dict[Future[SeedResult], int] = {
         pool.submit(run_seed, *task, note): number
         for number, (task, note) in enumerate(zip(tasks, notes, strict=True))
     }
     while waiting:
         for future in wait(waiting, LOOK_S, FIRST_COMPLETED).done:
-            yield waiting.pop(future), future.result()
+            number = waiting.pop(future)
+            steps[number] = totals[number]  # A short run may end before it has noted any.
+            yield number, future.result()
         # Steps that were rolled back are committed again, and a file may just be being written.
-        noted = [min(_noted(note), steps_of(task.job)) for note, task in zip(notes, tasks, strict=True)]
+        noted = [min(_noted(note), total) for note, total in zip(notes, totals, strict=True)]
         steps = [max(pair) for pair in zip(steps, noted, strict=True)]
         on_progress(sum(steps))
 
@@ -154,7 +160,7 @@ def _noted(note: Path) -> int:
 def _in_cluster(tasks: list[Task], jobs: int, on_progress: OnProgress) -> Iterator[tuple[int, SeedResult]]:
     steps, batches = 0, (range(n, n + 1) for n in range(len(tasks)))
     for number, found in enumerate(in_order(_batch, tasks, batches, jobs, RAY) if tasks else ()):
-        steps += steps_of(tasks[number].job)
+        steps += tasks[number].steps
         on_progress(steps)
         yield number, found
 

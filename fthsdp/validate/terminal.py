@@ -26,8 +26,8 @@ LINE_SECONDS = 5.0  # wall time between the lines where there is no terminal
 LONG_SECONDS = 1800.0  # With more wall time left than this, the user is told how to shorten it.
 PACE_SECONDS = 20.0  # The pace is not judged earlier, because the first steps include the start.
 SHORTEN = (
-    "This takes long, because every step of every replica is emulated. Press Ctrl-C and give fewer --hours "
-    "or --seeds, or check model.step and layout.replicas: those of a small trial job make many steps."
+    "This takes long, because every step of every recovery is emulated. Press Ctrl-C and give fewer --hours "
+    "or --seeds, or check model.step and failures.mtbf: those of a small trial job make many steps."
 )
 NO_GPU = "No GPU has run this runtime yet."
 MAIN_ASSUMPTIONS = 8  # This many stand in the first lines.
@@ -190,8 +190,13 @@ def basis(found: Answer) -> str:
     if found.effective is None:
         return f"{NO_GPU} This is arithmetic on the job's figures."
     struck = sum(failures for _, _, failures, _ in found.seeds)
+    hours = f"{round(found.virtual_hours, 1):,g} hours"
+    if skipped := round(found.skipped_hours, 1):
+        hours += f" ({skipped:,g} of them were steady, and skipped)"
+    kinds = f", and on a run for each kind of failure ({len(found.kinds)})" if found.kinds else ""
     return (
-        f"{NO_GPU} The forecast rests on {struck:,} emulated failures. The protocol is the real one; "
+        f"{NO_GPU} The forecast rests on {struck:,} emulated failure{'s' * (struck != 1)} in {hours}{kinds}. "
+        "The protocol is the real one; "
         "times of compute, restarts and network are models, as good as the assumptions."
     )
 

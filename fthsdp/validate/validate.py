@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 
+from ._failure_kinds import failure_kinds, struck_jobs
 from .answer import Answer, answer
 from .capacity import Check
 from .emulated import away_seconds, mtbf_seconds, settings_of
@@ -49,7 +50,7 @@ def burst_job(job: PlannedJob, burst: Burst) -> PlannedJob:
 
 
 def tasks_of(job: PlannedJob, out: Path | None) -> list[Task]:
-    """Return the emulations to run: a stress test, one per seed, and one for each of the worst bursts.
+    """Return the emulations to run: a stress test, and one for each seed, kind of failure and worst burst.
 
     out:  the folder in which the first seed's run is kept, if any
     """
@@ -57,6 +58,7 @@ def tasks_of(job: PlannedJob, out: Path | None) -> list[Task]:
     return [
         Task(drill_of(job), 0),
         *(Task(job, seed, None if seed else keep) for seed in range(job.run.seeds)),
+        *(Task(struck, 0) for struck in struck_jobs(job)),
         *(Task(burst_job(job, burst), 0) for burst in survey(job).worst),
     ]
 
@@ -64,7 +66,8 @@ def tasks_of(job: PlannedJob, out: Path | None) -> list[Task]:
 def answer_of(job: PlannedJob, checks: list[Check], results: Sequence[SeedResult]) -> Answer:
     """Build the go or no-go verdict from ``results``, which are in the order of the runs of ``tasks_of``."""
     end = 1 + job.run.seeds
-    return answer(job, checks, results[1:end], results[0], results[end:])
+    bursts = end + len(failure_kinds(job))
+    return answer(job, checks, results[1:end], results[0], results[bursts:], results[end:bursts])
 
 
 def emulated(

@@ -10,7 +10,7 @@ from fthsdp.validate.lanes import Lanes, Slice
 from fthsdp.validate.seed import AWAY, SeedResult
 
 ROOT = Path(__file__).parents[3]
-PAPER = read_job(ROOT / "examples/jobs/paper-98k.yaml")
+PAPER = read_job(ROOT / "examples/jobs/paper-98k.yaml", settings=["accept.effective_training_time=94%"])
 DAY = 24 * 3600.0
 
 
