@@ -35,7 +35,7 @@ Plain = list[tuple[float, list[tuple[Replica, Replica, Any]]]]  # receiver, send
 DEVICE = -2  # the sender of BucketReady
 GONE = -3  # replaces the sender if the receiver has ended
 KEPT = 4  # rounds whose gradients are kept
-SHORT = 30  # up to this many events, running a lane is faster than copying
+SHORT = 1  # up to this many events for each replica, running a lane is faster than copying
 FEWEST = 4  # with fewer lanes, comparing them does not pay
 
 
@@ -163,7 +163,7 @@ class LockStep:
             elif not known.has(key):
                 known.add(key, self._record(lane))
                 count += self._recorded
-                worth = self._recorded > SHORT
+                worth = self._recorded > SHORT * len(self._replicas)
             else:
                 recording = known.recording
                 count += lane.run() if recording is None else self._follow(lane, recording)
