@@ -29,6 +29,14 @@ Faults: TypeAlias = tuple[Any, ...]
 Result = TypeVar("Result")
 
 
+def is_bad_input(failure: Any) -> bool:
+    """Tell pytest to hide a module's frames if the error is the user's. Those of our own errors stay."""
+    return failure is not None and isinstance(failure.value, ConfigError | ScheduleError)
+
+
+__tracebackhide__ = is_bad_input
+
+
 def inputs_of(words: Iterable[str], folder: Path) -> Hashable:
     """Return what a test may change between two runs of one command: variables, and the named files."""
     checksums = []
@@ -56,6 +64,8 @@ class ScheduleRuns(Generic[Result]):
         self._results: dict[tuple[Hashable, Faults], Result | Exception] = {}
         self._smallest: dict[tuple[Hashable, Faults], Faults] = {}  # of each failure that was reduced
         self._failed_jobs: dict[Faults, Hashable] = {}  # of the examples in which the test has failed
+        if self._example is not None:
+            _collect_constants()
 
     def is_over(self) -> bool:
         """Return whether the present call belongs to another search, for which the job may have changed."""
@@ -104,7 +114,7 @@ class ScheduleRuns(Generic[Result]):
             except (ConfigError, ScheduleError) as error:
                 self._results[job, faults] = error
         if isinstance(result := self._results[job, faults], Exception):
-            raise result
+            raise result.with_traceback(None) from None  # or it would grow with each replay
         return result
 
     def _reduce(self, job: Hashable, faults: Faults, run: Callable[[Faults], Result]) -> Faults:
@@ -142,6 +152,15 @@ def _smallest(faults: Faults, fails: Callable[[Faults], bool]) -> Faults:
             else:
                 lowest = step + 1
     return faults
+
+
+def _collect_constants() -> None:
+    """Let Hypothesis parse the fixture's hundreds of modules now, which it does in an editable install. In
+    its next draw, that would fail the health check ``too_slow`` on a busy machine."""
+    with contextlib.suppress(ImportError):
+        from hypothesis.internal.conjecture.providers import _get_local_constants
+
+        _get_local_constants()
 
 
 def _current_example() -> Any:

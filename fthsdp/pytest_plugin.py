@@ -16,7 +16,8 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Generator, Iterator
-from contextlib import closing
+from contextlib import closing, nullcontext
+from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from .crashtest.fixture import CrashTester
 
 _LOADING: Final = threading.RLock()  # pytest-xdist reads each worker's reports on a thread of its own
+_SHOWING: Final = threading.Lock()  # a crash test runs its jobs on threads
 _SUMMARY: Final = pytest.StashKey[dict[str, list[str]]]()  # lines by the name of their fixture
 _WORKER_SUMMARY: Final = "fthsdp_summary"
 SUITES_PLUGIN: Final = "conformance.plugin"
@@ -81,7 +83,7 @@ def crashtest(pytestconfig: pytest.Config) -> Iterator[CrashTester]:
     """Break a training job and check that it trains the same: ``crashtest("train.py", cases=20)``."""
     from .crashtest.fixture import CrashTester
 
-    with closing(CrashTester()) as tester:
+    with closing(CrashTester(partial(_show_progress, pytestconfig))) as tester:
         yield tester
     _add_summary(pytestconfig, "crashtest", tester.summary)
 
@@ -94,7 +96,7 @@ def dry_run(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactor
     from ._dry_run_tally import tally
 
     folder = tmp_path_factory.mktemp("dry-run")
-    yield DryRun(folder)
+    yield DryRun(folder, partial(_show_progress, pytestconfig))
     _add_summary(pytestconfig, "dry run", list(tally(folder)))
 
 
@@ -110,6 +112,22 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
     for title, lines in config.stash.get(_SUMMARY, {}).items():
         terminalreporter.section(title)
         terminalreporter.write_line("\n".join(lines))
+
+
+def _show_progress(config: pytest.Config, line: str) -> None:
+    """Print ``line`` past pytest's capture, since a search takes minutes. With ``-q`` it is captured."""
+    capture = config.pluginmanager.get_plugin("capturemanager")
+    reporter = config.pluginmanager.get_plugin("terminalreporter")
+    if config.getoption("verbose", 0) < 0:
+        print(line)
+        return
+    with _SHOWING, capture.global_and_fixture_disabled() if capture else nullcontext():
+        if worker := getattr(config, "workerinput", None):  # pytest-xdist discards its standard output
+            sys.stderr.write(f"[{worker['workerid']}] {line}\n")
+            sys.stderr.flush()
+        elif reporter is not None:
+            reporter.write_line(f"  {line}")
+            reporter.flush()
 
 
 def _add_summary(config: pytest.Config, title: str, lines: list[str]) -> None:

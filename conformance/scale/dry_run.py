@@ -9,13 +9,13 @@ import shlex
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from faultinject import Schedule, dump, dumps
+from faultinject import Schedule, dump, dumps, kind_of
 from faultinject._schedule_runs import ScheduleRuns, inputs_of
 from faultinject.live.injector import struck_file
 from ftruntime.launch.ranks.parent_death import bound
@@ -47,8 +47,10 @@ def _flags(options: Mapping[str, Any]) -> Iterator[str]:
 class DryRun:
     """Runs jobs with ``fthsdp run --replicas``, each in a new subfolder of ``folder``."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, say: Callable[[str], object] = lambda line: None) -> None:
         self._folder = folder
+        self._say = say
+        self._jobs = 0
         self._runs: ScheduleRuns[Outcome] | None = None
         self._unprovoked: Outcome | None = None  # of a job that has failed before its first fault
 
@@ -102,6 +104,9 @@ class DryRun:
         dump(schedule, faults)
         arguments = ["--faults", str(faults), *words]
         command = [sys.executable, "-P", "-m", "fthsdp", "run", "--folder", str(file.parent), *arguments]
+        self._jobs += 1
+        kinds = ", ".join(map(kind_of, schedule.faults)) or "no fault"
+        self._say(f"running job {self._jobs} with {kinds}; its progress is in {log}")
         with log.open("wb") as output:
             status = subprocess.call(bound(command), stdout=output, stderr=output)
         last = log.read_text(errors="replace").splitlines()[-1:]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from faultinject import JobShape
@@ -61,8 +61,8 @@ def command_for(shape: JobShape | None, command: Sequence[str]) -> tuple[str, ..
 class ScheduledTest:
     """Runs ``job`` under one case at a time. ``total`` adds up their reports."""
 
-    def __init__(self, job: CrashTestJob, servers: Servers) -> None:
-        self._test = CrashTest(job, servers, print)
+    def __init__(self, job: CrashTestJob, servers: Servers, say: Callable[[str], object] = print) -> None:
+        self._test = CrashTest(job, servers, say)
         self._baseline = self._test.report
         self._is_prepared = False
         self._failures: list[FailedCase] = []
@@ -82,7 +82,7 @@ class ScheduledTest:
         for index, fault in enumerate(case):
             check_fault(fault, f"faults[{index}]", shape)
         test.report = copy.deepcopy(self._baseline)
-        test.try_cases([case])
+        test.try_cases([case], first=self.total.cases + 1)
         test.add_advice()
         self._failures += test.report.failures
         self.total.add(test.report)

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from pathlib import Path
 from typing import Any
 
 import hypothesis
 import pytest
 
-from faultinject import Schedule
-from faultinject._schedule_runs import ScheduleRuns, inputs_of
+from faultinject import Schedule, ScheduleError
+from faultinject._schedule_runs import ScheduleRuns, inputs_of, is_bad_input
+from ftruntime.protocol.errors import ConfigError
 
 from ._schedules import ScheduledTest, command_for, summary_of
 from .faults import Case, read_case
@@ -20,11 +21,14 @@ from .report import Report
 from .servers import Servers
 from .session import CrashTest
 
+__tracebackhide__ = is_bad_input
+
 
 class CrashTester:
     """Runs crash tests. The tests share fork servers that have imported torch, until ``close`` is called."""
 
-    def __init__(self) -> None:
+    def __init__(self, say: Callable[[str], object] = print) -> None:
+        self._say = say
         self.servers = Servers()
         self._runs: ScheduleRuns[Report] | None = None
         self._tests: dict[Hashable, ScheduledTest] = {}  # of the present search
@@ -74,8 +78,11 @@ class CrashTester:
             report = self._try_drawn(job, read_case(faults), check)
         else:
             given = cases if faults is None else [read_case(faults)]
-            with contextlib.closing(CrashTest(job, self.servers, print)) as test:
-                report = test.run(given, seed, only, without, jobs)
+            with contextlib.closing(CrashTest(job, self.servers, self._say)) as test:
+                try:
+                    report = test.run(given, seed, only, without, jobs)
+                except (ConfigError, ScheduleError) as error:
+                    raise error.with_traceback(None) from None
             if check and report.ok:  # otherwise the caller or the failure shows the report
                 self.summary += summary_of(test.job, report)
         if check and not report.ok:
@@ -90,7 +97,7 @@ class CrashTester:
 
         def run(faults: Case) -> Report:
             if key not in self._tests:
-                self._tests[key] = ScheduledTest(job, self.servers)
+                self._tests[key] = ScheduledTest(job, self.servers, self._say)
             return self._tests[key].run(faults)
 
         report = self._runs.result(key, case, run, reduces=check)

@@ -15,6 +15,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import math
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -24,10 +25,13 @@ from types import UnionType
 from typing import Final
 
 from faultinject import vocabulary as v
+from ftruntime.compiled import ROOT
 from ftruntime.launch.ranks.error_output import ERROR_LINE
 from ftruntime.observe import short
+from ftruntime.observe.activity import LIBRARY_FOLDERS
 from ftruntime.observe.messages import PREFIX
 
+from ..cli import SHADOWED
 from . import compare, noise, restarts, samples
 from .averages import moving_averages
 from .checkpoints import exported_weights, exports, has_content, kind_of_file, saves_optimizer
@@ -39,6 +43,8 @@ from .restores import Restores, overwritten_values, replicas_differ
 from .run import Run
 from .sums import wrong_sums
 
+FRAME: Final = re.compile(r'File "(.+?)", line (\d+)')
+PLACED: Final = re.compile(r"(.*)( \([^()]+, line \d+\))")  # a refusal, which has no traceback
 LOST: Final = "the steps that were lost"
 _OBSCURED: Final = "a difference, rounding noise, a skipped update or a kill has hidden their gradients"
 # A launched job must survive every other fault without a new submission.
@@ -85,7 +91,25 @@ def last_error(run: Run) -> str:
     lines = [PREFIX.sub("", line).strip() for line in tail.splitlines()[1:] if line.strip()]
     errors = [found[1] for line in lines if (found := ERROR_LINE.match(line))]
     own = [error for error in errors if "ChildFailedError" not in error]  # torchrun's says nothing
-    return short((own or lines or ["it printed nothing"])[-1])
+    if not own:
+        return short((lines or ["it printed nothing"])[-1])
+    if placed := PLACED.fullmatch(own[-1]):
+        return short(placed[1]) + placed[2]
+    return short(own[-1]) + _line_of_script(lines, own[-1])
+
+
+def _line_of_script(lines: list[str], error: str) -> str:
+    """Return " (FILE, line N)" for the script's innermost frame in the traceback of ``error``, or ""."""
+    ours = (f"{ROOT / package}/" for package in ("fthsdp", "ftruntime", *SHADOWED))
+    libraries, place = (*LIBRARY_FOLDERS, *ours, "<"), ""
+    for line in lines:
+        if (frame := FRAME.search(line)) and not frame[1].startswith(libraries):
+            place = f" ({Path(frame[1]).name}, line {frame[2]})"
+        elif found := ERROR_LINE.match(line):
+            if place and found[1] == error:
+                return place
+            place = ""
+    return ""
 
 
 def why_unfinished(run: Run) -> str:

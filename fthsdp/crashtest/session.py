@@ -288,6 +288,7 @@ class CrashTest:
         settings = {"faults": case, "saves_optimizer": self.judge.saves_optimizer, **self._probes}
         run = self.execute(self.job, **settings)
         if run.submissions[-1].stalled or replica_left_out(run):
+            self._say(f"{describe(case)}: the job has not recovered; running it again")
             run = self.execute(self.job, **settings)
         verdict = self.judge_run(run)
         if verdict.findings and (own := _own_error(run)):
@@ -297,11 +298,14 @@ class CrashTest:
     def judge_run(self, run: Run) -> Verdict:
         return self.judge.judge(run)
 
-    def try_cases(self, cases: Sequence[Case], jobs: int = 1, menu: Menu | None = None) -> None:
+    def try_cases(
+        self, cases: Sequence[Case], jobs: int = 1, menu: Menu | None = None, first: int = 0
+    ) -> None:
         """Run the cases and add them to the report, also if this is interrupted.
 
         Cases with the same symptoms are reported as one failure. If the fault generator ``menu`` is given, it
         is used to minimise the failing case first, and cases that contain a failed one are skipped.
+        A search that does not know its length gives the number of the ``first`` case, and gets one line each.
         """
         failed: dict[frozenset[tuple[Aspect, str]], CaseOutcome] = {}
         alike: dict[frozenset[tuple[Aspect, str]], list[str]] = defaultdict(list)
@@ -321,12 +325,13 @@ class CrashTest:
 
         try:
             with self._threads(jobs) as threads:
-                for number, outcome in enumerate(threads.map(unless_alike, cases), 1):
+                for number, outcome in enumerate(threads.map(unless_alike, cases), first or 1):
                     if outcome is None:
                         skipped += 1
                         continue
-                    self._say(f"case {number} of {len(cases)}: {outcome.describe()}: {self._count(outcome)}")
-                    if (known := failed.get(outcome.symptoms)) is None and outcome.aspects:
+                    total = "" if first else f" of {len(cases)}"
+                    self._say(f"case {number}{total}: {outcome.describe()}: {self._count(outcome)}")
+                    if (known := failed.get(outcome.symptoms)) is None and outcome.aspects and not first:
                         for line in (
                             *outcome.verdict.findings,
                             f"replay: {self.replay_command(outcome.case)}",

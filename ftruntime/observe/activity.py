@@ -23,7 +23,7 @@ from ftruntime.gpu_health import is_driver_blocked
 
 from .holdup import Activity, Group
 
-LIBRARIES: Final = ("torch", "ftruntime", "fthsdp")  # these may also be installed in place
+LIBRARIES: Final = ("torch", "ftruntime", "fthsdp", "_fthsdp")  # these may also be installed in place
 LIBRARY_FOLDERS: Final = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
 COMMUNICATION: Final = (
     "torch.distributed.distributed_c10d",

@@ -21,6 +21,7 @@ from ftruntime.driver import Work
 from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.failure_record import FailureRecord, is_debugger_quit, note_debugger_quit, write_failure
 from ftruntime.observe import echo, say, say_error
+from ftruntime.observe.activity import LIBRARY_FOLDERS
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.shrink_rules import ShrinkRules, write_rules
 
@@ -33,7 +34,7 @@ _SHOWN: Final = "_fthsdp_is_shown"  # marks an error, since a reference to it wo
 _CLEAN_UP: Final = ("SWAP", "COPY", "POP_TOP", "STORE_FAST", "POP_EXCEPT", "CALL_INTRINSIC_1", "RERAISE")
 _LOOP_CODE: Final = "ftruntime.train."
 _CAUGHT_S: Final = 1.0  # a sweep catches its trials' errors, so a quicker save prints none of them
-LIBRARIES: Final = ("torch", "ftruntime", "fthsdp", "contextlib", "importlib", "runpy")
+LIBRARIES: Final = ("torch", "ftruntime", "fthsdp", "_fthsdp", "contextlib", "importlib", "runpy")
 
 
 class LayoutError(ConfigError):
@@ -223,9 +224,10 @@ def final_refusals() -> Iterator[None]:
 
 def _line_of_script(trace: TracebackType | None) -> str:
     """Return " (FILE, line N)" for the innermost frame of ``trace`` outside ``LIBRARIES``, or ""."""
-    found = ""
+    found: dict[bool, str] = {}  # by whether the file is installed
     for frame, line in traceback.walk_tb(trace):
         if frame.f_globals.get("__name__", "").partition(".")[0] in LIBRARIES:
             continue
-        found = f" ({Path(frame.f_code.co_filename).name}, line {line})"
-    return found
+        file = frame.f_code.co_filename
+        found[file.startswith((*LIBRARY_FOLDERS, "<"))] = f" ({Path(file).name}, line {line})"
+    return found.get(False) or found.get(True, "")  # the script itself may be installed
