@@ -47,7 +47,7 @@ from .phase_ends import EARLIER, STOPPED, earlier_ends, own_end
 from .rotation import NAME_OR_DRAFT, _delete_if_own, superseded
 from .runs import INITIAL, SKIPS, Run, read_run
 
-INITIAL_OR_DRAFT: Final = re.compile(rf"{INITIAL}(\.(part|by)-\d+-\d+)?")
+INITIAL_OR_DRAFT: Final = re.compile(rf"{INITIAL}(\.(part|by)-\d+-\d+(-links)?)?")
 # In the order of their deletion. By its settings, a later launcher finds a run that is half deleted.
 NOTES: Final = ("weights-", "rollback-", SKIPS, STOPPED, EARLIER, MARKS_FINISH, "settings-")
 
