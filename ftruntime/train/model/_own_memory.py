@@ -21,8 +21,10 @@ from ftruntime.train.torch_internals import has_graph_trees
 def is_borrowed(gradient: Tensor | None) -> bool:
     """Return whether something else may write to the memory of ``gradient``."""
     shard = _shard_of(gradient)
-    if type(shard) is not Tensor or shard.layout != torch.strided:  # a graph returns no sparse tensor
+    if type(shard) is not Tensor:
         return False
+    if shard.layout != torch.strided:
+        return shard.is_sparse  # embeddings that are added share one tensor of values
     storage = shard.untyped_storage()
     has_other_holders = torch._C._storage_Use_Count(storage._cdata) > 2  # than ``shard`` and ``storage``
     # The graphs of torch.compile hold their outputs only weakly, and still take their memory back.
@@ -37,7 +39,12 @@ def move_to_own_memory(
     by_type: dict[torch.dtype, list[Tensor]] = {}
     for shard in map(_shard_of, gradients):
         assert shard is not None
-        by_type.setdefault(shard.dtype, []).append(shard)
+        if shard.is_sparse:
+            copy = shard.clone()
+            before_free()
+            shard.data = copy
+        else:
+            by_type.setdefault(shard.dtype, []).append(shard)
     for shards in by_type.values():
         copies = torch._foreach_mul(shards, 1)  # one launch for all
         before_free()
