@@ -177,9 +177,14 @@ def after_pipeline_loss(
     return _wrapped([(schedules._PipelineSchedule, "_compute_loss")], wrap)
 
 
-def scaler_calls_refused(scaler: object, refuse: Callable[..., None]) -> AbstractContextManager[None]:
-    """Call ``refuse`` in place of the methods of ``scaler`` that a plain loop uses."""
-    return _replaced(scaler, scale=refuse, unscale_=refuse, step=refuse, update=refuse)
+def scaler_calls_refused(scaler: object, **refusals: Callable[..., object]) -> AbstractContextManager[None]:
+    """Call ``refusals`` in place of the methods of ``scaler`` with these names. Its pickles lack them."""
+    whole_state: Callable[[], Any] = scaler.__getstate__
+
+    def state() -> dict[str, Any]:
+        return {key: value for key, value in whole_state().items() if key not in (*refusals, "__getstate__")}
+
+    return _replaced(scaler, **refusals, __getstate__=state)
 
 
 def fsdp_sums_hooked(

@@ -2,6 +2,7 @@
 
 import json
 import math
+import pickle
 import sys
 from pathlib import Path
 
@@ -132,6 +133,33 @@ def test_what_cannot_work_with_a_scaler_is_refused_at_the_start():
         trained(torch.float16, scaler=1024.0)
     with pytest.raises(ConfigError, match=r"exclude.*use skip"):
         trained(torch.float16, scaler=GradScaler("cpu"), config={"not_finite": "exclude"})
+
+
+@pytest.mark.parametrize("hook", ["before_update", "after_update"])
+@pytest.mark.parametrize("call", ["unscale_(optimizer)", "step(optimizer=optimizer)", "update()"])
+def test_a_hook_that_does_the_trainers_work_with_the_scaler_is_refused(hook, call):
+    model, optimizer, scaler = network()
+    hooks = {hook: lambda update: eval(f"scaler.{call}", {"scaler": scaler, "optimizer": optimizer})}
+    with pytest.raises(ConfigError, match="remove that line"):
+        for step in Trainer(model, optimizer, DataLoader(ROWS, 4), scaler=scaler, **hooks).steps(1):
+            for x in step:
+                step.backward(loss_of(model, x))
+
+
+def test_a_hook_may_pickle_the_scaler_and_train_another_model_with_it():
+    scaler, other = GradScaler("cpu", 4.0), nn.Parameter(torch.zeros(()))
+    optimizer = torch.optim.SGD([other], 1.0)
+
+    def hook(update):
+        assert "step" not in vars(pickle.loads(pickle.dumps(scaler)))
+        optimizer.zero_grad()
+        with torch.enable_grad():
+            scaler.scale(other).backward()
+        scaler.step(optimizer)
+        scaler.update()
+
+    trained(torch.float16, scaler=scaler, after_update=hook)
+    assert other.item() == -3
 
 
 def test_a_hook_may_set_the_scale():

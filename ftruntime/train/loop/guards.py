@@ -268,7 +268,8 @@ class Guards(StateGuards):
             if self._gradients.overlap and not self._alone:
                 stack.enter_context(graphs_cut_at(bucket_groups.PLAIN_BYTES))
             if self._trainee.scaler is not None:
-                stack.enter_context(scaler_calls_refused(self._trainee.scaler, _refuse_scaler))
+                refusals = dict.fromkeys(("scale", "unscale_", "step", "update"), _refuse_scaler)
+                stack.enter_context(scaler_calls_refused(self._trainee.scaler, **refusals))
             elif self._attempts < ATTEMPTS_COMPARED and self._trainee.address == (0, 0):
                 stack.enter_context(before_backward(self._warn_of_float16))
             if self._forgotten is not None:

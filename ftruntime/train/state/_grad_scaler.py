@@ -12,6 +12,9 @@ The backward pass is scaled, and the buckets are not (``loop/loss_scale``). The 
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
@@ -19,6 +22,9 @@ import torch
 from torch.amp.grad_scaler import GradScaler
 
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train._torch_patches import scaler_calls_refused
+
+from .optimizers import Optimizers
 
 # Stands for a rank's squared norm. The sum over all ranks stays negative, which shows them the overflow. It
 # also stays finite, so the protocol commits an ordinary step.
@@ -27,6 +33,10 @@ LEAST_SCALE: Final = 2.0**-32  # a loss that stays NaN would lower it to 0, by w
 LARGEST_SCALE: Final = float(np.finfo(np.float32).max)
 # Replicas compare their warm-ups, and an overflow shows nothing. A new scaler begins too high on purpose.
 WARM_UP_SCALE: Final = 2.0**8
+IN_HOOK: Final = (
+    "a hook calls unscale_, step or update() of the GradScaler, which would act twice: remove that line, "
+    "since with scaler= hooks get unscaled gradients, and the Trainer updates the scale"
+)
 
 
 def enabled_scaler(given: Any) -> GradScaler | None:
@@ -40,6 +50,27 @@ def enabled_scaler(given: Any) -> GradScaler | None:
     # A hook's ``update(new_scale)`` needs the scale's tensor. On the host, it is read without a wait.
     given.scale(torch.ones((), device="cpu"))
     return given if given.is_enabled() else None
+
+
+def guarded_in_hook(scaler: GradScaler | None, optimizers: Optimizers) -> AbstractContextManager[None]:
+    """Refuse the calls of ``scaler`` whose work the Trainer does. A hook may still set the scale, or train
+    another model with it."""
+    if scaler is None:
+        return nullcontext()
+    own_update = scaler.update
+
+    def if_foreign(method: Callable[..., object], optimizer: object, *args: Any, **kwargs: Any) -> object:
+        if optimizer in (*optimizers.given, *optimizers.all):
+            raise ConfigError(IN_HOOK)
+        return method(optimizer, *args, **kwargs)
+
+    def update(new_scale: float | torch.Tensor | None = None) -> None:
+        if new_scale is None and not scaler._per_optimizer_states:
+            raise ConfigError(IN_HOOK)
+        own_update(new_scale)
+
+    unscale, step = partial(if_foreign, scaler.unscale_), partial(if_foreign, scaler.step)
+    return scaler_calls_refused(scaler, unscale_=unscale, step=step, update=update)
 
 
 def advance(scaler: GradScaler, is_finite: bool) -> None:
