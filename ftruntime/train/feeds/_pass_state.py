@@ -6,6 +6,7 @@ import multiprocessing
 import pickle
 from collections.abc import Callable, Iterator
 from functools import partial
+from multiprocessing.sharedctypes import Synchronized
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
@@ -27,12 +28,15 @@ _MAX_ELEMENTS: Final = 1 << 14  # of one array, which may map a huge file
 class PassState:
     """Watches the unused ``loader``, and the copies of its dataset in persistent workers.
 
-    What has a ``set_epoch`` takes its order from that, and is not watched.
+    What has a ``set_epoch`` takes its order from that, and is not watched. ``has_shared_counter``
+    says whether the rest holds a ``multiprocessing.Value``.
     """
 
     def __init__(self, loader: Any, seeding: Seeding | None) -> None:
         self._loader = loader
-        self._unused = _digest(loader)
+        hasher = _Hasher()
+        self._unused = hasher.digest(loader)
+        self.has_shared_counter = hasher.has_shared_counter
         self._epoch: Any = None
         self._unchanged_in: Any = ()  # for each persistent worker, the last epoch that it began unchanged
         if (inner := persistent_loader(loader)) is not None:
@@ -107,12 +111,7 @@ def _watch(
 
 def _digest(data: Any) -> int | None:
     """Return a hash of all that ``data`` holds, for use in this process, or None if some of it is opaque."""
-    file = _HashFile()
-    try:
-        _Hasher(file, pickle.HIGHEST_PROTOCOL).dump(_watched(data))
-    except Exception:  # a class may refuse to be pickled in any way
-        return None
-    return file.digest.intdigest()
+    return _Hasher().digest(data)
 
 
 def _watched(data: Any) -> Any:
@@ -143,7 +142,21 @@ class _HashFile:
 class _Hasher(pickle.Pickler):
     """Also accepts functions that have no name to import, and reads only the start of an array."""
 
+    def __init__(self) -> None:
+        self._file = _HashFile()
+        self.has_shared_counter = False
+        super().__init__(self._file, pickle.HIGHEST_PROTOCOL)
+
+    def digest(self, data: Any) -> int | None:
+        try:
+            self.dump(_watched(data))
+        except Exception:  # a class may refuse to be pickled in any way
+            return None
+        return self._file.digest.intdigest()
+
     def persistent_id(self, obj: Any) -> Any:
+        if isinstance(obj, Synchronized):
+            self.has_shared_counter = True
         if isinstance(obj, DataLoader):
             return [_watched(obj)]
         if isinstance(obj, torch.Tensor):

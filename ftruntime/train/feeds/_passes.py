@@ -65,6 +65,10 @@ class Passes:
             return self._past
         return Past(first=self._past.first)
 
+    @property
+    def has_shared_counter(self) -> bool:
+        return self._carries and self._loader is not None and self._watch.has_shared_counter
+
     def state(self) -> bytes:
         return state_of(self._loader)
 

@@ -11,6 +11,7 @@ from ftruntime.protocol.errors import ConfigError
 
 from ._progress import Progress
 from .content import fingerprint, seeded
+from .shards import SHARDED
 
 _KEPT = 2  # epochs; streams that lag are still in the one before
 
@@ -50,8 +51,7 @@ class ReplayedOrder:
 
     def _refusal(self, reason: str) -> ConfigError:
         return ConfigError(
-            f"{self._kind} {reason}, so another replica cannot continue it: "
-            "change that, or give Sharded(lambda shard, shards: <the loader of that shard>, batch_size)"
+            f"{self._kind} {reason}, so another replica cannot continue it: change that, or give {SHARDED}"
         )
 
     def _rewind(self) -> None:

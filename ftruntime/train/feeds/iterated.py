@@ -44,7 +44,7 @@ from .content import fingerprint, leaves, rows, seeded
 from .feed import Batch, Feed, FeedState, Share, with_identity
 from .shard_lengths import ShardLengths
 from .shard_reader import IDLE, ShardReader
-from .shards import Sharded, shard_of
+from .shards import _SET_EPOCH, Sharded, shard_of
 
 _AUDITED_SHARDS = 16
 _MAX_FOREIGN_READERS = 8  # for streams of absent replicas; each may have worker processes
@@ -123,6 +123,14 @@ class IteratedFeed(Feed):
         shapes = (tuple(getattr(leaf, "shape", ())) for leaf in leaves(self._first))
         return max(shapes, key=math.prod, default=())
 
+    def _read_first_shard(self) -> None:
+        reader = self._open_shard(0, Bookmarks(None, 1))
+        self._first, _ = reader.get(0)
+        if reader.has_shared_counter:
+            self._seed_warnings.append(
+                f"holds a multiprocessing.Value, and if that is its epoch, all epochs are alike: {_SET_EPOCH}"
+            )
+
     def _read_first(self, ranks: int) -> bool:
         """Read the first batch, and find out whether the loader splits itself among the ``ranks``. Return
         whether every rank has got its batch from two loaders on the way."""
@@ -144,11 +152,11 @@ class IteratedFeed(Feed):
         elif loader is not None and (parts := declared_parts(loader)) > 1:
             raise split_otherwise(parts)
         else:
-            self._first, _ = self._open_shard(0, Bookmarks(None, 1)).get(0)
+            self._read_first_shard()
         if self._is_new and (seeds := self._shard_seeds(ranks)) is not None:
             _, own, later = seeds.choose()
             self.state.values.update(own_seeds=int(own), later_seeds=int(later))
-            self._seed_warnings = seeds.warnings
+            self._seed_warnings += seeds.warnings
         has_repeated = False
         if self.state.values.get("own_seeds") and (self._is_new or self._is_whole):
             before = fingerprint(self._first)

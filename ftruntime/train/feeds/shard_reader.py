@@ -122,6 +122,11 @@ class ShardReader:
         """Drop the cached batches whose numbers are trained."""
         self._recent = {n: batch for n, batch in self._recent.items() if not is_trained(n // self._stride)}
 
+    @property
+    def has_shared_counter(self) -> bool:
+        """See ``PassState``. It is known once a batch has been read."""
+        return self._passes.has_shared_counter
+
     def resumes(self, loads: bool) -> bool:
         """Try whether the loader's state restores it after its first batch. This uses the reader up.
         Without ``loads`` a state only has to exist, since the next loader may get the same dataset."""

@@ -15,7 +15,11 @@ from ftruntime.protocol.errors import ConfigError
 
 from .workers import tie_workers
 
-SHARDED = "Sharded(lambda shard, shards: <the loader of that shard>, batch_size)"
+_SET_EPOCH = (
+    "set_epoch is called only on the loader, its dataset and its samplers, so attach any other, as in "
+    "loader.set_epoch = shared_epoch.set_value"
+)
+SHARDED = f"Sharded(lambda shard, shards: <the loader of that shard>, batch_size); {_SET_EPOCH}"
 
 
 @dataclass(frozen=True)
