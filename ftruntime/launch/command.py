@@ -33,6 +33,10 @@ SETTINGS = {"show_default": True, "help_option_names": ["-h", "--help"]}
 WORDS = f"{__name__}.words"
 STEPS_LOST = 3  # exit status
 NODE = "import sys; from ftruntime.launch.command import own_node; sys.exit(own_node(*sys.argv[1:]))"
+_DEFAULT_SIZE = (
+    "this line starts 2 replicas by default, which doubles the global batch: give --replicas 1 before the "
+    "script to train as under torchrun, or --replicas=2 to confirm"
+)
 job_option = click.option("--job", default=Options.job, help="Name of the job.")
 
 
@@ -65,7 +69,7 @@ class LaunchCommand(click.Command):
             return self._invoke(ctx)
         except UnexpectedTrainer:
             size = f"--replicas={Options.replicas}"
-            say(f"the script makes a Trainer, so it starts again; to save that time, give {size} before it")
+            say(f"the script makes a Trainer, so it starts again; {_DEFAULT_SIZE}")
         if not had_notice:
             os.environ.pop(NOTICE, None)
         return self.main([size, *ctx.meta[WORDS]], ctx.command_path, standalone_mode=False)
@@ -190,6 +194,9 @@ def run_job(options: Options, start_rank: StartRank | None = None) -> int:
         signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(1))
     try:
         job = LaunchedJob(options, start_rank)
+        if (line := click.get_current_context(silent=True)) and line.command is launch:
+            if line.get_parameter_source("replicas") is ParameterSource.DEFAULT:
+                say(_DEFAULT_SIZE)  # only now, so that bad input still gets one line
         return 0 if job.run() else STEPS_LOST if job.loses_steps else 1
     except (ConfigError, OSError) as error:
         echo(f"the job does not start: {error}")
