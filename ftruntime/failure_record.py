@@ -27,6 +27,7 @@ COMPUTES_DIFFERENTLY: Final = "ComputesDifferently"  # the replica gets other bi
 DATA_DIFFERS: Final = "DataDiffers"  # between the first replicas of a job, which ends it
 DAMAGED_CHECKPOINT: Final = "damaged checkpoint"  # a new run cannot begin from it, on any host
 DEBUGGER_QUIT: Final = "BdbQuit"  # the user has quit a debugger, which ends the job
+_JOB_FINISHED: Final = "job finished"  # the start is refused, since its new settings would train no step
 NEXT_PHASE: Final = "next phase"  # no failure: the script has reached its next Trainer, which needs a restart
 
 

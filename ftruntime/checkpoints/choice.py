@@ -221,6 +221,7 @@ class Start(NamedTuple):
     job_id:      the id in the launcher's folder
     owns_place:  whether the checkpoints lie inside that folder, and so move with it
     given:       the jobs in the path of ``--begin-with``, with only the checkpoints below that path
+    has_base:    whether the launch has that flag, also if ``given`` is not read yet
     """
 
     note: JobNote = JobNote()
@@ -228,6 +229,7 @@ class Start(NamedTuple):
     owns_place: bool = False
     given: Sequence[StoredJob] = ()
     export: Export | None = None
+    has_base: bool = False
 
 
 class Action(enum.Enum):
@@ -288,10 +290,12 @@ def _launched(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     """Find the job of a launcher that has no store yet. A job gets a new id each time it loses its folder."""
     here = start.note
 
+    launched_here = _launched_as(here, jobs)
+
     def is_own(job: StoredJob) -> bool:
         if start.owns_place and job.note.folder == here.folder:  # any host that sees it sees this folder
             return True
-        return job.id == start.job_id or here.has_home_of(job.note)
+        return job.id == start.job_id or job in launched_here
 
     def is_alike(note: JobNote) -> bool:
         """A pod that is made anew has the same paths and the same command, on another host."""
@@ -300,7 +304,7 @@ def _launched(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     # These ran without our launcher, or inside their own folder.
     homeless = _families(job for job in jobs if not job.note.host and not is_own(job))
     launched = [job for job in jobs if job.note.host]
-    homes = list({(job.note.host, job.note.folder, job.note.variables): job for job in launched}.values())
+    homes = list({tuple(one.id for one in _launched_as(job.note, jobs)): job for job in launched}.values())
 
     def with_linked(own: list[StoredJob]) -> list[StoredJob]:
         return own + [job for family in homeless if _are_linked(family, own) for job in family]
@@ -308,7 +312,10 @@ def _launched(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     if own := list(filter(is_own, jobs)):
         return _continued(with_linked(own))
     alike = [home.note for home in homes if is_alike(home.note)]
-    candidates = [with_linked([job for job in launched if job.note.has_home_of(note)]) for note in alike]
+    candidates = [with_linked(_launched_as(note, jobs)) for note in alike]
+    if not (candidates or start.has_base):  # it has nothing else to begin with, and may only raise ``until``
+        at_home = (_launched_as(home.note, jobs) for home in homes if here.has_home_of(home.note))
+        candidates = list(filter(_newest, map(with_linked, at_home)))
     candidates = candidates or [one for one in homeless if _newest(one) and not _are_linked(one, launched)]
     remedy = "name one with --begin-with, or give other --checkpoints to begin at step 0"
     if len(candidates) > 1 and any(map(_newest, candidates)):
@@ -330,6 +337,13 @@ def _launched(start: Start, jobs: Sequence[StoredJob]) -> Choice:
         message=f"{here.place} is also used by the job in {home.folder} on {home.host}; this is another job, "
         "and takes none of its checkpoints unless --begin-with names one",
     )
+
+
+def _launched_as(note: JobNote, jobs: Sequence[StoredJob]) -> list[StoredJob]:
+    """Return the ids with the home and the command of ``note``, and those that have continued them there."""
+    at_home = [job for job in jobs if job.note.has_home_of(note)]
+    links = {link for job in at_home if job.note.command == note.command for link in job.links if link}
+    return [job for job in at_home if job.note.command == note.command or job.links & links]
 
 
 def _restarted(start: Start, jobs: Sequence[StoredJob]) -> Choice:

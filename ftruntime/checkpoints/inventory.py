@@ -40,6 +40,7 @@ from .object_path import is_url, location
 from .rotation import NAME_OR_DRAFT, probe
 
 LAUNCH: Final = "launched.json"
+_FORMER_NOTE: Final = "former-note.json"  # the job's note from before this launch, if that has replaced it
 # Ranks get the job's name in this variable, so it tells jobs apart like those of the script.
 _NAME_VARIABLE: Final = "FTHSDP_JOB"
 READ_VARIABLE: Final = re.compile(rb"""(?:environ\[|environ\.get\(|getenv\()\s*["'](\w+)["']""")
@@ -105,15 +106,16 @@ def choose_checkpoints(folder: Path, given: str, command: Sequence[str] = (), jo
     """
     place = location(given).resolve() if given else checkpoints_of(folder)
     here = _with_name(launch_note(folder, place, command), job)
+    (folder / _FORMER_NOTE).unlink(missing_ok=True)
     if not given and not read_launch(folder).checkpoints:
         place.mkdir(parents=True, exist_ok=True)
-        _move_home(place, job_id_of(folder), here)
+        _move_home(folder, place, here)
         return place.absolute()
     _refuse_copy(folder, place)
     try:
         if given or is_url(place) or place.exists():  # a volume that is not mounted must not get a folder
             probe(place)
-            _move_home(place, job_id_of(folder), here)
+            _move_home(folder, place, here)
             note_job(place, job_id_of(folder), here)
     except OSError as error:
         raise ConfigError(f"--checkpoints {given or place} cannot be written: {error}") from None
@@ -170,9 +172,24 @@ def variable_digests(names: Iterable[str]) -> tuple[tuple[str, str], ...]:
     return tuple((name, checksum_of(os.fsencode(os.environ.get(name, "")))[-8:]) for name in lasting)
 
 
-def _move_home(place: Path, job_id: str, here: JobNote) -> None:
-    """Note that a job now runs ``here``, under all the ids that it has had."""
-    if (former := job_note(place, job_id)) not in (None, here):
+def _remember_note(folder: Path, former: JobNote, here: JobNote) -> None:
+    """Prepare ``_restore_note``, before a launch in ``folder`` gives its job the note ``here``."""
+    if (former.command, former.variables) != (here.command, here.variables):
+        write_note(folder / _FORMER_NOTE, former)
+
+
+def _restore_note(folder: Path, place: Path) -> None:
+    """Give the job its former command back after a refused launch, or a new pod with that command would not
+    find the job. Raises OSError and ConfigError."""
+    if former := read_note(folder / _FORMER_NOTE, JobNote):
+        _move_home(folder, place, former)
+        (folder / _FORMER_NOTE).unlink()
+
+
+def _move_home(folder: Path, place: Path, here: JobNote) -> None:
+    """Note that the job in ``folder`` now runs ``here``, under all the ids that it has had."""
+    if (former := job_note(place, job_id_of(folder))) and former != here:
+        _remember_note(folder, former, here)
         for other in [other for other, note in job_notes(place).items() if note == former]:
             note_job(place, other, here)
 

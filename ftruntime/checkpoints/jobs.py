@@ -155,9 +155,9 @@ def other_ids(place: Path, job_id: str) -> list[str]:
 
 
 def are_separate(place: Path, *jobs: str) -> bool:
-    """Whether the two ``jobs``, given by id, were launched in different folders. Raises ConfigError."""
+    """Whether the two ``jobs``, given by id, differ in their folders or commands. Raises ConfigError."""
     try:
         one, other = (job_note(place, job) or JobNote() for job in jobs)
     except OSError as error:
         raise ConfigError(f"{place} cannot be read: {error}") from None
-    return bool(one.host and other.host) and not one.has_home_of(other)
+    return bool(one.host and other.host) and not (one.has_home_of(other) and one.command == other.command)

@@ -10,7 +10,7 @@ from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints._kept import protect
 from ftruntime.checkpoints.catalogue import below
 from ftruntime.checkpoints.choice import Action, choose
-from ftruntime.checkpoints.inventory import launch_facts, note_launch, read_launch
+from ftruntime.checkpoints.inventory import _remember_note, launch_facts, note_launch, read_launch
 from ftruntime.checkpoints.jobs import chosen, given_jobs, job_notes, note_job
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.checkpoints.runs import INITIAL
@@ -73,6 +73,7 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
         own = choose(start, jobs).own
         seal_unlisted(checkpoints, [job.id for job in jobs if job.note.host and job not in own])
         start, jobs = launch_facts(folder, checkpoints)
+    start = start._replace(has_base=given is not None)
     own = choose(start, jobs).own
     other_ids = {job.id for job in jobs if job not in own}  # their notes from release 0.6 may equal ours
     flag = BeginWith(folder, checkpoints, given)
@@ -90,6 +91,8 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
     if own_ids := {job.id for job in choice.own if job.note.host}:
         notes = job_notes(checkpoints)
         homes = [note for job_id, note in notes.items() if job_id in own_ids and note != start.note]
+        if homes:
+            _remember_note(folder, homes[0], start.note)
         for job_id, note in notes.items():  # also of launches that have stored no run
             if note in homes and (job_id in own_ids or job_id not in other_ids):
                 note_job(checkpoints, job_id, start.note)
@@ -103,6 +106,11 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
     flag.store()
     if choice.message:
         say(choice.message)
+    if given is not None and not own and any(job.saved and job.note.has_home_of(start.note) for job in jobs):
+        say(
+            f"the earlier job of {folder} had other arguments, so a new one begins with {given}; to continue "
+            "the earlier one, empty the folder, and give its arguments or begin with its newest checkpoint"
+        )
     if was_applied:
         say(
             f"the job has saved since it began there, so --begin-with {given} is not used again; "
@@ -119,7 +127,8 @@ def loses_nothing(folder: Path, checkpoints: Path, begin_with: str) -> bool:
     """Return whether the job in ``folder`` can start from ``begin_with`` without passing over a newer
     checkpoint of its own."""
     try:
-        last = choose(*launch_facts(folder, checkpoints)).checkpoint
+        start, jobs = launch_facts(folder, checkpoints)
+        last = choose(start._replace(has_base=bool(read_launch(folder).given)), jobs).checkpoint
     except (BadCheckpoint, ConfigError, OSError):
         return False
     return not last or Path(last).name in (INITIAL, Path(begin_with).name)

@@ -24,10 +24,11 @@ from ftruntime._failure_causes import WHOLE_JOB, FailureCause, JobFailure
 from ftruntime.checkpoints._earlier_runs import keep_finished
 from ftruntime.checkpoints.catalogue import folder_of
 from ftruntime.checkpoints.deadline import JOIN_S, request, within
-from ftruntime.checkpoints.inventory import checkpoints_of, choose_checkpoints, job_id_of
+from ftruntime.checkpoints.inventory import _restore_note, checkpoints_of, choose_checkpoints, job_id_of
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.checkpoints.unlisted import with_unlisted
 from ftruntime.driver.journal import LAUNCHER, Journal
+from ftruntime.failure_record import _JOB_FINISHED
 from ftruntime.limits import HANG_S, hang_seconds, log_bytes, notice_seconds
 from ftruntime.log.noted_config import CONFIG, has_config, noted_config
 from ftruntime.observe import inform, log_as, reworded, say, say_error
@@ -295,6 +296,7 @@ class LaunchedJob:
                 raise UnexpectedTrainer
             if self._succeeded() and self._supervisor.script.is_plain:
                 self._machine.families.release()
+            self._undo_if_refused()
             saved = self._what_is_saved()
             failures = [*self._offer_skip(), *self._failures()]
             if summary := self._launcher.lost_time.summary():
@@ -326,6 +328,15 @@ class LaunchedJob:
                 (options.folder / "journals" / CONFIG).unlink(missing_ok=True)
             self._claim.close()
         return self._succeeded()
+
+    def _undo_if_refused(self) -> None:
+        """Leave a finished job as it was, if it has refused this launch's settings."""
+        ends = [self._supervisor[replica].life.end for replica in range(self._options.replicas)]
+        if any(end and end.record and end.record.kind == _JOB_FINISHED for end in ends):
+            try:
+                request(partial(_restore_note, self._options.folder, self._checkpoints))
+            except (OSError, ConfigError) as error:
+                say(f"the job in {self._checkpoints} stays noted under the refused arguments: {error}")
 
     def _succeeded(self) -> bool:
         """Return whether the job trained to the end. Exit statuses are not enough: a script with its own

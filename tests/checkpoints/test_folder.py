@@ -85,6 +85,34 @@ def test_jobs_that_differ_only_in_a_variable_take_only_their_own_checkpoints(tmp
     assert submit(2, "1") == first and not are_separate(place, first_id, job_id_of(folder))
 
 
+@pytest.mark.parametrize("hosts", ["abcde", "aaaaa"])
+@pytest.mark.parametrize(("of_base", "its_place"), [("base", "shared"), ("run", "shared"), ("base", "other")])
+def test_each_trial_from_one_base_is_a_job_of_its_own(tmp_path, monkeypatch, hosts, of_base, its_place):
+    place, folder, hosts = tmp_path / "shared", tmp_path / "run", iter(hosts)
+    monkeypatch.setattr("socket.gethostname", lambda: "a")
+    monkeypatch.setattr("ftruntime.checkpoints.jobs.is_restorable", bool)
+    base = saved_in(tmp_path / its_place, tmp_path / of_base, 2, "--pretrain")
+
+    def trial(*command, keeps_folder=False):
+        if not keeps_folder:
+            monkeypatch.setattr("socket.gethostname", lambda host=next(hosts): host)  # noqa: B008
+            shutil.rmtree(folder, ignore_errors=True)
+        return first_checkpoint(folder, choose_checkpoints(folder, str(place), command), tmp_path / base)
+
+    assert trial("--lr=0.1") == base
+    first = saved_in(place, folder, 9, "--lr=0.1")
+    assert trial("--lr=0.2") == base
+    second = saved_in(place, folder, 4, "--lr=0.2")
+    assert (trial("--lr=0.1"), trial("--lr=0.2")) == (first, second), "the whole sweep was preempted"
+    assert trial("--lr=0.2", "--steps=20", keeps_folder=True) == trial("--lr=0.2", "--steps=20") == second
+
+
+def test_without_a_base_an_emptied_folder_on_the_same_host_may_extend_its_only_job(tmp_path):
+    saved = saved_in(tmp_path / "shared", tmp_path / "run", 4, "--steps=4")
+    shutil.rmtree(tmp_path / "run")
+    assert begins_with(tmp_path / "shared", tmp_path / "run", "--steps=8") == saved
+
+
 def test_a_job_takes_no_checkpoint_of_another_in_the_same_place(tmp_path):
     place = tmp_path / "shared"
     first = saved_in(place, tmp_path / "first", 4)
