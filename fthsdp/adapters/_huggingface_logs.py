@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 from unittest.mock import patch
 
 from ._log_history import Entry, LogHistory
+from ._tracker_errors import TrackerErrors
+
+_TRACKERS: Final = "transformers.integrations"
 
 
 class Logs:
@@ -21,6 +26,7 @@ class Logs:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
+        self.errors = TrackerErrors()
         self._runs = _tensorboard_runs(trainer.callback_handler.callbacks)
         self._turn_step: int | None = None  # the last step at which this rank was the one that logs
 
@@ -31,6 +37,27 @@ class Logs:
         if trainer.job.me.position == 0:
             self._history.inherit(inherited)
             self.merge(trainer.job.step)
+
+    @contextmanager
+    def holding_errors(self) -> Iterator[None]:
+        """Hold the trackers' errors in the updates of this block, and raise one that is left at its end."""
+        handler, trainee = self._trainer.callback_handler, self._trainer.job.trainee
+        call_all = handler.call_event
+
+        def call_event(event: str, args: Any, state: Any, control: Any, **more: Any) -> Any:
+            if not trainee.updating:
+                return call_all(event, args, state, control, **more)
+            # One by one: a callback behind a failed tracker may change the state that is about to be saved.
+            single = copy.copy(handler)
+            for callback in handler.callbacks:
+                single.callbacks = [callback]
+                with self.errors.held(*_tracker_errors(callback, event)):
+                    control = type(handler).call_event(single, event, args, state, control, **more)
+            return control
+
+        with patch.object(handler, "call_event", call_event):
+            yield
+        self.errors.check()
 
     def record(self, entries: list[Entry]) -> None:
         trainer = self._trainer
@@ -60,6 +87,16 @@ class Logs:
         self._history.add_missed()
         entries = self._history.until(step)
         self._trainer.state.log_history[:] = [e for e in self._before_job if e not in entries] + entries
+
+
+def _tracker_errors(callback: Any, event: str) -> list[type[Exception]]:
+    """Return the errors of ``callback`` that say nothing against the update. The script's own callback may
+    raise any other to reject it, as for a loss that has diverged."""
+    if event == "on_log":
+        modules = (base.__module__ for base in type(callback).__mro__)
+        return [Exception if any(name.startswith(_TRACKERS) for name in modules) else OSError]
+    module = str(getattr(getattr(callback, event), "__module__", ""))
+    return [Exception] if module.startswith(_TRACKERS) else []
 
 
 def _tensorboard_runs(callbacks: list[Any]) -> list[Any]:

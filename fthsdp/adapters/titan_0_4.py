@@ -19,6 +19,7 @@ from torchtitan.trainer import Trainer as TitanTrainer
 from ftruntime.train import ConfigError, Sharded, Step, Trainer, Update, final_refusals, job_size
 
 from . import titan_common as common
+from ._tracker_errors import TrackerErrors
 from .options import with_options
 from .versions import check_method, needs
 
@@ -78,6 +79,7 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
             "save_every": 0 if config.checkpointer is None else config.checkpointer.interval,
             "mesh": engine.parallelism_context._global_meshes["dense"],
         }
+        self._tracker_errors = TrackerErrors()
         self.job = Trainer(engine.model_parts, engine.optim.optimizers, **with_options(own, options))
         if self._balancing and (self.job.me.replica, self.job.me.position) == (1, 0):
             logging.getLogger("fthsdp").warning(
@@ -105,6 +107,7 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
         if comm.train_timeout_seconds > comm.init_timeout_seconds:  # a short one would kill ranks unsaved
             set_pg_timeouts(timedelta(seconds=comm.train_timeout_seconds), engine.parallelism_context)
         for step in self.job.steps(until=self.config.training.steps):
+            self._tracker_errors.check()
             engine.num_completed_steps = step.number
             if step.first_attempt and step.main_replica and self._validates(step.number):
                 with self.job.pause():
@@ -113,6 +116,7 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
             if step.first_attempt:
                 engine.step_profiler()
         engine.close_profiler()
+        self._tracker_errors.check()
         if self.config.checkpointer is not None:
             common.export(self.job, engine.checkpointer, self.output_folder)
         if self._validates(self.job.step) and self.job.in_main_replica:
@@ -151,7 +155,7 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
     def _after_update(self, update: Update) -> None:
         if self.engine.optim.ema is not None:
             self.engine.optim.ema.step(update.step)
-        if common.log(self.metrics_processor, update):
+        if common.log(self.metrics_processor, update, self._tracker_errors):
             self.metrics_processor.reset()
 
 

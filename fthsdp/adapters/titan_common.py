@@ -21,6 +21,7 @@ from ftruntime.train import (
     local_device,
 )
 
+from ._tracker_errors import TrackerErrors
 from .versions import refuse
 
 BUFFERS: Final = {"*tokens_per_expert*": "sum", "*rope.cache": "local"}
@@ -66,7 +67,7 @@ def refuse_resumed(step: int) -> None:
         )
 
 
-def log(metrics: Any, update: Update) -> bool:
+def log(metrics: Any, update: Update, errors: TrackerErrors) -> bool:
     """Log the loss and the gradient norm of all replicas, and this rank's throughput, if an entry is due.
 
     Returns whether it logged. A replica that is catching up logs nothing.
@@ -75,7 +76,8 @@ def log(metrics: Any, update: Update) -> bool:
     due = metrics.should_log(update.step) and metrics.data_loading_times and not again
     if due:
         extra = {"lr": update.lr, "replicas": update.replicas}
-        metrics.log(update.step, update.loss, math.nan, update.grad_norm, extra_metrics=extra)
+        with errors.held(Exception):
+            metrics.log(update.step, update.loss, math.nan, update.grad_norm, extra_metrics=extra)
     return bool(due)
 
 
