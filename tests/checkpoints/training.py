@@ -15,7 +15,7 @@ from ftruntime.train import replica_mesh
 
 def main():
     if os.path.exists(f"{os.environ['FTHSDP_JOURNALS']}/broken-{os.environ['FTHSDP_REPLICA']}"):
-        raise RuntimeError("this replica's data is not mounted")
+        raise SystemExit(76)  # for good, since any other failure is retried while another replica trains
     torch.manual_seed(0)
     model, x = torch.nn.Linear(4, 2), torch.randn(65_536, 4)
     if os.environ["WORLD_SIZE"] != "1":

@@ -233,6 +233,16 @@ def test_the_host_that_hung_is_the_last_choice_and_the_one_that_waited_keeps_its
     site.expect("aabb", "ccdd")
 
 
+@pytest.mark.slow
+def test_a_host_that_always_fails_is_replaced_even_by_one_that_has_hung(site):
+    site.join("e")
+    site.fail("a", FailureRecord(3, HANG, "rank 3 hangs in load", culprits=(3,)))
+    for _ in range(5):
+        site.expect("aaee", "ccdd")
+        site.fail("e")
+    site.expect("aabb", "ccdd")
+
+
 def test_a_check_runs_before_each_life_and_on_spares_and_a_host_returns_when_it_passes(site, tmp_path):
     broken = tmp_path / "broken"
     broken.touch()

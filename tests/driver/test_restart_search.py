@@ -159,6 +159,20 @@ class Trainers(RuleBasedStateMachine):
             assert fork.policy[replica].state is ProcessState.RESTING
             assert not (fork.policy.may_blame(replica) or fork.policy.may_start(replica))
 
+    @rule(replica=REPLICAS, failure=st.sampled_from([KILLED, ERROR]))
+    def failed_starts_cost_no_replica_while_another_trains(self, replica, failure):
+        fork = copy.deepcopy(self.job)
+        replica %= len(fork.replicas)
+        for other in set(fork.replicas) - {replica}:
+            fork.start(other, joins=True)
+        if self.most is None and len(fork.joined) >= fork.needed and fork.policy.may_start(replica):
+            for _ in range(2 * self.tries):
+                fork.now += 100
+                fork.commit()
+                fork.start(replica, joins=False)
+                fork.end(replica, failure._replace(node="a"))
+                assert fork.policy.may_start(replica) and not fork.policy[replica].verdict.bad_node
+
     @rule(doom=st.sampled_from(DOOMS), failure=FAILURES, is_preempted=st.booleans())
     def a_job_that_cannot_progress_is_ended(self, doom, failure, is_preempted):
         fork = copy.deepcopy(self.job)
@@ -366,6 +380,8 @@ def test_the_same_in_as_many_histories_as_the_planted_bugs_get(machine):
         (Trainers, Supervisor, "_cause", "announced is not None", "announced is Cause.PLANNED"),
         (Trainers, Supervisor, "_count_start", "Cause.PREEMPTED", "Cause.PLANNED"),
         (Trainers, Supervisor, "_count_restart", "Cause.PREEMPTED", "Cause.PLANNED"),
+        (Trainers, Supervisor, "_starts_elsewhere", "end.gpu_error and not end.node", "True"),
+        (Trainers, Supervisor, "_starts_elsewhere", "any(other.policy.proved for other in others)", "True"),
         (Trainers, Supervisor, "_waited_s", "if since is None", "if True"),
         (Trainers, Supervisor, "may_blame", "Cause.JOB_ENDS", "None"),
         (Trainers, Supervisor, "look", "life.is_paused or ", ""),

@@ -43,22 +43,42 @@ def test_a_script_that_fails_in_every_replica_is_given_up_and_no_node_is_blamed(
     assert (last.state, last.bad_node) == (ProcessState.AWAY, "")
 
 
-def test_a_script_that_starts_elsewhere_costs_one_node_and_then_the_replica():
-    made = supervisor()
+@pytest.mark.parametrize("seconds", [1.0, 100.0])
+@pytest.mark.parametrize("node", ["", "a"])
+@pytest.mark.parametrize(("failures", "has_joined"), [(0, False), (3, False), (4, True)])
+def test_a_script_that_starts_elsewhere_is_retried_with_a_backoff(failures, has_joined, node, seconds):
+    made, rests_s = supervisor(tries=5), []
+    for _ in range(failures):
+        live(made, 1, BAD_SCRIPT)
     made.started(1, 0.0)
-    verdicts = [live(made, 0, BAD_SCRIPT._replace(node=node)) for node in "aabb"]
-    assert [verdict.bad_node for verdict in verdicts] == ["", "a", "", ""]
-    assert made[0].state is ProcessState.AWAY
+    if has_joined:
+        made.registered(1, 1)
+    for _ in range(20):
+        verdict = live(made, 0, BAD_SCRIPT._replace(node=node), seconds=seconds)
+        assert (verdict.state, verdict.bad_node) == (ProcessState.RESTING, "")
+        rests_s.append(made.next_rest_s(0, seconds))
+    assert rests_s == sorted(rests_s) and rests_s[-1] == 300
 
 
-@pytest.mark.parametrize(("end", "state"), [(BROKEN_GPU, ProcessState.DONE), (BAD_SCRIPT, ProcessState.AWAY)])
-def test_a_replica_that_waits_until_the_end_has_failed_unless_its_gpu_was_broken(end, state):
+@pytest.mark.parametrize("seconds", [1.0, 100.0])
+@pytest.mark.parametrize("tries", [1, 2, 5])
+def test_a_script_that_fails_everywhere_gets_no_further_start(tries, seconds):
+    made = supervisor(tries)
+    for _ in range(tries):
+        made.started(1, 0.0)
+        live(made, 0, BAD_SCRIPT, seconds=seconds)
+        made.failed(1, BAD_SCRIPT, seconds)
+        made.gone(1)
+    assert made[0].state is made[1].state is ProcessState.AWAY
+
+
+def test_a_replica_that_waits_for_another_gpu_until_the_end_has_not_failed():
     made = supervisor()
     made.started(1, 0.0)
-    live(made, 0, end), live(made, 0, end)
+    live(made, 0, BROKEN_GPU), live(made, 0, BROKEN_GPU)
     assert made.stop_waiting(0, now=0.0) is None
     made.gone(1)
-    assert made.stop_waiting(0, now=0.0).state is state
+    assert made.stop_waiting(0, now=0.0).state is ProcessState.DONE
 
 
 def test_a_gpu_error_that_the_job_does_not_get_past_is_never_blamed_on_the_node():

@@ -77,6 +77,7 @@ SILENT_TICKS: Final = 10  # a node that has not reported for this long counts as
 JOIN_TICKS: Final = 60  # a replica that lacks nodes starts shrunk if no node has joined for this long
 SETTLE_TICKS: Final = 15  # a new replica spans several domains only if no node has joined for this long
 MOST_SUSPECTS: Final = 2  # hosts for one mismatch; more would use up the spares and scatter the replica
+_SUSPECT_FAILURES: Final = 5  # or a host on which every start fails would be preferred to one that once hung
 COPY_TICKS: Final = 30  # the longest pause between a spare's copies of compile caches; it doubles from 1
 COPIES_A_TICK: Final = 8
 GOLDEN: Final = 0.618034  # its multiples spread evenly over a replica's hosts, however few are taken
@@ -466,7 +467,10 @@ class NodePool:
         def offer(node: _Node) -> Host:
             broken = len(lost.intersection(_gpus(node.report.name, self._job.local_ranks))) if lost else 0
             # A suspect that has been seated again is not swapped out for another's failure.
-            suspect = self._records[node.host].suspect and node.report.name not in seated
+            record = self._records[node.host]
+            suspect = (
+                record.suspect or record.failures >= _SUSPECT_FAILURES
+            ) and node.report.name not in seated
             return Host(node.report.name, node.report.place, 2 * broken + suspect)
 
         nodes = list(self._candidates(replica))

@@ -7,8 +7,7 @@ so the fuzzer runs the rules that real jobs run.
     state    leaves to  when
     -------  ---------  --------------------------------------------------------------------------
     RESTING  RUNNING    its delay is over and it has hosts: all ranks start as the next life
-             AWAY       an operator retires it, or the job ends while it waits in place of a suspect node
-                        or as the main replica
+             AWAY       an operator retires it, or the job ends while it waits as the main replica
              DONE       it has no hosts, and the others have finished the job
     RUNNING  ENDING     a rank died, left or could not start, or the replica is stuck
              RUNNING    a scheduler starts another life beside the present one
@@ -19,8 +18,8 @@ so the fuzzer runs the rules that real jobs run.
              DONE       the same, if it hung while the others have finished and exported the job
     AWAY     RESTING    an operator revives it
 
-A replica is given up after ``tries`` failures in a row at its start (``restart_policy.py``), or that the
-job does not get past (``job_progress.py``). If it fails to start on one node only, that node is given up.
+A replica is given up after ``tries`` failures that the job does not get past (``job_progress.py``), or in a
+row at its start (``restart_policy.py``) unless another replica shows that the script can start.
 ``life_end.py`` lists which ends count. Once the job is ending, none does, and nothing is started.
 """
 
@@ -169,8 +168,6 @@ class ReplicaStatus:
         self.retired = False
         self.policy = RestartPolicy(tries)
         self.shrunk_failures = 0  # in a row
-        self.failed_nodes: set[str] = set()  # of the immediate failures in a row
-        self.suspicion = ""  # why it would have been given up, had a node not been blamed without proof
 
     @property
     def registered(self) -> bool:
@@ -275,8 +272,8 @@ class Supervisor:
         if ProcessState.DONE not in states or not states.isdisjoint(ALIVE):
             return None
         replica = self[number]
-        why = replica.suspicion or ("" if self.is_needless(number) else NO_EXPORT)
-        if why == NO_EXPORT and self._waited_s(replica, now) <= self._limits.hosts_s:
+        why = "" if self.is_needless(number) else NO_EXPORT
+        if why and self._waited_s(replica, now) <= self._limits.hosts_s:
             return None
         verdict = Verdict(why, ProcessState.AWAY) if why else FINISHED
         replica.move(verdict.state)
@@ -320,7 +317,6 @@ class Supervisor:
 
     def _trained(self, replica: ReplicaStatus) -> None:
         replica.policy.proved = True
-        replica.suspicion = ""
 
     def announced(self, number: Replica, cause: Cause) -> None:
         """Record that the present life will leave for ``cause``."""
@@ -508,9 +504,9 @@ class Supervisor:
         elif not cannot_start:
             verdict = Verdict(end.reason, ProcessState.RESTING)
         elif self._starts_elsewhere(replica, end, now):
-            self._forgive(number)
-            replica.suspicion = "" if end.gpu_error else cannot_start
-            verdict = Verdict(end.reason, ProcessState.RESTING, end.node)
+            verdict = Verdict(end.reason, ProcessState.RESTING, end.node if end.gpu_error else "")
+            if verdict.bad_node:
+                replica.policy.immediate = 0
         else:
             verdict = Verdict(cannot_start, ProcessState.AWAY)
         may_save = script.is_plain and end.how is not Ended.HUNG and not script.count.starts_over
@@ -573,19 +569,25 @@ class Supervisor:
         if replica.missing and end.how not in (Ended.HUNG, Ended.UNSTARTED):
             self._count_shrunk_life(replica, not end.lost_gpu and (at_once or not replica.registered))
             at_once &= replica.registered
-        replica.failed_nodes = replica.failed_nodes | {end.node} if at_once else set()
         return replica.policy.failed(end.reason, at_once)
 
     def _starts_elsewhere(self, replica: ReplicaStatus, end: LifeEnd, now: float) -> bool:
-        """Whether the script always fails to start on one node, but runs on others. Without an error of a GPU
-        this applies only once: if the replica fails on the next node too, the replica is at fault."""
-        if not end.node or (not end.gpu_error and (replica.failed_nodes != {end.node} or replica.suspicion)):
+        """Whether another replica shows that the script can start, or may be about to. One that has failed
+        about as often and as soon does not count, so a broken script ends after its ``tries``."""
+        if end.gpu_error and not end.node:  # no other GPU can take its place
             return False
-        others = (other for other in self._replicas.values() if other is not replica)
+        others = [one for one in self._replicas.values() if one is not replica and one.state not in FINAL]
+        if any(other.policy.proved for other in others):
+            return True
+        if replica.registered and not end.gpu_error:  # none has got further
+            return False
+        few = max(0, self.tries - 2) if end.gpu_error else self.tries - 2
         return any(
-            other.state is ProcessState.RUNNING
-            and (not other.policy.immediate or other.age_s(now) >= QUICK_S)
+            other.registered
+            or other.policy.immediate <= few
+            or other.age_s(now) > replica.age_s(now) + QUICK_S
             for other in others
+            if other.state is ProcessState.RUNNING
         )
 
     def gone(self, number: Replica) -> Verdict:
@@ -602,7 +604,7 @@ class Supervisor:
         grows after short lives; ``warm_up_s`` is subtracted from the length of the last one."""
         replica = self[number]
         backoff = self._backoff
-        short = replica.age_s(now) < backoff.short_s + warm_up_s
+        short = replica.age_s(now) < backoff.short_s + warm_up_s or 0 < self.tries <= replica.policy.immediate
         exponent = replica.policy.next_backoff_exponent(short)
         if backoff.first_is_free:
             return min(backoff.longest_s, backoff.first_s * 2.0 ** (exponent - 1)) if exponent else 0.0
@@ -736,16 +738,11 @@ class Supervisor:
         replica.retired = False
         if replica.state is not ProcessState.AWAY:
             return False
-        self._forgive(number)
+        replica.policy.immediate = 0
         self.progress.forget(number)
-        replica.suspicion = ""
         replica.lacks_hosts_since = None
         replica.move(ProcessState.RESTING)
         return True
-
-    def _forgive(self, number: Replica) -> None:
-        self[number].policy.immediate = 0
-        self[number].failed_nodes = set()
 
     # -- shrinking and growing -----------------------------------------------------------------
 
