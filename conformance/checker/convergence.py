@@ -33,6 +33,7 @@ class Convergence(Invariant):
         self.due = False  # the run was long enough to tell
         self.recoveries = 0
         self._trained: set[int] = set()  # replicas
+        self._contributors: set[Member] = set()  # of the last commit
         self._out: set[int] = set()
         self._drained: set[int] = set()
         self._ended_well: set[int] = set()
@@ -60,7 +61,10 @@ class Convergence(Invariant):
         # A round can still commit with the gradients of a life that has just ended.
         lives = filter(None, map(world.lives.get, head.done.contributors))
         running = {v.key[0] for v in lives if v.crashed is None and v.key[1] >= world.registered[v.key[0]]}
-        self.recoveries += len(self._out & running)
+        # If that was its first commit, then it has recovered, and is out again.
+        new = {replica for replica, _ in set(head.done.contributors) - self._contributors} & self._trained
+        self._contributors = set(head.done.contributors)
+        self.recoveries += len(self._out & (running | new))
         self._out -= running
         if world.faults.seen:
             self._out |= self._trained - planned

@@ -91,4 +91,6 @@ def visible_gpus(count: int) -> list[int]:
 
 
 def format_bytes(size: int) -> str:
+    if 0 < size < MIB / 100:
+        return f"{size:,} bytes"
     return f"{size / GIB:.2f} GiB" if size >= GIB else f"{size / MIB:.2f} MiB"

@@ -64,9 +64,9 @@ class Load(msgspec.Struct, frozen=True):
         parts = []
         if step := self.figures.get("step"):
             requests, messages = step["store_requests"].count, step["rank_messages"].count
-            parts.append(f"store requests a step {requests:,}, messages at the busiest rank {messages:,}")
+            parts.append(f"{requests:,} store requests a step, {messages:,} messages at the busiest rank")
         if save := self.figures.get("save"):
-            parts.append(f"files a save {save['files'].count:,}")
+            parts.append(f"{save['files'].count:,} files a save")
         if missing := [when for when in WHEN if when not in self.figures]:
             parts.append(f"no {' or '.join(missing).replace('step', 'undisturbed step')} judged")
         verdict = "OVER its bounds" if any(self.problems()) else "within bounds"

@@ -28,7 +28,7 @@ from ftruntime.protocol.session import Session
 from ftruntime.stores.query import Connect
 
 from .faults import has_struck
-from .progress import Progress, patience_s, report_stall, write_progress
+from .progress import Progress, patience_s, report_stall, write_commit, write_progress
 from .report import EXTENDED, Substitute, report
 from .settings import Rehearsal
 
@@ -52,6 +52,16 @@ class Pacing:
         self._waited_s = 0.0  # since all replicas trained, or one registered
         self._incarnations: object = None
         self._fault_is_due = self._awaits_fault()
+        self._noted_round = 0
+
+    def note_commits(self) -> None:
+        """Write the commits that this leader has newly seen, from which the recoveries are shown."""
+        head = self._session.client.head
+        if head is not None and head.chain and head.end.round > self._noted_round:
+            for commit in head.chain:
+                if commit.round > self._noted_round:
+                    write_commit(self._rehearsal.folder, commit)
+            self._noted_round = head.end.round
 
     def before_vote(self, round: Round, vote: Callable[[], object]) -> None:
         """Call ``vote`` when no returning replica needs more time in ``round``."""

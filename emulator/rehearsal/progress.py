@@ -19,15 +19,18 @@ from faultinject import kind_of
 from ftruntime.limits import hang_seconds
 from ftruntime.log.noted_config import CONFIG, noted_config
 from ftruntime.protocol.config import JobConfig
+from ftruntime.protocol.head import Commit
 
 from .faults import struck_file
+from .report import append_line
 from .settings import Rehearsal
 
 PROGRESS: Final = "lives/progress"
+COMMITS: Final = "lives/commits"
 STALL: Final = "lives/stall"
 OUTPUT: Final = "output.log"  # of the launcher, the nodes and the ranks
 LINE_S: Final = 15.0  # between lines of progress, where there is no terminal for a bar
-BAR_COLUMNS: Final = 20
+BAR_COLUMNS: Final = 16
 PLACING_S: Final = 60.0
 
 
@@ -43,6 +46,10 @@ class Progress(NamedTuple):
 
 def write_progress(folder: Path, progress: Progress) -> None:
     (folder / PROGRESS).write_bytes(msgspec.json.encode(progress))
+
+
+def write_commit(folder: Path, commit: Commit) -> None:
+    append_line(folder / COMMITS, commit)
 
 
 def busy_file(folder: Path, replica: int) -> Path:
@@ -73,26 +80,27 @@ class ProgressWatch:
         self._bar = ""
         self._injected: set[int] = set()
         self._has_trained: set[int] = set()
+        self._commit: Commit | None = None  # the newest that was read
+        self._read_bytes = 0  # of ``COMMITS``
         self._placing_s = PLACING_S * rehearsal.timeout_factor if has_hosts else math.inf
         self._rehearsal = rehearsal
         self._began = self._moved = self._shown = time.monotonic()
         self._progress: Progress | None = None
         self._patience_s = 0.0  # unknown until a rank has made its Trainer
         self._earlier_config = self._config_version()  # of an earlier launch in this folder
-        for name in (PROGRESS, STALL):
+        for name in (PROGRESS, COMMITS, STALL):
             (rehearsal.folder / name).unlink(missing_ok=True)
 
     def look(self) -> str:
         """Show new faults, recoveries and the progress. Return why the job counts as stalled, or ""."""
         now = time.monotonic()
         folder = self._rehearsal.folder
-        self._show_faults()
+        self.show_events()
         with contextlib.suppress(OSError, msgspec.MsgspecError):  # it is being written
             progress = msgspec.json.decode((folder / PROGRESS).read_bytes(), type=Progress)
             before = self._progress or Progress(0, 0, {})
             # A slow leader may write late, and a new round for the same step is no progress.
             if progress.round >= before.round and progress._replace(round=before.round) != before:
-                self._show_recoveries(progress)
                 self._progress, self._moved = progress, now
         self._show_progress(now)
         if now - self._began > self._placing_s and not any(folder.glob("lives/*.lives")):
@@ -105,6 +113,16 @@ class ProgressWatch:
         if now - self._moved > self._patience_s:
             return f"no step for {now - self._moved:.0f} s: {self._state()}"
         return (folder / STALL).read_text() if (folder / STALL).exists() else ""
+
+    def show_events(self) -> None:
+        """Show the new recoveries and faults."""
+        with contextlib.suppress(OSError), (self._rehearsal.folder / COMMITS).open("rb") as file:
+            file.seek(self._read_bytes)
+            for line in file.read().split(b"\n")[:-1]:
+                self._read_bytes += len(line) + 1
+                with contextlib.suppress(msgspec.MsgspecError):  # two hosts may append at one place
+                    self._show_recoveries(msgspec.json.decode(line, type=Commit))
+        self._show_faults()
 
     def say(self, event: str) -> None:
         self.clear()
@@ -126,7 +144,7 @@ class ProgressWatch:
             self._draw(f"{now - self._began:4.0f} s  [{done:-<{BAR_COLUMNS}}] {self._state()}")
         elif now >= self._shown + LINE_S:
             self._shown = now
-            _write(f"progress: {now - self._began:.0f} s, {self._state()}\n")
+            self.say(f"progress: {self._state()}")
 
     def _show_faults(self) -> None:
         for index in range(len(self._rehearsal.faults)):
@@ -135,12 +153,17 @@ class ProgressWatch:
                 self._injected.add(index)
                 self.say(f"fault: {file.read_text()}")
 
-    def _show_recoveries(self, progress: Progress) -> None:
-        before = self._progress.replicas if self._progress else {}
-        for replica, incarnation in progress.replicas.items():
-            if replica in self._has_trained and before.get(replica) != incarnation:
-                self.say(f"recovery: replica {replica} trains again from step {progress.step}")
-        self._has_trained.update(progress.replicas)
+    def _show_recoveries(self, commit: Commit) -> None:
+        """Count as the checker does: a replica that fails again before its first commit has not recovered."""
+        before = self._commit
+        if not commit.contributors or (before is not None and commit.round <= before.round):
+            return
+        self._commit = commit
+        for member in commit.contributors:
+            was_out = member.replica in self._has_trained or (member.incarnation > 1 and self._injected)
+            if was_out and (before is None or member not in before.contributors):
+                self.say(f"recovery: replica {member.replica} trains again from step {commit.step - 1}")
+            self._has_trained.add(member.replica)
 
     def _config_version(self) -> int:
         file = self._rehearsal.folder / "journals" / CONFIG
@@ -159,7 +182,7 @@ class ProgressWatch:
         step, until, replicas, _ = self._progress
         faults = f", {len(self._injected)} of {len(rehearsal.faults)} faults" if rehearsal.faults else ""
         end = f" of {until}" if until else ""
-        return f"step {step + 1}{end} with {len(replicas)} of {rehearsal.replicas} replicas{faults}"
+        return f"{step}{end} steps done, {len(replicas)} of {rehearsal.replicas} replicas{faults}"
 
 
 def _write(text: str) -> None:

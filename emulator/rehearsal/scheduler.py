@@ -155,6 +155,7 @@ def keep_job(rehearsal: Rehearsal, launch: Main, nodes: Sequence[Main] = ()) -> 
                     return 1
                 time.sleep(POLL_S)
     finally:
+        watch.show_events()
         watch.clear()
         for task in tasks:
             task.kill()

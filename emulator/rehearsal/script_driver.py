@@ -49,6 +49,8 @@ class RehearsedDriver(StrikingDriver):
             self._pacing.before_vote(event.round, partial(super().handle, event))
         else:
             super().handle(event)
+        if self._pacing is not None:
+            self._pacing.note_commits()
 
     def _on_notice(self) -> None:
         if self._pacing is not None:

@@ -70,8 +70,8 @@ def headline(step: Prediction | None) -> str:
     """Return the line that says how long a step takes, what limits it, and how much of it is guessed."""
     if step is None:
         return "step time: not predicted, because no torch.optim.Optimizer has stepped twice on a GPU"
-    limit = FAMILY_NAMES.get(step.limit, step.limit)
-    return f"step time: {duration_text(step)}, limited by {limit}; {step.guessed_share:.0%} of it is guessed"
+    limit = "" if step.limit == "guessed" else f", limited by {FAMILY_NAMES.get(step.limit, step.limit)}"
+    return f"step time: {duration_text(step)}{limit}; {step.guessed_share:.0%} of it is guessed"
 
 
 def details(step: Prediction, timing: Timing) -> Iterator[str]:

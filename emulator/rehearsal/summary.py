@@ -88,10 +88,10 @@ def ranks_line(rehearsal: Rehearsal) -> str:
     script, driver, nothing = rank_counts(rehearsal).values()
     where = f" (position {', '.join(map(str, rehearsal.real_ranks))})" if rehearsal.folded else ""
     nodes = f" on {rehearsal.nodes} nodes" if rehearsal.nodes else ""
-    return (
-        f"{rehearsal.shape.ranks:,} ranks{nodes}: {script:,} ran the script{where}, "
-        f"{driver:,} only the driver, and {nothing:,} nothing"
-    )
+    groups = [f"{script:,} ran the script{where}"]
+    groups += [f"{driver:,} ran the protocol with a stand-in for the model"] if driver else []
+    groups += [f"{nothing:,} were folded and did not run"] if nothing else []
+    return f"{rehearsal.shape.ranks:,} ranks{nodes}: {', '.join(groups)}"
 
 
 def shard_lines(reports: Sequence[Report]) -> Iterator[str]:

@@ -68,7 +68,7 @@ def case_a_folded_job_unfolds_the_rank_that_a_fault_hits():
     rehearse(
         f"--replicas 2 --ranks 256 --fold --faults faults.json --folder job -- {EXAMPLE} --steps 5",
         0, r"512 ranks: 4 ran the script \(position 0, 200\)", "with witnesses", "replica 1, restart 1: done",
-        r"\d\d only the driver, and 4\d\d nothing", r"convergence +1 +0 +held",
+        r"\d\d ran the protocol .*, 4\d\d were folded", r"convergence +1 +0 +held",
         r"exactly_once +[1-9]\d* +0 +held", r"gradient +[1-9]\d* +0 +held",
         faults=[
             {"kind": "gpu_lost", "host": [1, 25], "step": 1, "phase": "forward"},

@@ -22,7 +22,7 @@ from emulator.rehearsal.faults import (
     struck_file,
     victims,
 )
-from emulator.rehearsal.progress import Progress, ProgressWatch, write_progress
+from emulator.rehearsal.progress import Progress, ProgressWatch, write_commit, write_progress
 from emulator.rehearsal.settings import MAX_PROCESSES, Rehearsal, faults_and_ranks, script_ranks, unfolded
 from faultinject import POINTS, JobShape, Schedule, dump, kind_of
 from faultinject import vocabulary as v
@@ -39,6 +39,8 @@ from faultinject.vocabulary.job import JobKilled, NodeLost
 from fthsdp.cli import main
 from fthsdp.commands.check import check_run
 from ftruntime.protocol.config import Ftar, JobConfig
+from ftruntime.protocol.head import Commit
+from ftruntime.protocol.ids import MemberId
 
 EXAMPLE = Path(__file__).parents[2] / "examples/at_scale.py"
 STATE = Path(__file__).with_name("state_program.py")
@@ -109,14 +111,18 @@ def test_a_terminal_keeps_one_line_for_each_fault_and_recovery(tmp_path, capsys,
     (tmp_path / "lives").mkdir()
     watch = ProgressWatch(Rehearsal((), "h100", None, 1, None, 2, 1, (0,), (CRASH,), tmp_path), False, True)
     struck_file(tmp_path, 0, "anywhere").write_text("crash")
-    for step, replicas in enumerate([{0: 1, 1: 1}, {0: 1}, {0: 1, 1: 2}, {0: 1, 1: 2}]):
-        write_progress(tmp_path, Progress(step, 4, replicas))
+    # Replica 1 begins step 1 in its second life, and fails again before the commit.
+    for step, (life, commits) in enumerate([(1, True), (2, False), (3, True), (3, True)]):
+        write_progress(tmp_path, Progress(step, 4, {0: 1, 1: life}))
         watch.look()
+        members = (MemberId(0, 1), MemberId(1, life))[: 1 + commits]
+        for _ in members:
+            write_commit(tmp_path, Commit(step + 1, "", step + 1, members))
     shown = [line.rpartition(" s  ")[2] for line in capsys.readouterr().err.split("\n")]
     assert shown == [
         "fault: crash",
         "recovery: replica 1 trains again from step 2",
-        "[###############-----] step 4 of 4 with 2 of 2 replicas, 1 of 1 faults",
+        "[############----] 3 of 4 steps done, 2 of 2 replicas, 1 of 1 faults",
     ]
 
 
