@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 import numpy as np
+import torch
 
 from ftruntime.driver.checksums import range_check
 from ftruntime.driver.compute_memory import ComputeMemory, OnHost, block_check, host_copy
@@ -29,16 +30,32 @@ LEAST_SHARE: Final = 0.1
 
 
 class Fingerprint(NamedTuple):
-    """Identifies the bytes of one view of the state. ``sample`` has those that a ``StateSampler`` reads."""
+    """Identifies the bytes of one view of the state. ``sample`` has those that a ``StateSampler`` reads.
+
+    ``checksum`` is the hash that names stored files. ``device_sums`` is the checksum by which replicas
+    compare their states, for which the bytes stay on the GPU.
+    """
 
     size: int
     checksum: bytes
     sample: Bytes
+    device_sums: bytes = b""
 
     @classmethod
     def of(cls, view: Any, memory: ComputeMemory) -> Fingerprint:
-        sample = memory.fetch(view[:: stride_of(len(view))]).copy()
-        return cls(len(view), block_check(memory, view, None), sample)
+        """Identify ``view``, which lies in ``memory`` or is a host copy of one that does."""
+        home = OnHost() if isinstance(view, np.ndarray) else memory
+        sample = home.fetch(view[:: stride_of(len(view))]).copy()
+        return cls(len(view), block_check(home, view, None), sample, _device_sums(memory, view))
+
+
+def _device_sums(memory: ComputeMemory, view: Any, after: Any = None) -> bytes:
+    """Return b"" on a CPU, and on a GPU that is too full, as it may be in the save after an error."""
+    checksums = getattr(memory, "checksums", None)
+    try:
+        return checksums([view], after or memory.mark()) if checksums else b""
+    except torch.OutOfMemoryError:
+        return b""
 
 
 class PartialCopy:
@@ -130,11 +147,13 @@ class FrozenWeights:
         of_parameters = itertools.islice(filter(None, sizes), max(self.parts, default=-1) + 1)
         pieces = np.split(whole, list(itertools.accumulate(of_parameters)))
         if not self._is_noted:
-            return PartialCopy(pieces, {at: Fingerprint.of(pieces[at], OnHost()) for at in self.parts})
+            return PartialCopy(pieces, {at: Fingerprint.of(pieces[at], self._memory) for at in self.parts})
         same = {at: one for at, one in self.stored.items() if range_check(pieces[at]) == one.checksum}
         return PartialCopy(pieces, same)
 
     def fits(self, view: Any, expected: Fingerprint, after: Any = None) -> bool:
+        if expected.device_sums and (found := _device_sums(self._memory, view, after)):
+            return (len(view), found) == (expected.size, expected.device_sums)
         return len(view) == expected.size and block_check(self._memory, view, after) == expected.checksum
 
     def piece(self, copy: PartialCopy, view: int) -> Bytes:
