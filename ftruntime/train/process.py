@@ -189,6 +189,7 @@ class RankProcess:
                 f"from its checkpoint: to train {until} more, write until={branched_at + until}"
             )
         yield from self._warming_up(until)
+        self.trainee.content.optimizer.forget_unread()
         for driver in self.drivers:  # the first one gets SIGTERM, which only a leader acts on
             driver.start(until)
         minutes = self.config.minutes_between_saves

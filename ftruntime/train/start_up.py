@@ -173,6 +173,9 @@ class StartUp:
             inform(str(batch))
             if shelf is not None and not (me.life and resumption.job_is_running):
                 self._check_room(shelf)
+        self_test = self._self_test(shelf, body)
+        if shelf is not None and resumption.stateless and resumption.has_initial_weights:
+            shelf.note_origin(shelf.folder / INITIAL)
         return Entry(
             me,
             self.phase,
@@ -188,7 +191,7 @@ class StartUp:
             restarted_from=self._restarted_from,
             found_head=head,
             skips=head.steering.skips if head and resumption.joins else self.config.origin.skips,
-            self_test=self._self_test(shelf, body),
+            self_test=self_test,
         )
 
     def _check_room(self, shelf: TorchShelf) -> None:
@@ -394,14 +397,15 @@ class StartUp:
         # Loading another initial state changes the digest, and so the folder: it is then named again.
         if resumption.joins:
             return named() if resumption.take_initial_state(self.config) else shelf
-        if resumption.loaded is not None and self._restarted_from is None:
-            link_unchanged(self.trainee, me, resumption.loaded, shelf.folder / INITIAL)
+        loaded = resumption.loaded
         adopts = self._script.form.adopts_state
         if (adopts or me.replicas > 1) and not self._script.standalone:
-            adopted = adopt_initial_state(self.trainee, me, self.config, shelf, self.phase.earlier, adopts)
+            adopted = adopt_initial_state(
+                self.trainee, me, self.config, shelf, self.phase.earlier, adopts, loaded
+            )
             shelf = named() if adopted else shelf
         if shelf is not None and self.config.origin.ledger and self._restarted_from is None:
-            if not is_stored(me, shelf):
+            if not (is_stored(me, shelf) or link_unchanged(self.trainee, me, loaded, shelf.folder / INITIAL)):
                 keep_initial_state(self.trainee, shelf)
         return shelf
 

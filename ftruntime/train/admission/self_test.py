@@ -78,9 +78,12 @@ class SelfTest:
         self._is_over = False
         self._own = self._read(me.replica)
         # A seeded script has made the initial state itself, which saves reading it.
-        if resumption.stateless and self._can_go_on() and largest(self._own.state != self._state()):
-            if not resumption.load_initial_state():
-                self._error = "the job's initial state cannot be read"
+        if resumption.stateless and self._can_go_on():
+            if largest(self._own.state != self._state()):
+                if not resumption.load_initial_state():
+                    self._error = "the job's initial state cannot be read"
+            elif largest(bool(trainee.frozen_weights.parts)):
+                resumption.load_initial_state()  # compares checksums, so that pauses need not copy them
 
     def watching(self, work: Work) -> Iterator[Work]:
         """Yield the warm-up ``work``, and keep its fingerprints."""
@@ -107,7 +110,8 @@ class SelfTest:
         if self._is_over:
             return
         pending = None if self._reproduces() else WarmUp(self._passes)
-        self._write(replace(self._own, state=self._state(), pending=pending))
+        state = self._own.state if self._trainee.content.optimizer.unread else self._state()
+        self._write(replace(self._own, state=state, pending=pending))
         job = self._resumption.found
         if not (self._can_go_on() and job.running):
             return
@@ -250,6 +254,8 @@ class SelfTest:
             return None
 
     def _can_go_on(self) -> bool:
+        if unread := self._trainee.content.optimizer.unread:
+            self._error = self._error or unread.error
         if not self._is_over and (error := first_given(self._error)):
             self._is_over = True
             self._say(f"it joins without a test of its warm-up: {error.value}")

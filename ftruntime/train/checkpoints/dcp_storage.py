@@ -355,7 +355,8 @@ class TorchShelf:
 
     def read(self, name: str, size: int) -> Bytes:
         """Read this rank's part of checkpoint ``name``, which has ``size`` bytes. Raises BadCheckpoint."""
-        return read_state(self._names, self.folder / name, self._pool.take(size), self._position, self._ranks)
+        state, frozen = self._pool.take(size), {part.path for part in self._frozen.parts.values()}
+        return read_state(self._names, self.folder / name, state, self._position, self._ranks, held=frozen)
 
     def seal_listed(self, recorded: Sequence[Checkpoint]) -> None:
         seal_all(self.folder, recorded)

@@ -39,7 +39,8 @@ from ftruntime.train.model.replica_collectives import at_first_rank
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .dcp_storage import TorchShelf
-from .restore import load_tensors
+from .linking import link_unchanged
+from .restore import Loaded, load_tensors
 
 FORMAT: Final = 1
 FAILED: Final = b"failed"
@@ -104,13 +105,15 @@ def adopt_initial_state(
     shelf: TorchShelf,
     earlier: Sequence[PhaseEnd] = (),
     adopts: bool = True,
+    loaded: Loaded | None = None,
 ) -> bool:
     """Publish the state of ``trainee`` as the job's initial state, or load the one that another replica has
     published first. Returns True if it loaded one.
 
     ``shelf`` is the checkpoint storage for this replica's own state. ``earlier`` says where the script's
-    earlier Trainers ended. Unless it ``adopts``, only replicas with the same state share one. All ranks of
-    the replica must call it. Raises ConfigError.
+    earlier Trainers ended. Unless it ``adopts``, only replicas with the same state share one. ``loaded`` is
+    the checkpoint from which the state has come, if any. All ranks of the replica must call it. Raises
+    ConfigError.
     """
     checkpoints = shelf.folder.parent
     own = Claim(shelf.folder.name, me.replica)
@@ -131,7 +134,8 @@ def adopt_initial_state(
         if not content:
             new = me.position == 0 and not shelf.folder.exists()
             try:
-                shelf.write_initial()
+                if not link_unchanged(trainee, me, loaded, shelf.folder / INITIAL):
+                    shelf.write_initial()
             except OSError:
                 if me.position == 0:
                     turns.give_up()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import pickle
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
 import msgspec
@@ -27,6 +27,7 @@ from ftruntime.checkpoints.catalogue import (
     read_sums,
 )
 from ftruntime.formats import refusal_of_json
+from ftruntime.train.model.tensor_memory import local
 from ftruntime.train.state.state_tensor import PER_RANK
 
 from .shard_search import ShardSearch, Stage
@@ -64,6 +65,9 @@ class CheckpointReader:
             self._format = (
                 msgspec.json.decode(number, type=Format) if is_numbered else format_of(self._folder)
             )
+        self.is_original = (
+            self._first.checkpoint == f"{path.parent.name}/{path.name}"
+        )  # never before format 6
         written_as = self._first.checkpoint.partition("/")[2]
         if is_listed and written_as not in ("", path.name):
             raise BadCheckpoint(f"{path} holds the files of checkpoint {written_as}")
@@ -83,10 +87,10 @@ class CheckpointReader:
         """Yield the indexes that list what ``ranks`` have written, each once."""
         return map(self.index, ranks if self._format.indexes else [0])
 
-    def fill(self, tensors: Mapping[str, Tensor], near: int, only_others: bool = False) -> None:
+    def fill(self, tensors: Mapping[str, Tensor], near: int, held: Collection[str] = ()) -> None:
         """Load ``tensors`` in place from the checkpoint, by their flattened keys. The search for shards
         begins in the metadata that rank ``near`` wrote. Per-rank tensors are looked for only there.
-        With ``only_others``, a shard that has the stored checksums already is not read."""
+        Of the keys ``held``, a shard that has the stored checksums already is not read."""
         search = ShardSearch(tensors)
         search.take(self.index(near), near)
         if self._format.indexes and not any(map(is_of_one_rank, search.missing)):
@@ -104,10 +108,11 @@ class CheckpointReader:
                 raise BadCheckpoint(
                     f"{self.name}: its {key} is {list(stored)}, not {list(tensors[key].shape)}"
                 )
+        own = {local(tensors[key]).data_ptr() for key in held}
         pieces = [
             piece
             for entry, stored, wanted, target in search.overlaps()
-            if not (only_others and stored == wanted and is_stored_as(target, entry))
+            if not (target.data_ptr() in own and stored == wanted and is_stored_as(target, entry))
             for piece in pieces_of(entry, stored, wanted, target)
         ]
         with _reading(self._folder):

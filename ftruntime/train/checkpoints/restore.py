@@ -7,18 +7,18 @@ are divided among the present ranks: each takes a range of stored ranks, its *sh
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 
 from ftruntime.checkpoints import BadCheckpoint
-from ftruntime.checkpoints.object_path import is_url
-from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.driver.checksums import range_check
 from ftruntime.driver.compute_memory import host_copy
 from ftruntime.memory import Bytes
@@ -26,6 +26,7 @@ from ftruntime.observe import say
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.model.bucket_groups import WRAPPERS, local
 from ftruntime.train.model.replica_collectives import distinct, first_given, largest
+from ftruntime.train.state._unread_moments import UnreadMoments
 from ftruntime.train.state.objects import same
 from ftruntime.train.state.state_tensor import NOT_PERSISTENT, PER_RANK
 from ftruntime.train.state.trainee import TorchTrainee
@@ -36,6 +37,7 @@ from .shard_search import has_shards
 from .state_dicts import Names, keys_of
 
 OTHERS = "`others`"  # what messages call the plain values
+Paths = Collection[tuple[str, ...]]  # of tensors of the state
 
 
 class Loaded(NamedTuple):
@@ -46,13 +48,24 @@ class Loaded(NamedTuple):
 
 
 def load_state(
-    trainee: TorchTrainee, path: Path, position: int, ranks: int, all_buffers: bool, other_mesh: bool = False
+    trainee: TorchTrainee,
+    path: Path,
+    position: int,
+    ranks: int,
+    all_buffers: bool,
+    other_mesh: bool = False,
+    held: Paths | None = None,
+    defers: bool = False,
 ) -> Loaded:
     """Load the checkpoint at ``path`` into ``trainee``, which has not trained yet (design 3.9).
 
     Non-persistent buffers are loaded only if ``all_buffers`` is set and the sharding is unchanged. Set
     ``other_mesh`` if the checkpoint was written with a different device mesh. The caller must say so, because
     a checkpoint with one index for all ranks does not show the change.
+
+    Tensors in ``held`` are not read if the trainee has them already, so the files cannot be linked. If it
+    ``defers``, the optimizer's tensors are read only when the script uses them, and nothing may train, save
+    or serve the state.
 
     All ranks must call it. Raises BadCheckpoint.
     """
@@ -65,25 +78,55 @@ def load_state(
         )
     is_cut_anew = bool(largest(is_cut_anew))
     skip = "" if all_buffers and not is_cut_anew else NOT_PERSISTENT
+    unread = trainee.content.optimizer.deferrable() if defers and reader.is_original else set()
     with _failing_together():
         if is_cut_anew:
             # A tensor that is not a DTensor may be a shard, and nothing says where it belongs now (!).
             _refuse_differences(reader, position, ranks, ("model.", "optimizer."))
-        is_intact = _fill(reader, names, state, position, ranks, skip)
-    loaded = [skip not in part.path[:-1] for part in trainee.content.stored if local(part.tensor).numel()]
-    at = 0
-    for view, is_loaded in zip(trainee.state(), [*loaded, True], strict=True):
-        if is_loaded:
-            trainee.place.load([view], state[at : at + len(view)])
-        at += len(view)
+        is_intact = _fill(reader, names, state, position, ranks, skip, held or (), unread)
+    loaded = [skip not in one[:-1] and one not in unread for one in _paths_of_views(trainee)]
+    _load_views(trainee, trainee.state(), state, [*loaded, True])
+    if unread:
+        near, _ = _share(reader, position, ranks)
+        read = partial(_load_deferred, trainee, reader, names, near, unread)
+        trainee.content.optimizer.unread = UnreadMoments(unread, read)
     trainee.installed()
-    if is_intact and reader.ranks == ranks and not is_cut_anew and path.name != INITIAL and not is_url(path):
+    if is_intact and reader.ranks == ranks and not is_cut_anew and held is None and not defers:
         with contextlib.suppress(BadCheckpoint):  # it need not have the buffers that were skipped
             if not all(loaded):
                 skipped = (part for part in names.parts(state) if skip in part.path[:-1])
                 reader.fill({".".join(keys_of(part, position)): part.tensor for part in skipped}, position)
             return Loaded(path, range_check(state))
     return Loaded(path, b"")
+
+
+def all_paths(trainee: TorchTrainee) -> Paths:
+    return set(_paths_of_views(trainee))
+
+
+def _paths_of_views(trainee: TorchTrainee) -> list[tuple[str, ...]]:
+    return [part.path for part in trainee.content.stored if local(part.tensor).numel()]
+
+
+def _load_views(trainee: TorchTrainee, views: list[Any], state: Bytes, chosen: list[bool]) -> None:
+    at = 0
+    for view, is_chosen in zip(views, chosen, strict=True):
+        if is_chosen:
+            trainee.place.load([view], state[at : at + len(view)])
+        at += len(view)
+
+
+def _load_deferred(
+    trainee: TorchTrainee, reader: CheckpointReader, names: Names, near: int, paths: Paths
+) -> None:
+    # In a pause, ``trainee.state()`` is a copy, which holds the pool's block.
+    views = trainee.content.views()
+    state = np.empty(sum(map(len, views)), np.uint8)
+    parts = (part for part in names.parts(state) if part.path in paths)
+    reader.fill({".".join(keys_of(part, near)): part.tensor for part in parts}, near)
+    _load_views(trainee, views, state, [*(path in paths for path in _paths_of_views(trainee)), False])
+    if (copied := trainee.place.mark()) is not None:
+        copied.synchronize()  # the script may use another stream
 
 
 def refuse_other_model(trainee: TorchTrainee, path: Path, remedy: str) -> None:
@@ -142,7 +185,7 @@ def load_tensors(trainee: TorchTrainee, path: Path, position: int, ranks: int) -
     """Load the tensors of the checkpoint at ``path`` into ``trainee``. Learning rates and other non-tensor
     state are left unchanged. Raises BadCheckpoint."""
     values = trainee.content.values
-    state = read_state(Names(trainee), path, _room_for(trainee), position, ranks)
+    state = read_state(Names(trainee), path, _room_for(trainee), position, ranks, held=all_paths(trainee))
     state[-len(values) :] = values
     trainee.place.load(trainee.state(), state)
     trainee.installed()
@@ -159,13 +202,16 @@ def _room_for(trainee: TorchTrainee) -> Bytes:
     return trainee.place.pool.take(sum(map(len, trainee.state())))
 
 
-def read_state(names: Names, path: Path, state: Bytes, position: int, ranks: int, skip: str = "") -> Bytes:
+def read_state(
+    names: Names, path: Path, state: Bytes, position: int, ranks: int, skip: str = "", held: Paths = ()
+) -> Bytes:
     """Fill ``state``, the state of rank ``position`` of ``ranks``, from checkpoint ``path``, and return it.
 
     If another number of ranks wrote the checkpoint, the state is valid only if this call succeeds at all
-    ranks. Tensors under the key ``skip`` are left as they are. Raises BadCheckpoint.
+    ranks. Tensors under the key ``skip`` are left as they are. Those in ``held`` are taken from the trainee
+    if it has the stored ones. Raises BadCheckpoint.
     """
-    _fill(CheckpointReader(path, is_listed=True), names, state, position, ranks, skip)
+    _fill(CheckpointReader(path, is_listed=True), names, state, position, ranks, skip, held)
     return state
 
 
@@ -175,20 +221,33 @@ def whole_index(path: Path) -> Metadata:
     return joined(reader.indexes(range(reader.ranks)))
 
 
-def _fill(reader: CheckpointReader, names: Names, state: Bytes, position: int, ranks: int, skip: str) -> bool:
+def _fill(
+    reader: CheckpointReader,
+    names: Names,
+    state: Bytes,
+    position: int,
+    ranks: int,
+    skip: str,
+    held: Paths = (),
+    unread: Paths = (),
+) -> bool:
     """Fill ``state``. Return False if the script's frozen weights have had to replace a damaged file."""
     near, _ = _share(reader, position, ranks)
     values = _buffer(reader, near, f"{EXTRA}{near}")
     if len(values) > names.values_bytes:
         raise BadCheckpoint(f"{reader.name}: its plain values need values_bytes={len(values)} or more")
-    tensors = {**_tensors(names, state, near, skip), f"{EXTRA}{near}": values}
+    wanted = (part for part in names.parts(state) if skip not in part.path[:-1] and part.path not in unread)
+    parts = {".".join(keys_of(part, near)): part for part in wanted}
+    tensors = {key: part.tensor for key, part in parts.items()} | {f"{EXTRA}{near}": values}
+    if present := {key: part.path for key, part in parts.items() if part.path in held}:
+        names.copy_present(state, set(present.values()))
     is_intact = True
     try:
-        reader.fill(tensors, near)
+        reader.fill(tensors, near, held=present)
     except BadCheckpoint as damage:  # all checkpoints share the files of frozen weights
         if not names.copy_frozen(state):
             raise
-        reader.fill(tensors, near, only_others=True)
+        reader.fill(tensors, near, held=tensors)
         say(f"{damage}; the script's frozen weights have the stored checksums, and are used instead")
         is_intact = False
     if reader.ranks != ranks:

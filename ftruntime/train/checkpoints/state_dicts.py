@@ -7,7 +7,7 @@ whatever reads such checkpoints reads these.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -64,15 +64,18 @@ class Names:
 
     def copy_frozen(self, state: Bytes) -> bool:
         """Copy the script's frozen parameters to their places in ``state``, and return whether it has any."""
-        content = self._content
-        frozen = {part.path: part.tensor for part in content.stored if part.path in content.frozen_paths}
+        self.copy_present(state, self._content.frozen_paths)
+        return bool(self._content.frozen_paths)
+
+    def copy_present(self, state: Bytes, paths: Collection[tuple[str, ...]]) -> None:
+        """Copy the rank's present tensors at ``paths`` to their places in ``state``."""
+        present = {part.path: part.tensor for part in self._content.stored if part.path in paths}
         at = 0
         for part in self._parts:
             size = local(part.tensor).nbytes
-            if size and part.path in frozen:
-                state[at : at + size] = self._place.fetch(bytes_of(frozen[part.path]))
+            if size and part.path in present:
+                self._place.save(bytes_of(present[part.path]), state[at : at + size], self._place.mark())
             at += size
-        return bool(frozen)
 
     def empty(self, path: tuple[str, ...]) -> tuple[Bytes, Tensor]:
         """Allocate the tensor at ``path``, and return its bytes and a view of them."""

@@ -8,7 +8,8 @@ If the job is running and the process would compute different updates, it raises
 several Trainers, see ``phases.py``.
 
 A process that joins a run needs no checkpoint. If it cannot read the run's initial state, or would only
-replace it with a later one, it starts *stateless*, and gets its first state as any catcher does.
+replace it with a later one, it starts *stateless*, and gets its first state as any catcher does. If its
+script or its warm-up needs the initial state all the same, the optimizer's part is read only when it is used.
 
 Safety does not depend on this decision. The head admits only processes of one configuration, and can be
 replaced only if it has not changed since this process read it (``registry.take_over``).
@@ -62,13 +63,13 @@ from ftruntime.protocol.record import Record
 from ftruntime.protocol.recovery import newest_of
 from ftruntime.protocol.registry import NO_JOB, identity
 from ftruntime.protocol.setting import Scope
-from ftruntime.train.checkpoints.restore import Loaded, load_state, refuse_other_model
+from ftruntime.train.checkpoints.restore import Loaded, all_paths, load_state, refuse_other_model
 from ftruntime.train.configure import FAST_DIGEST, state_digest
 from ftruntime.train.membership.environment import Environment, new_job_id
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.membership.life_numbers import read_store
 from ftruntime.train.membership.standalone import DAY_S, launched
-from ftruntime.train.model.replica_collectives import at_first_rank, replica_digest
+from ftruntime.train.model.replica_collectives import at_first_rank, largest, replica_digest
 from ftruntime.train.model.shards import Shards
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.wire import checked_token
@@ -120,6 +121,7 @@ class Resumption:
         self.joins = False
         self.loaded: Loaded | None = None  # the checkpoint with which a new run of the same model begins
         self.stateless = False
+        self.has_initial_weights = False  # whether it has loaded them
         self.description = b""  # set by ``record``
         self.key = ""  # likewise; see ``Run.key``
         try:
@@ -154,7 +156,8 @@ class Resumption:
 
     def load_initial_state(self) -> bool:
         """Load the run's initial state into a stateless process, and return whether it could be read."""
-        return self._previous is not None and self._load_initial_state(self._previous, needed=False)
+        run = self._previous
+        return run is not None and (self.has_initial_weights or self._load_initial_state(run, needed=False))
 
     @property
     def begins_anew(self) -> bool:
@@ -556,13 +559,17 @@ class Resumption:
 
     def _load_initial_state(self, run: Run, needed: bool = True) -> bool:
         """Load the initial state of ``run``, and return whether it could be read. If the state is ``needed``
-        but unreadable, the process becomes stateless."""
-        me = self._me
+        but unreadable, the process becomes stateless. So it does if it leaves tensors unread."""
+        me, trainee, head = self._me, self._trainee, self._found.head
+        # A replica that may shrink records digests of the whole initial state.
+        is_replaced = needed and head is not None and bool(head.checkpoints) and me.layouts is None
+        defers = (self.stateless or is_replaced) and self._has_tensors_of(run)
+        held = trainee.content.frozen_paths if run.config.origin.ledger else all_paths(trainee)
         path = self._folder(run.config) / INITIAL
         try:
             if not self._has_tensors_of(run):
                 refuse_other_model(self._trainee, path, NEW_JOB)
-            load_state(self._trainee, path, me.position, me.ranks, all_buffers=True)
+            load_state(trainee, path, me.position, me.ranks, all_buffers=True, held=held, defers=defers)
         except BadCheckpoint as error:
             if not needed:
                 return False
@@ -574,7 +581,9 @@ class Resumption:
                 say(f"replica {me.replica} joins without the job's initial state: {error}")
             self.stateless = True
             return False
-        self._trainee.content.commit()
+        self.stateless |= bool(largest(trainee.content.optimizer.unread is not None))
+        self.has_initial_weights = True
+        trainee.content.commit()
         return True
 
     # -- once the data and the state are known ---------------------------------------------------------

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, Final
@@ -36,9 +36,11 @@ class FrozenState:
         """All of the state, which a recovering replica needs and a checkpoint does not. Raises OSError."""
         return [self._weights.piece(self.copy, view).data for view in range(len(self.copy.pieces))]
 
-    def restore(self, parts: Sequence[Part], round_trips: bool) -> str:
+    def restore(
+        self, parts: Sequence[Part], round_trips: bool, ignored: Collection[tuple[str, ...]] = ()
+    ) -> str:
         """Copy the saved bytes back into the tensors ``parts``. Return the name of the first tensor that had
-        changed by more than a rounding error, or "".
+        changed by more than a rounding error, or "". Those with a path in ``ignored`` stay as they are.
 
         In 16-bit types a real change can be as small as a rounding error, so by default any difference counts
         there. Set ``round_trips`` to tolerate rounding in those types too. That is needed if weights are
@@ -47,6 +49,8 @@ class FrozenState:
         changed = ""
         parts = [part for part in parts if local(part.tensor).numel()]
         for view, (part, piece) in enumerate(zip(parts, self.copy.pieces, strict=False)):
+            if part.path in ignored:
+                continue
             now = bytes_of(part.tensor)
             if piece is None:
                 if self._weights.fits(now, self.copy.frozen[view]):

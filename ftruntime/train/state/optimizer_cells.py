@@ -13,6 +13,7 @@ from torch import Tensor
 
 from ftruntime.protocol.errors import ConfigError
 
+from ._unread_moments import plain_entry
 from .optimizers import Optimizers, is_torch_optimizer, options
 from .outlines import NoOutline, Outline, Outliner
 
@@ -68,7 +69,7 @@ class Cells:
                     if (at := self._numbers.get(id(key), -1)) >= 0 and not (
                         type(value) is dict and not value
                     ):
-                        yield Cell(number, at), value
+                        yield Cell(number, at), plain_entry(value)
                 elif key not in skipped and not str(key).startswith("_optimizer_"):
                     at = self._numbers.get(key, -1)
                     yield Cell(number, -1, key) if at < 0 else Cell(number, at, "id"), value

@@ -23,6 +23,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.bucket_groups import local
 from ftruntime.train.model.tensor_memory import inner_tensors
 
+from ._unread_moments import LazyEntry, UnreadMoments, plain_entry
 from .optimizer_cells import Cell, Cells
 from .optimizer_trial import Trial, address_of, is_laid_out_like, slot_key
 from .optimizers import Optimizers, Options, options, set_options
@@ -40,9 +41,12 @@ class OptimizerState:
     trained:  the parameters that get gradients, in the order of the buckets
     outside:  names of the tensors outside the model that the optimizers update, such as master weights
     parts:    all tensors of the optimizers; ``owners`` has the parameter that each belongs to, or None
+    unread:   those that a start has left in the storage. Set it before ``load``
 
     ``expected_bytes`` estimates how large ``values`` will grow. It is 0 if a few bytes are enough.
     """
+
+    unread: UnreadMoments | None = None
 
     def __init__(
         self,
@@ -123,7 +127,7 @@ class OptimizerState:
         """Return the top-level values of each parameter's state. For speed, nested values are not visited."""
         found: list[Any] = []
         for table in self._optimizers.states:
-            for state in table.values():
+            for state in map(plain_entry, table.values()) if self.unread else table.values():
                 found += state.values() if type(state) is dict else [state]
         return found
 
@@ -140,6 +144,7 @@ class OptimizerState:
     def _read(self) -> None:
         first: dict[tuple[Any, ...], int] = {}
         moved: set[Cell] = set()
+        holders: set[Cell] = set()  # of unread tensors
 
         def number_of(cell: Cell, path: str, tensor: Tensor) -> int:
             address = address_of(tensor)
@@ -147,6 +152,8 @@ class OptimizerState:
                 first[address] = self._take(cell, path, tensor)
             if self._slots[first[address]].tensor is not tensor:
                 moved.add(cell)
+            if self.unread and self._is_made_here(self._slots[first[address]].cell):
+                holders.add(cell)
             return first[address]
 
         found = self._cells.read(number_of)
@@ -162,6 +169,39 @@ class OptimizerState:
         self._seen = self._entries()
         self._make_parts()
         self.values = b"" if self._undecided else self._packed(self._outlines)
+        if self.unread:
+            self._load_at_first_use(self.unread, holders)
+
+    def _is_made_here(self, cell: Cell) -> bool:
+        """Whether ``cell`` is a parameter's state that did not exist before the Trainer, so that the script
+        can reach its tensors only through the optimizer."""
+        return self._is_of_parameter(cell) and cell not in self._initial
+
+    def _is_of_parameter(self, cell: Cell) -> bool:
+        return cell.parameter >= 0 and cell.key is None and self._cells.is_state(cell)
+
+    def deferrable(self) -> set[tuple[str, ...]]:
+        """Return the paths of the tensors that may stay ``unread``."""
+        slots = (slot for _, slot, _ in self._described)
+        cells = (slot.cell for slot in slots if slot.tensor is not None for _ in inner_tensors(slot.tensor))
+        return {part.path for part, cell in zip(self.parts, cells, strict=False) if self._is_made_here(cell)}
+
+    def _load_at_first_use(self, unread: UnreadMoments, cells: set[Cell]) -> None:
+        tables = self._cells.tables()
+        for cell in cells:
+            table, key = tables[cell.table], self._cells.key(cell)
+            if self._is_of_parameter(cell) and type(entry := plain_entry(table[key])) is dict:
+                table[key] = LazyEntry.of(entry, unread)
+            else:  # its use would go unnoticed
+                unread.load()
+
+    def forget_unread(self) -> None:
+        """Leave the ``unread`` tensors as they are, for good. Call it before another state can arrive."""
+        if self.unread:
+            self.unread.cancel()
+            for table in self._optimizers.states:
+                table.update({key: one.entry for key, one in table.items() if type(one) is LazyEntry})
+            self.unread = None
 
     def _take(self, cell: Cell, path: str, tensor: Tensor) -> int:
         """Track an optimizer's ``tensor`` at the index reserved for it in the training state, and return that
