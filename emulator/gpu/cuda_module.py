@@ -27,7 +27,7 @@ WITHOUT_EFFECT = (
 ).split()
 REFUSED = (
     "cudart ExternalStream MemPool CUDAPluggableAllocator caching_allocator_alloc current_blas_handle "
-    "memory_snapshot"
+    "current_solver_handle memory_snapshot"
 ).split()
 SHARED_KIB = {(7, 0): 96, (7, 5): 64, (8, 0): 164, (9, 0): 228, (10, 0): 228}  # of a multiprocessor; else 100
 _C: Any = torch._C
@@ -206,7 +206,7 @@ def _properties(machine: Machine, device: int) -> SimpleNamespace:
         minor=model.capability[1], multi_processor_count=model.multiprocessors, warp_size=32,
         max_threads_per_multi_processor=2048, max_threads_per_block=1024, regs_per_multiprocessor=65536,
         shared_memory_per_block=48 << 10, L2_cache_size=40 * MIB, is_integrated=0, is_multi_gpu_board=0,
-        uuid=uuid.UUID(int=gpu), pci_domain_id=0, pci_bus_id=gpu, pci_device_id=0,
+        uuid=uuid.UUID(int=gpu), pci_domain_id=0, pci_bus_id=gpu, pci_device_id=0, xcc_count=None,
     )  # fmt: skip
 
 

@@ -183,6 +183,8 @@ def _patch_inductor(machine: Machine) -> None:
         return torch.empty_strided(size, stride, dtype=dtype, device="cuda")
 
     replace(import_module("torch._inductor.async_compile").AsyncCompile, triton=kernel)
+    # In torch 2.16 the graph's own module calls this, which would replace the mock's driver by NVIDIA's.
+    replace(import_module("torch._inductor.runtime.triton_helpers"), set_driver_to_gpu=lambda: None)
     replace(import_module("torch._C._dynamo.guards"), _empty_strided_cuda=empty)
     # A failure of the backward graph must come early enough for the eager fallback.
     replace(import_module("torch._functorch.config"), force_non_lazy_backward_lowering=True)

@@ -49,7 +49,9 @@ def compare(microbatches, reduce_dtype, replicas=2, **adamw):
     peak_bytes = torch.cuda.max_memory_allocated()
     print(f"{peak_bytes / parameters:.2f} bytes a parameter")
     assert peak_bytes / parameters <= (21 if replicas > 1 else 17)
-    assert peak_bytes / warm_up_bytes < 1.005, (peak_bytes, warm_up_bytes)
+    # torch 2.16 spares a buffer in the backward pass of one rank, so the update may now be the peak.
+    spared_bytes = 512 * 512 * reduce_dtype.itemsize if torch.__version__ >= "2.16" else 0
+    assert peak_bytes / (warm_up_bytes + spared_bytes) < 1.005, (peak_bytes, warm_up_bytes)
     ratio = peak_bytes / gpu_bytes(job)
     if replicas > 1:
         slots = slot_bytes(trainer.config.ftar.slots, trainer.config.ftar.chunk_bytes)
