@@ -35,8 +35,8 @@ class Link(NamedTuple):
 
 def nic(tier: Tier, gbps: float = 400.0) -> Link:
     """A NIC of ``gbps`` whose neighbour is ``tier`` away. Published: latencies 1x / 7x / 15x / 30x,
-    and 1:2.8 of the bandwidth across zones and again across buildings; the control plane takes 20 us a chunk
-    (docs/results.md)."""
+    and 1:2.8 of the bandwidth across zones and again across buildings. The control plane is assumed to take
+    20 us a chunk."""
     if not gbps > 0:
         raise ConfigError(f"a link of {gbps:g} Gb/s carries nothing: make it more than 0")
     share = (1.0, 1.0, 2.8, 2.8**2)[tier]

@@ -140,13 +140,15 @@ TABLE: Final = (
 
 NOTES: Final = f"""\
 - *Alone* means that fewer than `min_replicas` survive, as in any job of one replica.
-- A last save, or a wait with the GIL or in an update, may lose the unsaved steps after {PATIENT_SAVE_S:g} s.
-  After SIGTERM it has {LAST_SAVE_S:g} s. A step and two saves count towards that time, as do
-  {WITHOUT_STORE_S:g} s if the store is lost. A paused replica may leave at SIGTERM without a save.
-- If other hosts can take over, an outage of over {GRACE_S:g} s may lose the unsaved steps, and so may one of
-  {HOST_GRACE_S:g} s at one of the replica's hosts. A shorter freeze of the only replica restarts nothing.
-- The measured steps leave out a start, its first step, a pause, the code after the loop, the second try
-  after a hang, and a [line at which stalls recur](operate.md#waits-and-hangs)."""
+- After SIGTERM, no step is lost if one step and two saves take under {LAST_SAVE_S:g} s, or
+  {LAST_SAVE_S - WITHOUT_STORE_S:g} s if the store is lost too. A paused replica may exit without a save.
+- Without SIGTERM, unsaved steps may be lost if the last save takes over {PATIENT_SAVE_S:g} s. The same limit
+  applies to a rank that waits while it holds the GIL, or inside an update.
+- If other hosts can take over, a network outage of over {GRACE_S:g} s may lose the unsaved steps. The limit
+  is {HOST_GRACE_S:g} s if only one of the replica's hosts is cut off. A job of one replica is not restarted
+  for a shorter freeze.
+- A hang is *outside the measured steps* if it comes during a start, its first step or a pause, or after the
+  loop. So is one in the retry after a hang, or at a [line where stalls recur](operate.md#waits-and-hangs)."""
 
 TOLERANCES: Final = f"""\
 - Once its recovery begins, a replica trains again within its script's start, {WARM_UP_STEPS} warm-up steps,
