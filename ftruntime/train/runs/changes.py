@@ -11,7 +11,7 @@ from ftruntime.protocol.config import SETTINGS, JobConfig, setting_of
 from ftruntime.protocol.description import LAYOUT
 from ftruntime.protocol.setting import Scope
 
-from .script_settings import FACTOR, RATE_AT, shown
+from .script_settings import FACTOR, RATE_AT, _scalers_in, shown
 
 # The fields of ``JobConfig`` that a process takes from a running job.
 SHARED_SETTINGS: Final = {
@@ -44,8 +44,11 @@ def config_changes(old: JobConfig, new: JobConfig, derived: bool = False) -> lis
 def script_changes(old: Mapping[str, str], new: Mapping[str, str]) -> list[Change]:
     """Return the differences between two ``ScriptSettings.values``.
 
-    A name that only one of them has is no change: another version of torch may add options.
+    A name that only one of them has is no change: another version of torch may add options. But a
+    scaler that comes or goes changes the state.
     """
+    if old:
+        old, new = ({**one, "the scaler": " and ".join(_scalers_in(one)) or "none"} for one in (old, new))
     return [
         Change(name, old[name], text, _script_kind(name))
         for name, text in new.items()

@@ -17,8 +17,11 @@ from typing import Any, Final
 
 from torch.optim.lr_scheduler import LRScheduler
 
+from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.model.replica_collectives import Held, distinct
+from ftruntime.train.state._object_pairs import SAME_OBJECTS, SCALER_KEY, OtherObjects
 from ftruntime.train.state.objects import StateObject
 from ftruntime.train.state.optimizers import options, plain_rates, set_options
 from ftruntime.train.state.plain_values import unpack
@@ -90,11 +93,30 @@ class ScriptSettings:
         for one, stand_in in stand_ins.items():
             one.target = stand_in
         try:
-            yield
+            with self.naming_objects(before):
+                yield
         finally:
             for one, target in replaced.items():
                 one.target = target
         self._reached = [_steps_in(stand_ins[one]) for one in self._schedulers if is_replaced]
+
+    @contextlib.contextmanager
+    def naming_objects(self, before: Mapping[str, str]) -> Iterator[None]:
+        """Raise MisfitError if the block cannot load a run's state because that has other objects. Only the
+        run's settings ``before`` know their names."""
+        try:
+            yield
+        except (OtherObjects, BadCheckpoint) as error:
+            then, now = _objects_in(before), _objects_in(self.values)
+            # Tensors are stored under the names of their objects, so no checkpoint has those of a new one.
+            with_tensors = {one.name for one in self._trainee.content.objects if one.parts}
+            is_cause = then != now if isinstance(error, OtherObjects) else with_tensors & (now - then)
+            if before and is_cause:
+                raise MisfitError(
+                    f"the checkpoint has the objects [{', '.join(sorted(then))}], and the script "
+                    f"[{', '.join(sorted(now))}]: {SAME_OBJECTS}"
+                ) from None
+            raise
 
     def impose(self, changed: Collection[str], step: int) -> None:
         """Overwrite the ``changed`` settings in the loaded state of ``step`` with the script's values.
@@ -169,6 +191,16 @@ def _joined(texts: Iterable[str]) -> str:
     """Return the common value if all ``texts`` are equal, and otherwise a shortened list of them."""
     every = list(texts)
     return every[0] if len(set(every)) == 1 else _shortened(f"[{', '.join(every)}]")
+
+
+def _scalers_in(settings: Mapping[str, str]) -> list[str]:
+    return [name.rpartition(".")[0] for name in settings if name.endswith(f".{SCALER_KEY}")]
+
+
+def _objects_in(settings: Mapping[str, str]) -> set[str]:
+    """Return the names of the schedulers and the script's own objects that ``settings`` describe."""
+    names = (name.removeprefix(KEYS_OF) for name in settings if "." in name or name.startswith(KEYS_OF))
+    return {name.partition(".")[0] for name in names} - set(_scalers_in(settings))
 
 
 def _is_scheduled(key: str) -> bool:

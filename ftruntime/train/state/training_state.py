@@ -16,9 +16,11 @@ from torch import Tensor, nn
 
 from ftruntime.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.membership.failure_report import final_refusals
 from ftruntime.train.model.bucket_groups import WRAPPERS, local
 from ftruntime.train.model.tensor_memory import bytes_of, parameter_tensors
 
+from ._object_pairs import paired
 from .buffers import Buffers
 from .json_values import from_json, is_json
 from .objects import StateObject
@@ -173,14 +175,14 @@ class State:
         self.last_update = states.pop()[LAST_UPDATE] if states and _has(states[-1], LAST_UPDATE) else None
         of_optimizer = states.pop() if states and _has(states[-1], VALUES_NAME) else None
         groups = self._optimizers.param_groups
-        if (len(numbers), len(states)) != (len(groups), len(self.objects)):
-            raise ConfigError(
-                f"the checkpoint has {len(numbers)} parameter groups and {len(states)} objects, the script "
-                f"{len(groups)} and {len(self.objects)}: give the Trainer the same optimizer, scheduler, "
-                "state and kind of data"
-            )
-        for one, values in zip(self.objects, states, strict=True):
-            one.load(values)
+        with final_refusals():
+            if len(numbers) != len(groups):
+                raise ConfigError(
+                    f"the checkpoint has {len(numbers)} parameter groups, and the script {len(groups)}: give "
+                    "the Trainer the same optimizer"
+                )
+            for one, values in paired(self.objects, states):
+                one.load(values)
         self.optimizer.load(of_optimizer, numbers)
         if self._buffers is not None:
             self._buffers.restore()
