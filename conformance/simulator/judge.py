@@ -37,9 +37,15 @@ DRAFT: Final = re.compile(r"/step-(\d+)-[\w-]+\.part-[\d-]+$")
 SAVED: Final = re.compile(r"step (\d+) is saved|the newest saved state is step (\d+)")
 
 
+def _is_marked(save: Save) -> bool:
+    folder, _, name = save.path.rpartition("/")
+    return any(disk.find(f"{folder}/{mark}-{name}") is not None for mark in ("keep", "early-end"))
+
+
 class Judge:
     """Collects the ``findings`` of one history.
 
+    lasting_steps:  those whose checkpoints may stay for ever: the job's last, or an operator's choice
     must_stop_at:   the step after which an operator has told it to stop
     may_end_early:  an operator has told it to stop, so it may end with 0 before its last step
     ends_twice:     it was sent back while it ended, so a replica may have exported the earlier model
@@ -65,6 +71,7 @@ class Judge:
         self.findings: list[Finding] = []
         self.damaged: list[Save] = []
         self.foreign_files: list[str] = []
+        self.lasting_steps: set[int] = set()
         self.stops = 0
         self.long_stalls = 0  # hangs and waits for which a replica may have been restarted
         self.must_stop_at = math.inf
@@ -182,6 +189,7 @@ class Judge:
         self._timekeeper = Timekeeper(self.history, self.account, self._report_time)
         self._exports, self._mains = {}, []
         self.must_stop_at = math.inf
+        self.lasting_steps.add(launch.until)
         self.ends_twice = False
         self._sizes.add((launch.replicas, launch.ranks))
         disk.on_rename = partial(self._renamed, ranks=launch.ranks)
@@ -384,6 +392,7 @@ class Judge:
         if not (is_saved or self.damaged or (self.history.script == "driver" and self.account.unsaveable_s)):
             self.report("status", f"the status is 0, but step {state.step} is not saved")
         elif is_saved:
+            self.lasting_steps.add(state.step)  # the data may end before ``until``
             self._check_rotation()
         return True
 
@@ -402,9 +411,11 @@ class Judge:
                     "rotation", f"{save.path} was deleted, although {kept} and all milestones are kept"
                 )
         for save in ordinary[: -kept - 1] if is_calm and saves[-1].whole_s > self._submitted_s else ():
-            has_finished_with_it = disk.find("/keep-".join(save.path.rsplit("/", 1))) is not None
-            if save.exists and not has_finished_with_it:
+            if save.exists and not _is_marked(save):
                 self.report("rotation", f"{save.path} was not deleted, although only {kept} are kept")
+        marked = {save.step for save in saves if save.counts and save.exists and _is_marked(save)}
+        if len(early := marked - self.lasting_steps) > kept:
+            self.report("rotation", f"the early ends at {sorted(early)} stay, although only {kept} are kept")
         every = self.history.settings.get("milestone_every", math.inf)
         if is_calm and not wanted and len(ordinary) > 1 and ordinary[0].step < every <= ordinary[-1].step:
             self.report("rotation", f"there is no milestone, although milestone_every is {every}")

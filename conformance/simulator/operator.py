@@ -84,6 +84,7 @@ class Operator:
         witness = self._witness
         steps = [save.step for save in witness.saves if save.counts and save.exists]
         step = kernel.random.choice([step for step in steps if step < witness.newest.step] or [0])
+        self._judge.lasting_steps.add(step)
         witness.ordered.append(step)
         witness.being_ordered.append(step)
         process = self._tell("go-back", step, accepted=accepted)

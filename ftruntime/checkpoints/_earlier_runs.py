@@ -8,6 +8,7 @@ checkpoints. The launcher deletes those of earlier runs, by the first row that a
     a run of another job, or with other settings, code or phase     never
     a run that was not continued from its newest checkpoint         never: the job has forked there
     a milestone, a base, or a finished model (``_kept.py``)         never
+    an early end (``_early_ends.py``)                               by a later one
     a run's initial state                                           once the present run has its own
     any other checkpoint                                            once ``checkpoints_kept`` newer exist
 """
@@ -25,10 +26,12 @@ from ftruntime.protocol.config import SETTINGS
 from ftruntime.protocol.description import Program, differing
 from ftruntime.protocol.head import CANDIDATE, MILESTONE, SKIPPING, Head
 from ftruntime.protocol.ids import Lineage, Step
+from ftruntime.protocol.ledger import exhausted
 from ftruntime.protocol.milestones import name_of
 from ftruntime.protocol.setting import Scope
 
-from ._kept import MARKS_FINISH, adopt_run, keep_file, protect
+from ._early_ends import EarlyEnds, trains_alike
+from ._kept import MARKS_FINISH, adopt_run, early_ends_in, early_file, keep_file, protect
 from .catalogue import (
     NAME,
     is_original,
@@ -78,20 +81,62 @@ def keep_finished(folder: Path, step: Step, lineage: Lineage, head: Head | None)
     """Protect the checkpoint of the state at which the run in ``folder`` has ended, if there is one. A stop
     that an operator has ordered in ``head`` is only an interruption. Errors are logged."""
 
-    def keep() -> None:
+    def keep() -> bool:
         if head and step == head.until != head.goal and read_note(folder / STOPPED, int) != step:
-            return
+            return False
         found = list(folder.glob(f"{name_of(step, lineage, '')}*"))
         if step and not found and lineage.startswith(folder.name):  # this run had nothing left to train
             found = [path for path in earlier_checkpoints(folder) if step_in(path) == step]
             found = found or list(folder.glob(INITIAL))
+        is_early = bool(found and head and _is_early(folder, head))
         for path in found:
-            protect(path)
+            protect(path, is_early and path.name != INITIAL)
+        return is_early
+
+    def rotate() -> None:
+        if head and folder in (runs := runs_in(folder.parent, {})):
+            EarlyEnds(folder, step, runs).rotate([checkpoint.name for checkpoint in head.checkpoints])
+
+    try:
+        if not request(keep):
+            return
+    except (OSError, ValueError) as error:
+        say(f"step {step} in {folder} cannot be marked to be kept, so copy it before you train on: {error}")
+        return
+    try:
+        request(rotate)
+    except (OSError, ValueError) as error:
+        say(f"the checkpoints of the job's earlier stops in {folder.parent} cannot be deleted: {error}")
+
+
+def _is_early(folder: Path, head: Head) -> bool:
+    """Whether the job has steps and data left. With ``job.stop()`` in its last step, the head hides that."""
+    if 0 < head.goal <= head.end.step:
+        return False
+    run = read_run(folder)
+    return run is not None and not exhausted(head.plan.base.ledger, run.config.stream_ends)
+
+
+def keep_base(folder: Path, step: Step, earlier: Run, run: Run | None, is_alone: bool = False) -> None:
+    """Keep an early end for ever if ``run`` begins other training from it. It is at ``step`` of the
+    ``earlier`` run in ``folder``, and ``run`` is None for a branch. Errors are logged."""
+    if run is not None and trains_alike(earlier, run):
+        # A launcher's new run with any other difference may be another experiment, as in the table above.
+        if is_alone or run.number == earlier.number or _has_same_settings(earlier, run):
+            return
+
+    def keep() -> None:
+        ends = early_ends_in(folder)
+        if step == earlier.config.origin.step:  # that run has only a copy, as its initial state
+            ends += [path for path in earlier_checkpoints(folder) if early_file(path).exists()]
+        for path in ends:
+            if step_in(path) == step:
+                protect(path)
 
     try:
         request(keep)
     except (OSError, ValueError) as error:
-        say(f"step {step} in {folder} cannot be marked to be kept, so copy it before you train on: {error}")
+        say(f"step {step} in {folder} cannot be marked to be kept, so its job may delete it: {error}")
 
 
 class EarlierRuns:
@@ -188,7 +233,7 @@ def _rotate(folder: Path, run: Run, oldest: Step, bases: Collection[str], reason
             if run.number or not run.began_with:  # a branch's first state may be the only copy of its base
                 _delete_if_own(path, reason)
         elif NAME_OR_DRAFT.fullmatch(path.name):
-            is_named = checkpoint.name in bases or keep_file(checkpoint) in paths
+            is_named = checkpoint.name in bases or keep_file(path) in paths or early_file(path) in paths
             is_milestone = checkpoint.name.endswith(MILESTONE)
             if is_named or (is_milestone and (is_sealed(checkpoint) or is_published(checkpoint))):
                 continue

@@ -1,7 +1,8 @@
-"""Marks the checkpoints that no rotation may delete. Both kinds of mark are empty files.
+"""Marks the checkpoints that no rotation may delete. All marks are empty files.
 
-    ROOT/keep-NAME      a job has finished with checkpoint NAME, or somebody has chosen it
-    ROOT/marks-finish   the run gets such a mark whenever it finishes. Releases up to 0.7 made none
+    ROOT/keep-NAME        a job has finished with checkpoint NAME, or somebody has chosen it
+    ROOT/early-end-NAME   the script has ended its job early there; this mark expires (``_early_ends.py``)
+    ROOT/marks-finish     the run gets one of these whenever it ends. Releases up to 0.7 made none
 
 All functions raise OSError.
 """
@@ -14,6 +15,7 @@ from typing import Final
 from .catalogue import NAME, durable, is_original, is_valid, step_in
 
 KEEP: Final = "keep-"
+EARLY: Final = "early-end-"
 MARKS_FINISH: Final = "marks-finish"
 
 
@@ -22,9 +24,26 @@ def keep_file(path: Path) -> Path:
     return path.with_name(KEEP + path.name.partition(".")[0])
 
 
-def protect(checkpoint: Path) -> None:
+def early_file(path: Path) -> Path:
+    """Return the mark of an early end. With a file of its own, a user's ``touch keep-NAME`` still counts."""
+    return path.with_name(EARLY + path.name.partition(".")[0])
+
+
+def early_ends_in(folder: Path) -> list[Path]:
+    names = (mark.name.removeprefix(EARLY) for mark in folder.glob(f"{EARLY}*"))
+    return [folder / name for name in sorted(names) if NAME.fullmatch(name)]
+
+
+def is_kept(path: Path) -> bool:
+    return early_file(path).exists() or keep_file(path).exists()  # the second may replace the first meanwhile
+
+
+def protect(checkpoint: Path, is_early: bool = False) -> None:
+    """Mark ``checkpoint`` for ever, or as an early end."""
     if not keep_file(checkpoint).exists():
-        durable(keep_file(checkpoint))
+        durable(early_file(checkpoint) if is_early else keep_file(checkpoint))
+        if not is_early and early_file(checkpoint).exists():
+            early_file(checkpoint).unlink(missing_ok=True)
 
 
 def adopt_run(folder: Path) -> None:

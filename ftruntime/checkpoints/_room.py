@@ -12,12 +12,14 @@ from typing import Final
 from ftruntime.protocol.head import MILESTONE, SKIPPING
 
 from ._earlier_runs import EarlierRuns, _rotates, runs_in
-from ._kept import adopt_run, keep_file
+from ._early_ends import EarlyEnds
+from ._kept import adopt_run, is_kept
 from .catalogue import is_original, is_sealed, is_valid, step_in
 from .jobs import other_ids
 from .rotation import _delete_if_own
 from .runs import INITIAL
 
+NO_ROOM: Final = "the disk has no room for the next one"
 SPARED: Final = 2  # the newest checkpoints, which are never deleted ahead of a save
 
 
@@ -31,7 +33,7 @@ class JobDisk:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        runs = runs_in(folder.parent, {})
+        runs = self._all_runs = runs_in(folder.parent, {})
         self._bases = {run.began_with for run in runs.values()}
         self._runs: dict[Path, list[Path]] = {}
         self._spared = SPARED
@@ -44,11 +46,12 @@ class JobDisk:
         self._saved = sorted((path for saved in self._runs.values() for path in saved), key=step_in)
 
     def _may_go(self, path: Path) -> bool:
-        return not (path.name.endswith(MILESTONE) or path.name in self._bases or keep_file(path).exists())
+        return not (path.name.endswith(MILESTONE) or path.name in self._bases or is_kept(path))
 
     def make_room(self, step: int) -> bool:
         """Delete one checkpoint ahead of a save of ``step``, and return whether any could go. It is the next
-        that rotation would delete, or else one that a rollback has given up."""
+        that rotation would delete, or else one that a rollback has given up, or else the early end that
+        the next one would displace."""
         given_up = [path for path in self._saved if not is_valid(path)]
         valid = [path for path in self._saved if path not in given_up and step_in(path) <= step]
         valid = [path for path in valid if not path.name.endswith(SKIPPING)]
@@ -56,8 +59,13 @@ class JobDisk:
         for path in (*valid[: -self._spared], *given_up):
             if self._may_go(path) and path not in trusted:
                 for part in (path, *path.parent.glob(f"{path.name}.part-*")):  # it may point to its draft
-                    _delete_if_own(part, "the disk has no room for the next one")
+                    _delete_if_own(part, NO_ROOM)
                 self._saved.remove(path)
+                return True
+        if self._folder in self._all_runs:
+            ends = EarlyEnds(self._folder, step, self._all_runs)
+            for path in (path for path in ends.paths[: -self._spared] if path not in trusted):
+                ends.delete(path, NO_ROOM)
                 return True
         return False
 

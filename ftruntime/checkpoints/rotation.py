@@ -19,7 +19,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import CANDIDATE, MILESTONE, SKIPPING, Checkpoint, Fork, Written
 from ftruntime.protocol.ids import Step
 
-from ._kept import keep_file
+from ._kept import is_kept
 from .catalogue import (
     NAME,
     PART,
@@ -73,7 +73,7 @@ def settle(folder: Path, listed: Sequence[Checkpoint], kept: int, resumed_at: St
     - Candidates, and checkpoints made while updates were being skipped. Each is deleted as soon as a newer
       one is listed in its place.
 
-    One with a ``keep_file`` always stays. Deletions up to step ``resumed_at`` are logged. Raises OSError.
+    One that ``is_kept`` always stays. Deletions up to step ``resumed_at`` are logged. Raises OSError.
     """
     # Without its store a job continues from a sealed checkpoint, so nothing is deleted if this fails (!).
     seal_all(folder, listed)
@@ -169,7 +169,7 @@ def seal(path: Path, written: Written, file: str = RECORDED) -> None:
 def _delete_if_own(path: Path, reason: str = "") -> None:
     """Delete ``path`` if this job has written it and need not keep it, and log any ``reason``.
     ``step-10-bf16`` may be a user's export or copy."""
-    if keep_file(path).exists() and (PART not in path.name or is_pointed_to(path)):
+    if is_kept(path) and (PART not in path.name or is_pointed_to(path)):
         return
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
         is_draft = NAME.fullmatch(path.name) is None

@@ -399,5 +399,10 @@ def test_a_random_life_of_a_job_loses_nothing_in_a_bucket(place, tmp_path, monke
 
 
 @pytest.mark.timeout(900)
+def test_a_chain_of_early_ends_stays_bounded_in_a_bucket(place, tmp_path, monkeypatch, capsys):
+    play(0, 20, place, tmp_path, monkeypatch, capsys, is_chain=True)
+
+
+@pytest.mark.timeout(900)
 def test_pods_keep_a_finished_model_in_a_bucket_and_go_back_once(place, tmp_path):
     finish_extend_and_go_back(tmp_path, place)

@@ -22,8 +22,8 @@ def run_with(place, kinds, kept=3):
     for step, kind in enumerate(kinds.split(), 1):
         path = folder / f"step-{step}-0123abcd{kind if kind.startswith('-') else ''}"
         durable(path / RECORDED, msgspec.json.encode(Manifest(step, "a", (step,))))
-        if kind == "kept":
-            protect(path)
+        if kind in ("kept", "early"):
+            protect(path, is_early=kind == "early")
         elif kind == "withdrawn":
             durable(path / WITHDRAWN)
     return folder
@@ -43,6 +43,8 @@ def steps_in(folder):
         (3, "usual usual -skipping", [1, 2, 3]),
         (3, "usual usual -candidate -candidate", [2, 3, 4]),
         (3, "usual withdrawn withdrawn", [1]),
+        (3, "early early usual usual usual", [1, 2, 4, 5]),
+        (3, "kept early early early", [1, 3, 4]),
     ],
 )
 def test_a_disk_that_stays_full_loses_only_what_can_be_spared(tmp_path, kept, kinds, left):

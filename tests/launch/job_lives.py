@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ftruntime.checkpoints import Manifest
-from ftruntime.checkpoints._earlier_runs import keep_finished
+from ftruntime.checkpoints._earlier_runs import keep_base, keep_finished
 from ftruntime.checkpoints.catalogue import METADATA, RECORDED, durable, recorded
 from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
 from ftruntime.checkpoints.jobs import next_run_number
@@ -43,10 +43,12 @@ class Job:
     saved: list = field(default_factory=list)
     base: Path | None = None  # of its present run
     listed: tuple = ()  # by that run
+    early_ends: list = field(default_factory=list)  # those that must stay for now
 
 
 class Life:
-    def __init__(self, seed, place, folder, capsys):
+    def __init__(self, seed, place, folder, capsys, is_chain=False):
+        self.is_chain = is_chain  # most launches then only continue, and end early
         self.random, self.place, self.capsys = Random(seed), place, capsys
         self.has_terms = seed % 3 == 2
         self.jobs = [Job(folder / "job")]
@@ -58,6 +60,7 @@ class Life:
     def turn(self):
         job, draw = self.random.choice(self.jobs), self.random.choice
         changes = ["new pod"] * 3 + ["same folder"] * 2 + ["edit", "go back", "drop the flag", "branch"]
+        changes += ["new pod", "same folder"] * 10 * self.is_chain
         change = draw(changes) if job.saved else "new pod"
         existing = [path for path in self.states if path in self.existing]
         if change == "branch" and len(self.jobs) == 1:
@@ -66,13 +69,15 @@ class Life:
             bases = [path for path, kind in self.precious.items() if kind == "base"]
             path = draw(draw([existing, bases or existing]))
             job.given, job.is_applied = path, job.is_applied and path == job.given
+            job.early_ends = []
         elif change == "drop the flag":
             job.given, job.is_applied = None, False
         if change in ("edit", "go back"):
             job.edits += change == "edit"
             self.left_behind.update(job.saved)
         keeps_folder = change == "same folder" or (change == "drop the flag" and draw([False, True]))
-        saves, end = draw([0, 1, 2, 4]), draw(["preempted", "preempted", "finished"])
+        ends = ["preempted", "preempted", "finished", *["stopped"] * 6 * self.is_chain]
+        saves, end = draw([0, 1, 2, 4]), draw(ends)
         self.story.append(f"{job.folder.name}: {change}, {saves} saves, {end}")
         self.launch(job, keeps_folder, saves, end)
         self.check()
@@ -95,11 +100,15 @@ class Life:
             self.save(job, run)
         origin = Commit(self.states[job.base].step, root, 0, ())
         last = job.listed[-1] if job.listed else origin
-        if end == "finished" and last.step:
-            self.precious.setdefault(job.saved[-1] if job.listed else job.base, "finished model")
-            keep_finished(run, last.step, last.lineage, None)
         commit = Commit(last.step + (end == "preempted"), last.lineage, 1, ())
         head = replace(HEAD, chain=(origin, commit), checkpoints=job.listed)
+        if end != "preempted" and last.step:
+            path = job.saved[-1] if job.listed else job.base
+            if end == "finished":
+                self.precious.setdefault(path, "finished model")
+            early_ends = dict.fromkeys([*job.early_ends, path])
+            job.early_ends = [one for one in early_ends if one not in self.precious][-KEPT:]
+            keep_finished(run, last.step, last.lineage, replace(head, until=last.step + (end == "stopped")))
         keeper = HistoryKeeper(folder / "lives", lambda failure: None)
         keeper.begin_launch(0.0, 0)
         for seen in (None, head):
@@ -122,6 +131,9 @@ class Life:
         if first and (earlier := run_of(first)).config.job == config.job:
             number = next_run_number(self.place, earlier.key, earlier.number, job_id)
             run = replace(run, key=earlier.key, number=number, began_with=earlier.began_with)
+            keep_base(first.parent, origin.step, earlier, run)
+            if earlier.script != run.script and job.base in job.early_ends:
+                self.precious.setdefault(job.base, "base of other settings")
         elif first:
             run = replace(run, number=next_run_number(self.place, None, -1, job_id), began_with=first.name)
         write_run(folder, config.digest(), run)
@@ -147,14 +159,16 @@ class Life:
             self.expect(path in self.existing, f"a {kind} is deleted: {path.name}")
         for job in self.jobs:
             others = self.existing.intersection(job.saved) - self.precious.keys() - self.left_behind
-            self.expect(len(others) <= KEPT, f"preemptions add copies: {len(others)} are left")
+            self.expect(self.existing >= set(job.early_ends), "one of the newest early ends is deleted")
+            others -= set(job.early_ends)
+            self.expect(len(others) <= KEPT, f"preemptions or early ends add copies: {len(others)} are left")
 
     def expect(self, condition, problem):
         assert condition, "\n".join([problem, *self.story])
 
 
-def play(seed, launches, place, folder, monkeypatch, capsys):
-    life = Life(seed, place, folder, capsys)
+def play(seed, launches, place, folder, monkeypatch, capsys, is_chain=False):
+    life = Life(seed, place, folder, capsys, is_chain)
     monkeypatch.setattr("socket.gethostname", lambda: f"pod-{len(life.story)}")
     monkeypatch.setattr("os.fsync", lambda descriptor: None)
     monkeypatch.setattr("ftruntime.checkpoints.jobs.is_restorable", bool)

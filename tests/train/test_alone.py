@@ -152,6 +152,15 @@ def test_the_warm_up_of_one_replica_reads_no_skipped_sample(start, monkeypatch):
 
 
 def test_restarts_do_not_fill_the_disk(start):
+    for count in range(9):
+        start({**SLURM, "SLURM_RESTART_COUNT": str(count)}, 99, stop=(0, 4 * count + 3))
+        steps = {int(path.name.split("-")[1]) for path in Path().glob("checkpoints-*/*/step-*")}
+        assert len(steps) <= 6  # three early ends, and three others
+    assert {28, 32, 36} <= steps
+    assert len(list(Path().glob("checkpoints-*/*/initial"))) <= 1
+
+
+def test_restarts_keep_each_model_that_has_reached_its_until(start):
     for count in range(5):
         start({**SLURM, "SLURM_RESTART_COUNT": str(count)}, 4 * count + 4)
     steps = sorted(int(path.name.split("-")[1]) for path in Path().glob("checkpoints-*/*/step-*"))

@@ -1,0 +1,109 @@
+"""Bounds the checkpoints at which a script has ended its job early, by ``job.stop()``, ``break`` or an exit.
+
+Such an *early end* may be a finished model, or only a pause before a time limit. So the job keeps its newest
+``checkpoints_kept`` of them beside its ordinary checkpoints, and for ever one from which other training has
+begun (README.md). All functions raise OSError, BadCheckpoint and ConfigError.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Final
+
+from ftruntime.protocol.description import LAYOUT, Program, differing
+from ftruntime.protocol.head import CANDIDATE, MILESTONE, SKIPPING
+from ftruntime.protocol.ids import Step
+
+from ._kept import early_ends_in, early_file, keep_file
+from .catalogue import is_valid, recorded, step_in
+from .jobs import job_note, other_ids
+from .phase_ends import earlier_ends, own_end
+from .rotation import NAME_OR_DRAFT, _delete_if_own
+from .runs import Run
+
+# An elastic or extended job changes these, and still trains the same model.
+_SIZES: Final = (LAYOUT, "the microbatch", "epochs")
+
+
+class EarlyEnds:
+    """Finds the early ends that lead to ``step`` of the run in ``folder``. ``runs`` has all of the place, the
+    highest number first. A branch's ends are not among them, nor those that the job has gone back from.
+
+    paths:  those that may go in their turn, the oldest first
+    """
+
+    def __init__(self, folder: Path, step: Step, runs: Mapping[Path, Run]) -> None:
+        self._folder = folder
+        self._run = run = runs[folder]
+        self._last_steps = {folder: step}
+        ids = [run.job_id, *other_ids(folder.parent, run.job_id)] if run.job_id else []
+        step, phase = run.config.origin.step, earlier_ends(folder)
+        for other, earlier in runs.items():
+            is_earlier = earlier.job_id in ids and earlier.key == run.key and earlier.number < run.number
+            if is_earlier and earlier_ends(other) == phase:
+                self._last_steps[other] = step
+                step = min(step, earlier.config.origin.step)
+        ends = (
+            path
+            for at, last in self._last_steps.items()
+            for path in early_ends_in(at)
+            if step_in(path) <= last
+        )
+        bases = {one.began_with for one in runs.values()}
+        self.paths = sorted((path for path in ends if path.name not in bases and _may_go(path)), key=step_in)
+
+    def rotate(self, listed: Collection[str]) -> None:
+        """Delete all but the newest ``checkpoints_kept``, except those that the head has ``listed``."""
+        kept = self._run.config.checkpoints_kept
+        if not (older := [path for path in self.paths[:-kept] if path.name not in listed]):
+            return
+        saved = [
+            path for at, last in self._last_steps.items() for path in recorded(at) if step_in(path) <= last
+        ]
+        for path in older:
+            if sum(step_in(one) > step_in(path) and _trust(one) >= _trust(path) for one in saved) >= kept:
+                self.delete(path, f"the job has stopped early {kept} more times (checkpoints_kept is {kept})")
+
+    def delete(self, path: Path, reason: str) -> None:
+        """Delete an early end. One that a restart may yet read is only left to the usual rotation."""
+        early_file(path).unlink(missing_ok=True)
+        note = job_note(self._folder.parent, self._run.job_id)
+        is_repeated = note and note.step and note.step.checkpoint.endswith(f"/{path.name}")
+        if step_in(path) != self._run.config.origin.step and not is_repeated:
+            for part in (path, *path.parent.glob(f"{path.name}.*")):  # it may point to an upload or draft
+                if NAME_OR_DRAFT.fullmatch(part.name):
+                    _delete_if_own(part, reason)
+
+
+def _may_go(path: Path) -> bool:
+    if path.name.endswith(MILESTONE) or keep_file(path).exists() or not is_valid(path):
+        return False
+    end = own_end(path.parent)
+    return end is None or end.checkpoint != path.name
+
+
+def _trust(checkpoint: Path) -> int:
+    """Rank the kinds of checkpoints: none displaces one of a higher rank."""
+    return 0 if checkpoint.name.endswith(SKIPPING) else 1 if checkpoint.name.endswith(CANDIDATE) else 2
+
+
+def trains_alike(one: Run, other: Run) -> bool:
+    """Whether two starts have the same training settings. Arguments, code and the first values of the
+    script's own state do not count, since they may hold a deadline or the time."""
+    return not differing(_training_settings(one), _training_settings(other))
+
+
+def _training_settings(run: Run) -> dict[str, str]:
+    config, script = run.config, run.script or {}
+    schedulers = script.get("the scheduler", "").split()
+    names = (name for name in script if "." not in name or name.partition(".")[0] in schedulers)
+    batch = config.replicas * config.samples_per_step, config.batch, config.divisor, config.lr_scaling
+    files = (run.program or Program()).files
+    return {
+        **{name: script[name] for name in names if name not in _SIZES},
+        **{name: digest for name, digest in files.items() if not name.endswith(".py")},  # config files
+        "the batch": repr(batch),
+        "the schedule": repr(any(name.startswith("lr at step") for name in script)),
+        "the scaler": repr(any(name.endswith("._growth_tracker") for name in script)),
+    }
