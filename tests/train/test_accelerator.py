@@ -16,6 +16,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.train import Trainer, local_device
 from ftruntime.train.membership.environment import environment
 from ftruntime.train.model import accelerator
+from tests.checkpoints.frozen import FrozenJob
 
 from . import far
 from .test_trainee import ENVIRONMENT, make
@@ -140,3 +141,22 @@ def test_a_large_block_is_pinned_at_its_size_until_its_last_view_is_gone(monkeyp
     assert regions == {view.ctypes.data - 8: 2**20 + 1}
     del view
     assert not regions and driver.cuCtxPushCurrent_v2.call_count == driver.cuCtxPopCurrent_v2.call_count == 2
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+@pytest.mark.parametrize("writes_initial", [False, True])
+def test_frozen_weights_on_a_device_get_the_files_that_they_get_on_a_cpu(
+    device, tmp_path, monkeypatch, writes_initial, is_full
+):
+    def files(name):
+        job = FrozenJob(tmp_path / name / "job", writes_initial=writes_initial)
+        job.save()
+        if is_full and name == "device":
+            monkeypatch.setattr(device, "checksums", mock.Mock(side_effect=torch.OutOfMemoryError))
+        job.model.embedding.weight.data[2000, 7] += 1
+        return {file.name: hash(file.read_bytes()) for file in job.save().glob("*.distcp")}
+
+    expected = files("host")
+    monkeypatch.setattr("ftruntime.train.state.trainee.place_of", lambda _: device)
+    monkeypatch.setattr(accelerator, "as_tensor", lambda block: torch.as_tensor(np.asarray(block)))
+    assert files("device") == expected

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import resource
 import shutil
@@ -10,12 +11,14 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
+import xxhash
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
 from ftruntime.checkpoints import BadCheckpoint, Manifest, manifest, newest
 from ftruntime.checkpoints.catalogue import draft_of
 from ftruntime.protocol.head import Checkpoint
 from ftruntime.train.checkpoints import dcp_storage as shelf_file
+from ftruntime.train.checkpoints import tensor_files
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 from ftruntime.train.model.replica_collectives import Held
 from ftruntime.train.state.trainee import TorchTrainee
@@ -139,3 +142,16 @@ def test_an_incomplete_checkpoint_is_refused(kept, file, harm):
         (path / file).write_bytes(content[:middle] + changed + content[middle + 1 :])
     with pytest.raises(BadCheckpoint, match=r"damaged|cannot be read"):
         shelf.read("step-3-abc", len(flat(trainee)))
+
+
+@pytest.mark.parametrize("is_contended", [False, True])
+def test_stored_hashes_do_not_depend_on_the_pieces_in_which_they_are_computed(monkeypatch, is_contended):
+    monkeypatch.setattr("sys.getswitchinterval", lambda: -1 if is_contended else 1e9)
+    content = np.random.default_rng(0).bytes(11 << 20)
+    whole = xxhash.xxh3_128()
+    item = tensor_files._HashedItem(len, whole, None)
+    for start, end in itertools.pairwise([0, 700, 65536, 65536, 3 * 65536, 200_000, 10_000_001, None]):
+        item.write(content[start:end])
+    blocks = (content[at : at + 65536] for at in range(0, len(content), 65536))
+    assert item.sums() == b"".join(map(xxhash.xxh3_64_digest, blocks))
+    assert whole.digest() == xxhash.xxh3_128_digest(content)

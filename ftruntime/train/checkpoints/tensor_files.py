@@ -11,7 +11,9 @@ import io
 import itertools
 import math
 import pickle
+import sys
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -45,12 +47,14 @@ from ftruntime.checkpoints.catalogue import (
 )
 from ftruntime.checkpoints.object_path import Write, as_object
 from ftruntime.checkpoints.request_counts import MAX_STREAMS, RANGE_BYTES, RANGES, STREAM_BYTES
+from ftruntime.driver.checksums import HASHED_BYTES
 from ftruntime.threads import thread_pool
 from ftruntime.train.model.boxes import Box
 from ftruntime.train.torch_internals import StorageInfo
 
 BLOCK_BYTES: Final = 64 << 10
 SUM_BYTES: Final = 8
+CACHED_BYTES: Final = 512 << 10  # stay in a core's cache from the file's hash to those of the blocks
 GAP_BYTES: Final = 1 << 20  # between two pieces; reading it is cheaper than another request
 FileTask = Callable[[], list[WriteResult]]
 
@@ -92,10 +96,19 @@ class _HashedItem:
             self._error = error
         if self._are_elements(view):
             self.elements = self.length
+        size = CACHED_BYTES
+        while view:
+            piece, view = view[:size], view[size:]
+            began_s = time.monotonic()
+            self._whole_file.update(piece)  # xxhash releases the GIL only for more than a block
+            # Beside pure Python, getting the GIL back takes a whole interval, which would slow the save.
+            size = HASHED_BYTES if time.monotonic() - began_s >= sys.getswitchinterval() else CACHED_BYTES
+            self._hash_blocks(piece)
+
+    def _hash_blocks(self, view: memoryview) -> None:
         while view:
             part = view[: BLOCK_BYTES - self.length % BLOCK_BYTES]
             self._block.update(part)
-            self._whole_file.update(part)  # while the block is in the processor's cache
             self.length += len(part)
             view = view[len(part) :]
             if self.length % BLOCK_BYTES == 0:
@@ -394,7 +407,7 @@ def is_stored_as(tensor: Tensor, entry: Any) -> bool:
     """Whether saving ``tensor`` gives the bytes whose checksums the index has in ``entry``."""
     stream: Any = _HashedItem(lambda content: None, xxhash.xxh3_128(), None)
     with _without_crc():
-        torch.save(tensor.clone(), stream)
+        torch.save(tensor if tensor.untyped_storage().nbytes() == tensor.nbytes else tensor.clone(), stream)
     return (blocks := _blocks(entry)) is not None and blocks.sums == stream.sums()
 
 
