@@ -35,7 +35,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.events import UpdateKnown
 from ftruntime.protocol.going_back import describe_saved, describe_skipping, saved_step
 from ftruntime.protocol.head import CANDIDATE, Head
-from ftruntime.protocol.ledger import assign
+from ftruntime.protocol.ledger import Ledger, assign, exhausted
 from ftruntime.protocol.milestones import name_of
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.skips import Gaps
@@ -47,6 +47,7 @@ from .configure import fallbacks
 from .execution import Execution
 from .feeds import Share
 from .feeds.damage import SampleError, is_storage_error
+from .feeds.indexed import IndexedFeed
 from .feeds.iterated import IteratedFeed
 from .loop.body import Body
 from .loop.seeking import Seeker
@@ -57,6 +58,7 @@ from .membership.main_rank import is_last_to_leave, trained_last
 from .membership.save_clock import SaveClock
 from .membership.standalone import Standalone
 from .model.accelerator import room_for_sums
+from .runs._miscount import restart_to_count
 from .runs.script_settings import update_settings
 from .start_up import Entry, Script, StartUp
 from .state.trainee import TorchTrainee
@@ -104,8 +106,9 @@ class RankProcess:
             trainee._narrow_buckets = self.body.gradients.narrow_buckets()
         self._open_feed(self.config)
         self.drivers = [self._execution.driver(self._settings(self.config, me.position), entry.shelf)]
-        if me.journals is not None and me.position == 0:
-            durable(me.journals / CONFIG, msgspec.json.encode(self.drivers[0].config))
+        if me.journals is not None and me.position == 0 and entry.finished_job is not None:
+            content = msgspec.json.encode(self.drivers[0].config)
+            entry.finished_job.write(partial(durable, me.journals / CONFIG, content))
 
     def _open_feed(self, config: JobConfig) -> None:
         share = Share(self._me.replica, self._layout.batch_index, self._layout.batch_ranks)
@@ -168,6 +171,8 @@ class RankProcess:
 
     def note_left(self, is_break: bool) -> None:
         """Note for a restart without a launcher that the script has left its loop early."""
+        if is_break and self.entry.finished_job is not None and not self._is_testing:
+            self.entry.finished_job.left_loop(self.drivers[0].device.state.step)
         if (standalone := self._script.standalone) is None:
             return
         if self._recorder is not None:
@@ -188,6 +193,10 @@ class RankProcess:
                 f"until is {until}, and the job begins at step {branched_at}, since steps count on "
                 f"from its checkpoint: to train {until} more, write until={branched_at + until}"
             )
+        if (finished_job := self.entry.finished_job) is not None:
+            if finished_job.ledger and exhausted(finished_job.ledger, self.config.stream_ends):
+                self._check_count(finished_job.ledger)
+            finished_job.begin_loop(self.config, until)
         yield from self._warming_up(until)
         self.trainee.content.optimizer.forget_unread()
         for driver in self.drivers:  # the first one gets SIGTERM, which only a leader acts on
@@ -205,8 +214,14 @@ class RankProcess:
                 return
             if self.entry.self_test is not None and work.plan is not None:
                 self.entry.self_test.before_step(work.plan)
+            if work.plan is not None and isinstance(self._feed, IndexedFeed) and self._feed.reuses_count:
+                self._check_count(work.plan.result().ledger)
             self._announce_update(work)
             yield work
+
+    def _check_count(self, ledger: Ledger) -> None:
+        if isinstance(self._feed, IndexedFeed) and self._feed.is_miscounted(ledger):
+            restart_to_count(self._me, self.entry.key, self._feed.state.counted)
 
     def _announce_update(self, work: Work) -> None:
         """Let the leader compare the settings of the coming update with those of the other replicas."""

@@ -6,11 +6,12 @@ The order is fixed, because each stage needs the one before:
 2. ``Resumption`` finds the job, imposes its settings, and loads a checkpoint if a new run begins.
 3. The data gets the job's seed, and is compared with the job's. Its constants become part of the state.
 4. The state, which is now complete, is hashed. That names the run and its folder of checkpoints.
-5. The initial state and the run's description are stored in that folder.
+5. The initial state and the run's description are stored in that folder, unless ``FinishedJob`` defers it.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
@@ -22,7 +23,7 @@ from torch import nn
 from ftruntime.checkpoints import folder_of
 from ftruntime.checkpoints._room import copies_needed
 from ftruntime.checkpoints.deadline import JOIN_S, within
-from ftruntime.checkpoints.runs import INITIAL
+from ftruntime.checkpoints.runs import INITIAL, Run
 from ftruntime.data.order import Striping
 from ftruntime.driver.device.gradient_blocks import takes_scales
 from ftruntime.failure_record import FailureRecord, write_failure
@@ -59,7 +60,8 @@ from .membership.restarts import Request
 from .membership.script_inputs import ScriptInputs
 from .membership.standalone import Standalone
 from .model.layout import ReplicaLayout
-from .model.replica_collectives import at_first_rank, largest
+from .model.replica_collectives import at_first_rank, distinct, largest
+from .runs._finished_job import FinishedJob
 from .runs._seed_choice import choose_seeds
 from .runs.phases import Phase
 from .runs.resumption import Resumption
@@ -129,6 +131,7 @@ class Entry(NamedTuple):
     found_head: Head | None = None
     skips: Ranges = ()
     self_test: SelfTest | None = None
+    finished_job: FinishedJob | None = None
 
 
 class StartUp:
@@ -160,13 +163,13 @@ class StartUp:
         self._execution.watch(body, self._layout, self._feed)
         shelf = self._name_initial_state(script.settings)
         feed = self._feed.state or FeedState()
-        unstored_run = (
-            resumption.record(self.config, feed.values, feed.counted) if execution.resumes else None
-        )
-        if shelf is not None:
-            shelf.unstored_run = unstored_run
-            self.phase.record(shelf.folder)
-        saves_initial = shelf is None or not (resumption.stateless or self._find_stored(shelf))
+        run = resumption.describe(self.config, feed.values, feed.counted) if execution.resumes else None
+        self._finished_job.write(partial(self._record, run, shelf))
+        if shelf is not None and self._finished_job.may_refuse and not resumption.joins:
+            self._finished_job.write(partial(self._find_stored, shelf))
+            saves_initial = False
+        else:
+            saves_initial = shelf is None or not (resumption.stateless or self._find_stored(shelf))
         head = resumption.found.head
         batch = self._global_batch()
         if me.replica == me.position == 0:
@@ -192,7 +195,14 @@ class StartUp:
             found_head=head,
             skips=head.steering.skips if head and resumption.joins else self.config.origin.skips,
             self_test=self_test,
+            finished_job=self._finished_job,
         )
+
+    def _record(self, run: Run | None, shelf: TorchShelf | None) -> None:
+        unstored_run = None if run is None else self._resumption.record(run)
+        if shelf is not None:
+            shelf.unstored_run = unstored_run
+            self.phase.record(shelf.folder)
 
     def _check_room(self, shelf: TorchShelf) -> None:
         """Only warn, because the job may end sooner, and others may free space."""
@@ -313,6 +323,9 @@ class StartUp:
         self._resumption = Resumption(me, trainee, chosen, config, program, self.phase)
         if self.phase.end is not None:
             return config
+        of_ranks = distinct(chosen.scheduler_names) if self._resumption.predecessor else []
+        schedulers = {name for held in of_ranks for name in held.value}
+        self._finished_job = FinishedJob(me, self._resumption, schedulers)
         if draw and self._resumption.earlier_data_digest in (None, ANY_DATA):
             same_data = False
             if me.position == 0:
@@ -340,6 +353,8 @@ class StartUp:
             self._feed.state.values.update(self._resumption.inherited_feed)
             self._feed.state.earlier = self._resumption.earlier_feed
             self._feed.state.counted = self._resumption.earlier_count
+        if isinstance(self._feed, IndexedFeed) and self._script.standalone:  # it cannot restart itself
+            self._feed.recount_if_quick()
         # Data that a running job accepts elsewhere may only be wrong on this host.
         with nullcontext() if self._resumption.job_is_running else final_refusals():
             config = check(self._feed.configure(self._resumption.config, self._layout.batch_ranks))
@@ -397,8 +412,17 @@ class StartUp:
         # Loading another initial state changes the digest, and so the folder: it is then named again.
         if resumption.joins:
             return named() if resumption.take_initial_state(self.config) else shelf
-        loaded = resumption.loaded
-        adopts = self._script.form.adopts_state
+        if self._finished_job.may_refuse:
+            self._finished_job.write(partial(self._store_initial_state, shelf, named, adopts=False))
+            return shelf
+        return self._store_initial_state(shelf, named, self._script.form.adopts_state)
+
+    def _store_initial_state(
+        self, shelf: TorchShelf | None, named: Callable[[], TorchShelf | None], adopts: bool
+    ) -> TorchShelf | None:
+        """Return ``shelf``, or the one that is ``named`` after the replica has adopted another's state."""
+        me, loaded = self._me, self._resumption.loaded
+        assert shelf is not None
         if (adopts or me.replicas > 1) and not self._script.standalone:
             adopted = adopt_initial_state(
                 self.trainee, me, self.config, shelf, self.phase.earlier, adopts, loaded

@@ -67,6 +67,49 @@ def test_a_restart_counts_no_future_epoch_and_ends_with_the_last_sample(last_epo
     assert first + second + rest == [row for epoch in range(last_epochs) for row in range(8 + epoch)]
 
 
+class Configured(Growing):
+    """Has ``later`` samples after its first epoch, as a file says that the job does not know."""
+
+    def __init__(self, later):
+        self.later = later
+
+    def __iter__(self):
+        return iter(range(self.later if self.epoch else 8))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("replicas", "later"), [(1, 4), (2, 20)])
+def test_epochs_that_differ_from_their_count_correct_the_end(replicas, later, tmp_path):
+    def start(later, until):
+        def count(update):
+            if update.is_main:
+                with (tmp_path / "samples").open("a") as file:
+                    print(update.samples, file=file)
+
+        def main():
+            torch.manual_seed(0)
+            model, loader = torch.nn.Linear(1, 1), DataLoader(range(99), 2, sampler=Configured(later))
+            job = Trainer(model, torch.optim.SGD(model.parameters()), loader, epochs=4, after_update=count)
+            for step in job.steps(until):
+                for x in step:
+                    step.backward(model(x[:, None].float()).mean())
+
+        run_job(main, 1, tmp_path / "run", replicas=replicas)
+
+    start(11, until=2)
+    start(later, until=None)
+    assert sum(map(int, (tmp_path / "samples").read_text().split())) == 8 + 3 * later
+
+
+def test_a_job_without_the_launcher_counts_quick_epochs_again(tmp_path, monkeypatch):
+    monkeypatch.setenv("FTHSDP_CHECKPOINTS", str(tmp_path))
+    monkeypatch.setattr("ftruntime.train.feeds.indexed._QUICK_COUNT_S", 600)
+    first = trained_rows(DataLoader(range(99), 2, sampler=Configured(11)), 2, epochs=3)
+    monkeypatch.setenv("FTHSDP_BEGIN_WITH", str(next(tmp_path.glob("*/step-2-*"))))
+    rest = trained_rows(DataLoader(range(99), 2, sampler=Configured(20)), epochs=3)
+    assert first + rest == [*range(8), *range(20), *range(20)]
+
+
 @pytest.mark.parametrize(("sizes", "mean", "varies"), [([4, 4, 1], 4, False), ([2, 6, 7], 5, True)])
 def test_the_global_batch_of_a_batch_sampler_is_stated_in_samples(sizes, mean, varies, capfd):
     trained_rows(DataLoader(range(9), batch_sampler=[range(size) for size in sizes]), 1, accumulation=2)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import time
 from bisect import bisect_right
 from collections.abc import Sized
 from typing import Any
@@ -25,6 +26,7 @@ class ReplayedOrder:
     of_batches:  whether ``sampler`` yields lists of indices. The ledger then counts each list as one sample
     size:        the length of the first epoch
     batch_sizes: the lengths of that epoch's lists
+    epoch_s:     the time that it took to list that epoch
     """
 
     def __init__(self, sampler: Any, dataset: Any, seed: int, of_batches: bool) -> None:
@@ -38,7 +40,10 @@ class ReplayedOrder:
         if not _has_length(sampler):
             raise self._refusal("has no length")
         self._rewind()
-        self._first = fingerprint(self._epoch(0))
+        began_s = time.monotonic()
+        first = self._epoch(0)
+        self.epoch_s = time.monotonic() - began_s
+        self._first = fingerprint(first)
         self.size = self._ends[0]
         self.name = f"{type(sampler).__name__} {self._first}"
         self.batch_sizes = [len(batch) for batch in self._epoch(0) if batch] if of_batches else []

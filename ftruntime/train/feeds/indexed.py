@@ -18,7 +18,7 @@ from ftruntime.observe import say
 from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.ledger import SampleRange, exhausted
+from ftruntime.protocol.ledger import Ledger, SampleRange, exhausted
 from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.replica_collectives import of_first_rank
 
@@ -37,6 +37,7 @@ Numbers = tuple[int, ...]  # the samples of one batch, by their places in the jo
 _PROBES = 8
 _AUDITED = 1024  # items of a dataset that an audit reads
 _BATCH_ATTEMPTS = 4
+_QUICK_COUNT_S = 1.0
 _SAMPLED = 64  # items of a dataset that identify it
 _GOLDEN = (5**0.5 - 1) / 2  # its first multiples are spread evenly, however few are taken
 
@@ -47,6 +48,7 @@ class IndexedFeed(Feed):
 
     state: FeedState
     repeats = 1
+    reuses_count = False  # whether an earlier start has counted the epochs
     _may_differ = False  # between replicas, so that no samples are compared
     _is_repeatable = True  # whether the global generators decide all that a sample draws
 
@@ -95,6 +97,7 @@ class IndexedFeed(Feed):
         if not epochs:
             return
         key = f"{epochs} epochs of {order.name}, seed {order.seed}"
+        self.reuses_count = key in self.state.counted
         total = self.state.counted.get(key) or order.total(epochs)
         self.state.counted = {key: total} if isinstance(order, ReplayedOrder) else {}
         dropped = total % self.batch if getattr(self._loader.batch_sampler, "drop_last", False) else 0
@@ -102,6 +105,27 @@ class IndexedFeed(Feed):
             raise ConfigError(f"drop_last leaves none of {total} samples: lower batch_size {self.batch}")
         self._total = total - dropped
         self._last_epoch = max(0, epochs - 1 - dropped // order.size)
+
+    def recount_if_quick(self) -> None:
+        """Drop the stored count if that costs little. All ranks call it together, before ``configure``."""
+        if self.state.counted and isinstance(self._order, ReplayedOrder):
+            if of_first_rank(self._order.epoch_s * self._epochs < _QUICK_COUNT_S):
+                self.state.counted = {}
+
+    def is_miscounted(self, ledger: Ledger) -> bool:
+        """Return whether the epochs up to ``ledger`` contradict the stored count. No later one is listed."""
+        if not self.reuses_count:
+            return False
+        (counted,) = self.state.counted.values()
+        last = max((self._striping.number(s, at - 1) for s, at in enumerate(ledger) if at), default=0)
+        if self.repeats > 1:
+            last = sample_in(last, self._global_batch, self.repeats)
+        elif self._ramp is not None:
+            last = self._ramp.samples_before(last)
+        is_at_end = last + 1 >= self._total
+        if self._order.epoch_of(counted - 1 if is_at_end else last) + 1 < self._epochs:
+            return is_at_end
+        return self._order.total(self._epochs) != counted
 
     def settings(self) -> dict[str, object]:
         dataset = self._loader.dataset

@@ -58,6 +58,7 @@ from ftruntime.protocol.description import LAYOUT, Program, packed, some
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.going_back import remedy_for_unreadable, saved_step
 from ftruntime.protocol.head import Head
+from ftruntime.protocol.ledger import Ledger
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.record import Record
 from ftruntime.protocol.recovery import newest_of
@@ -74,6 +75,7 @@ from ftruntime.train.model.shards import Shards
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.wire import checked_token
 
+from ._miscount import is_miscounted
 from .changes import SHARED_SETTINGS, Change, config_changes, listed, script_changes
 from .decision import Start, decide, new_run
 from .found import Found, all_published, published
@@ -113,6 +115,7 @@ class Resumption:
         self._source: Run | None = (
             None  # the run from whose checkpoint this one begins, perhaps another job's
         )
+        self._source_path: Path | None = None
         self._number = 0
         self._began_with = "" if me.begin_with is None or self._is_own(me.begin_with) else me.begin_with.name
         # Buckets differ between ranks, and rank 0 describes a run. All ranks must decide alike (!).
@@ -122,7 +125,7 @@ class Resumption:
         self.loaded: Loaded | None = None  # the checkpoint with which a new run of the same model begins
         self.stateless = False
         self.has_initial_weights = False  # whether it has loaded them
-        self.description = b""  # set by ``record``
+        self.description = b""  # set by ``describe``
         self.key = ""  # likewise; see ``Run.key``
         try:
             self._found = at_first_rank(me.position, self._find) if looks else Found()
@@ -148,6 +151,34 @@ class Resumption:
             with contextlib.suppress(BadCheckpoint):  # that phase's Trainer has reported it
                 return run_of(path)
         return run
+
+    @property
+    def holds_own_state(self) -> bool:
+        """Whether it continues its job, and all replicas get the same state without adopting one's."""
+        run = self._previous
+        return self.joins or not (run is None or self.loaded is None or self._constants(run))
+
+    def as_requested(self) -> Run:
+        """Return the script's own settings, without those that the job imposes."""
+        return Run(self._requested, self._script.values, program=self._program.own if self._program else None)
+
+    def newest_saved(self) -> tuple[int, Ledger, Path | None]:
+        """Return the step, the ledger and the path of the stored state from which the job would go on."""
+        head, origin, run = self._found.head, self.config.origin, self._previous
+        if not self.joins or run is None:
+            return origin.step, origin.ledger, self._source_path
+        if head is not None and head.checkpoints:
+            last = head.checkpoints[-1]
+            return last.step, last.ledger, self._folder_of(head) / last.name
+        given = self._me.begin_with
+        is_given = given is not None and step_in(given) == origin.step
+        return origin.step, origin.ledger, given if is_given else self._folder(run.config) / INITIAL
+
+    def _is_miscounted(self, run: Run) -> bool:
+        place, counted = self._me.checkpoints, run.counted
+        if place is None or not counted:
+            return False
+        return at_first_rank(self._me.position, lambda: is_miscounted(place, run.key, counted))
 
     @property
     def earlier_data_digest(self) -> str | None:
@@ -191,7 +222,7 @@ class Resumption:
         """See ``Run.counted``. It also holds if the job begins anew, because it has saved no step yet.
         An edit of the script may have changed only the later epochs, which are then counted again."""
         run = self._previous or self._found.run
-        if run is None or run.program is None or self._program is None:
+        if run is None or run.program is None or self._program is None or self._is_miscounted(run):
             return {}
         own = self._program.own
         return {} if own.edits(run.program) or own.surroundings(run.program) else run.counted or {}
@@ -412,7 +443,8 @@ class Resumption:
         if loaded:
             run = replace(run, script=self._script.before_edit(trained=run.config.origin.step > 0))
         changed = {change.kind for change in self._changes(run)}
-        decision = decide(self._found, changed, bool(self._constants(run)), self._has_tensors_of(run))
+        is_outdated = bool(self._constants(run)) or (not running and self._is_miscounted(run))
+        decision = decide(self._found, changed, is_outdated, self._has_tensors_of(run))
         if decision.start is Start.MISFIT:
             raise MisfitError(
                 f"replica {self._me.replica} would change {listed(self._changes(run, Scope.UPDATE))} while "
@@ -512,7 +544,7 @@ class Resumption:
             inform(f"replica {me.replica}: {count} samples {fate}")
         self._set_origin(origin if keeps_skips else replace(origin, skips=()))
         if run is not None:
-            self._source = run
+            self._source, self._source_path = run, path
             self.config = replace(self.config, random_key=run.config.random_key or run.config.initial_digest)
         if own:
             self._previous = run
@@ -670,14 +702,15 @@ class Resumption:
                 prefix = f"{self.job_id}-{number}:"
         return prefix
 
-    def record(
-        self, config: JobConfig, feed: dict[str, int], counted: dict[str, int]
-    ) -> tuple[str, Run] | None:
-        """Save the job's settings beside its checkpoints, including ``feed``, the constants that fix the
-        sample order. Return their digest and them if the storage may still lack them. Raises MisfitError if
-        ``config`` does not match the job being joined."""
+    def describe(self, config: JobConfig, feed: dict[str, int], counted: dict[str, int]) -> Run:
+        """Return the job's settings, including ``feed``, the constants that fix the sample order. Raises
+        MisfitError if ``config`` does not match the job being joined."""
         me = self._me
         run = self._previous
+        if self.joins and run and config.stream_ends != run.config.stream_ends and self._is_miscounted(run):
+            raise ConfigError(
+                "the sampler's epochs have changed, so this replica joins when all have stopped"
+            )
         if self.joins and run is not None and me.position == 0:
             shared = {name: getattr(run.config, name) for name in SHARED_SETTINGS}
             if replace(config, **shared).digest() != run.config.digest():
@@ -710,6 +743,12 @@ class Resumption:
             counted=counted or UNSET,
         )
         self.description = packed(described)
+        return described
+
+    def record(self, described: Run) -> tuple[str, Run] | None:
+        """Save the job's settings beside its checkpoints. Return their digest and them if the storage may
+        still lack them."""
+        me, config, program = self._me, described.config, described.program
         keeps = self._found.running and self._found.run is not None and self._found.run.script is not None
         if me.position or me.checkpoints is None:
             return None

@@ -50,6 +50,7 @@ class ScriptSettings:
         self._trainee = trainee
         # Those whose rates follow from their number of steps, and can be replayed.
         self._schedulers = [one for one in _schedulers(trainee) if not _needs_metric(one.target)]
+        self.scheduler_names = [one.name for one in _schedulers(trainee)]
         self._sets_rate = schedule is not None or bool(self._schedulers)
         self._options = [options(group) for group in trainee.optimizers.param_groups]
         self._objects = _plain_entries(trainee)
@@ -172,8 +173,17 @@ class ScriptSettings:
 def update_settings(trainee: TorchTrainee, schedule: Schedule | None, step: int) -> dict[str, str]:
     """Return the rates and options with which this rank will update the state of ``step``, as text by
     name."""
-    rate = {} if schedule is None else {f"{RATE_AT}{step}": _rates(schedule(step))}
-    return rate | _options_of(trainee)
+    found = _options_of(trainee)
+    if schedule is None:
+        return found
+    groups = trainee.optimizers.param_groups
+    before = [options(group).get("lr") for group in groups]
+    rate = schedule(step)
+    if before != [options(group).get("lr") for group in groups]:
+        raise ConfigError(
+            "the function for lr= sets the optimizer's rate itself: let it only return the rate"
+        )
+    return {f"{RATE_AT}{step}": _rates(rate)} | found
 
 
 def shown(value: object) -> str:

@@ -1,0 +1,164 @@
+"""Keeps a finished job from being passed off as a new experiment (docs/resume.md).
+
+A start that has no step left is compared with the one that has trained the last step. Those settings are
+sealed in that step's checkpoint, whereas each start overwrites the run's.
+
+Only the loop knows ``until``. So a start that may yet be refused puts off its writes until the loop begins.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Final
+
+from ftruntime.checkpoints import BadCheckpoint
+from ftruntime.checkpoints._earlier_runs import earlier_checkpoints
+from ftruntime.checkpoints.catalogue import step_in
+from ftruntime.checkpoints.deadline import request
+from ftruntime.checkpoints.runs import INITIAL, Run, run_of
+from ftruntime.failure_record import _JOB_FINISHED, FailureRecord, write_failure
+from ftruntime.observe import say, say_error
+from ftruntime.protocol.config import JobConfig
+from ftruntime.protocol.description import LAYOUT, differing
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.ledger import exhausted
+from ftruntime.protocol.setting import Scope
+from ftruntime.train.membership.environment import Environment
+from ftruntime.train.membership.failure_report import BAD_INPUT, MisfitError
+from ftruntime.train.membership.standalone import launched
+from ftruntime.train.model.replica_collectives import at_first_rank
+
+from ._seed_choice import has_other_seed
+from .changes import Change, config_changes, listed, script_changes
+from .resumption import Resumption
+from .script_settings import CLASSES, OPTIMIZER, RATE_AT
+
+# These follow from the host, and a job may be exported on another kind.
+KERNEL_OPTIONS: Final = tuple(OPTIMIZER + key for key in ("foreach", "fused", "capturable"))
+
+
+def rate_changes(earlier: Run, own: Run, schedulers: Collection[str] = ()) -> list[Change]:
+    """Return how the optimizer's options and the schedule differ. At another size they may follow from that,
+    and so do not count. ``schedulers`` are the names of those in the state."""
+    sizes = {(run.config.replicas, run.config.ranks_per_replica) for run in (earlier, own)}
+    if len(sizes) > 1 or not earlier.script:
+        return []
+    old, new = ({f"{RATE_AT}0": "the optimizer's"} | (run.script or {}) for run in (earlier, own))
+    kinds = (OPTIMIZER, RATE_AT, CLASSES, *(f"{name}." for name in schedulers))
+    changes = [one for one in script_changes(old, new) if one.name.startswith(kinds)]
+    if (
+        own.program
+        and earlier.program
+        and "torch" in differing(own.program.versions, earlier.program.versions)
+    ):
+        changes = [one for one in changes if "._" not in one.name]  # a scheduler's private state
+    return [one for one in changes if one.name not in KERNEL_OPTIONS]
+
+
+def differences(earlier: Run, own: Run) -> list[str]:
+    """Return a phrase for everything by which ``own`` might have trained another model."""
+    changes = config_changes(earlier.config, own.config) + script_changes(
+        earlier.script or {}, own.script or {}
+    )
+    changes = [one for one in changes if one.kind >= Scope.UPDATE]
+    found = [f"this start changes {listed(changes)}"] if changes else []
+    if (ours := own.program) is None or (theirs := earlier.program) is None:
+        return found
+    found += ours.edits(theirs)
+    found += [
+        f"the variable {name} has another value" for name in differing(ours.variables, theirs.variables)
+    ]
+    if has_other_seed(ours, earlier):
+        found.append(f"the seed is {ours.seed}")
+    elif (
+        ours.seed == theirs.seed
+        and ours.weights != theirs.weights
+        and LAYOUT not in (c.name for c in changes)
+    ):
+        found.append("the script makes other initial weights")
+    return found
+
+
+def trained_by(checkpoint: Path, step: int) -> Run | None:
+    """Return the settings that have led to ``checkpoint``, which may be a run's copy of an earlier ``step``.
+    Raises OSError, BadCheckpoint and ConfigError."""
+    originals = earlier_checkpoints(checkpoint.parent) if checkpoint.name == INITIAL else []
+    return run_of(next((path for path in reversed(originals) if step_in(path) == step), checkpoint))
+
+
+class FinishedJob:
+    """Checks a start against the job that ``resumption`` has found. A replica's ranks use it together."""
+
+    def __init__(self, me: Environment, resumption: Resumption, schedulers: Collection[str]) -> None:
+        self._me = me
+        self._resumption = resumption
+        self._schedulers = schedulers
+        self._own = resumption.as_requested()
+        self._step, self.ledger, self._checkpoint = resumption.newest_saved()
+        self._put_off: list[Callable[[], object]] = []
+        run = resumption.predecessor if resumption.holds_own_state else None
+        self.may_refuse = bool(self._step and run and rate_changes(run, self._own, schedulers))
+
+    def write(self, act: Callable[[], object]) -> None:
+        """Call ``act`` now, or when the start can no longer be refused."""
+        if self.may_refuse:
+            self._put_off.append(act)
+        else:
+            act()
+
+    def begin_loop(self, config: JobConfig, until: int) -> None:
+        """Warn or raise MisfitError if no step is left, and then make the writes that were put off."""
+        head = self._resumption.found.head
+        if until and head is not None and self._resumption.joins:  # it cannot be lowered to a step behind
+            until = max(until, head.goal)
+        if self._step and (0 < until <= self._step or exhausted(self.ledger, config.stream_ends)):
+            earlier = at_first_rank(self._me.position, self._earlier)
+            if earlier and (changes := rate_changes(earlier, self._own, self._schedulers)):
+                why = (
+                    f"the job has ended at step {self._step}, so changing {listed(changes)} would train "
+                    f"nothing: {self._remedy()}"
+                )
+                write_failure(FailureRecord(self._step, _JOB_FINISHED, why))
+                raise MisfitError(why)
+            self._warn(earlier)
+        try:
+            while self._put_off:
+                self._put_off.pop(0)()
+        except ConfigError as error:  # in the loop it would be final, and the storage may come back
+            say_error(str(error))
+            raise SystemExit(BAD_INPUT) from None
+
+    def left_loop(self, step: int) -> None:
+        """Warn if the script ends by ``break``, and has trained nothing. One rank may call it alone."""
+        if self._step and step <= self._step and self._me.replica == self._me.position == 0:
+            self._warn(self._earlier())
+
+    def _earlier(self) -> Run | None:
+        with contextlib.suppress(OSError, BadCheckpoint):
+            if (path := self._checkpoint) and (run := request(lambda: trained_by(path, self._step))):
+                return run
+        return self._resumption.predecessor
+
+    def _warn(self, earlier: Run | None) -> None:
+        if (
+            earlier
+            and self._me.replica == self._me.position == 0
+            and (found := differences(earlier, self._own))
+        ):
+            say(
+                f"no step is trained, and the model is the earlier launch's of step {self._step}, although "
+                f"{'; '.join(found)}: {self._remedy()}"
+            )
+        self._step = 0  # so that it is said once
+
+    def _remedy(self) -> str:
+        if not self._resumption.continues:
+            return "steps count on in a branch, so raise until or epochs, or begin anew in another --folder"
+        anew = (
+            "give another --folder"
+            if launched()
+            else "resume from no checkpoint, or launch in a new --folder"
+        )
+        return f"for a new experiment, {anew}; to train on, raise until or epochs"

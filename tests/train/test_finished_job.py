@@ -1,0 +1,107 @@
+"""A finished job refuses other rates, warns of other differences, and may be repeated or extended."""
+
+import atexit
+import shutil
+import sys
+from functools import partial
+
+import pytest
+import torch
+from torch.optim.lr_scheduler import CosineAnnealingLR
+from torch.utils.data import DataLoader
+
+from fthsdp import ConfigError, Trainer
+from ftruntime.launch.job import LaunchedJob, Options
+from tests.forked_jobs import Forked
+
+WARNING = "no step is trained"
+
+
+def train(until=3, rate=0.1, seed=1, period=0, foreach=None, breaks=False, **options):
+    torch.manual_seed(seed)
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.ones_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), rate, foreach=foreach)
+    scheduler = CosineAnnealingLR(optimizer, period) if period else None
+    job = Trainer(model, optimizer, DataLoader(torch.ones(8, 1), 2), scheduler=scheduler, **options)
+    for step in job.steps(99 if breaks else until):
+        if breaks and step.number >= until:
+            break
+        for x in step:
+            step.backward(model(x).square().mean())
+    return model.weight.item()
+
+
+@pytest.fixture
+def finish(tmp_path, monkeypatch):
+    def finish(**settings):
+        monkeypatch.setenv("FTHSDP_CHECKPOINTS", str(tmp_path))
+        model = train(**settings)
+        monkeypatch.setenv("FTHSDP_BEGIN_WITH", str(next(tmp_path.glob("*/step-*"))))
+        return model
+
+    return finish
+
+
+@pytest.mark.parametrize(
+    ("first", "change"),
+    [
+        ({}, {"rate": 0.2}),
+        ({}, {"lr": lambda step: 0.2}),
+        ({"period": 3}, {"period": 6}),
+        ({"until": None, "epochs": 1}, {"rate": 0.2}),
+    ],
+)
+def test_other_rates_are_refused(first, change, finish):
+    finish(**first)
+    with pytest.raises(ConfigError, match="--folder"):
+        train(**first | change)
+
+
+@pytest.mark.parametrize(
+    "change", [{}, {"seed": 2}, {"max_norm": 0.1}, {"foreach": False}, {"breaks": True, "rate": 0.2}]
+)
+def test_other_differences_get_one_warning(change, finish, capfd):
+    assert finish() == train(**change)
+    assert capfd.readouterr().err.count(WARNING) == bool(change)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_a_refused_launch_changes_nothing_that_is_stored(replicas, tmp_path, capfd):
+    folder, volume, export = tmp_path / "run", tmp_path / "volume", tmp_path / "model"
+
+    def launch(*arguments, replicas=replicas, **settings):
+        """Return the exported model, or None after a refusal, and the number of warnings."""
+
+        def main():
+            atexit._clear()
+            sys.argv[1:] = arguments
+            try:
+                export.write_text(str(train(**settings)))
+            except ConfigError:
+                sys.excepthook(*sys.exc_info())
+
+        export.unlink(missing_ok=True)
+        options = Options((__file__, *arguments), replicas, folder=folder, checkpoints=str(volume), tries=1)
+        succeeded = LaunchedJob(options, partial(Forked, main)).run()
+        said = capfd.readouterr().err
+        assert succeeded == export.exists() and (succeeded or "--folder" in said), said
+        return float(export.read_text()) if succeeded else None, said.count(WARNING)
+
+    def stored():
+        paths = [*volume.rglob("*"), *folder.glob("journals/*.json")]
+        return {one: one.is_dir() or one.read_bytes() for one in paths if not one.name.startswith("history-")}
+
+    first, _ = launch()
+    before = stored()
+    assert launch("--fast", rate=0.2) == launch(lr=lambda step: 0.2) == (None, 0)
+    assert stored() == before
+    assert launch("--output") == (first, 1)
+    if replicas == 1:
+        assert launch("--output") == launch(replicas=2, rate=0.2) == (first, 1)
+        assert launch() == (first, 0)
+        shutil.rmtree(folder)
+        assert launch(rate=0.2) == (None, 0)
+    assert launch(until=4, rate=0.2) == (pytest.approx(0.6 * first), 0)
+    assert launch(until=4, rate=0.2) == (pytest.approx(0.6 * first), 0)
