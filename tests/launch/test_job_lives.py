@@ -3,6 +3,7 @@
 import pytest
 
 from .job_lives import play
+from .second_experiments import play_experiments
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -43,3 +44,9 @@ def test_the_chains_notice_a_missing_rule(rule, finding, tmp_path, monkeypatch, 
                 capsys,
                 is_chain=True,
             )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
+def test_no_experiment_ends_with_another_ones_model_unless_it_is_told(seed, tmp_path, monkeypatch, capfd):
+    play_experiments(seed, 5, tmp_path, monkeypatch, capfd)
