@@ -315,7 +315,8 @@ def _launched(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     candidates = [with_linked(_launched_as(note, jobs)) for note in alike]
     if not (candidates or start.has_base):  # it has nothing else to begin with, and may only raise ``until``
         at_home = (_launched_as(home.note, jobs) for home in homes if here.has_home_of(home.note))
-        candidates = list(filter(_newest, map(with_linked, at_home)))
+        saved = list(filter(_newest, map(with_linked, at_home)))
+        candidates = saved if len(saved) == 1 else []
     candidates = candidates or [one for one in homeless if _newest(one) and not _are_linked(one, launched)]
     remedy = "name one with --begin-with, or give other --checkpoints to begin at step 0"
     if len(candidates) > 1 and any(map(_newest, candidates)):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import socket
 
 import msgspec
 import pytest
@@ -105,6 +106,8 @@ def test_each_trial_from_one_base_is_a_job_of_its_own(tmp_path, monkeypatch, hos
     second = saved_in(place, folder, 4, "--lr=0.2")
     assert (trial("--lr=0.1"), trial("--lr=0.2")) == (first, second), "the whole sweep was preempted"
     assert trial("--lr=0.2", "--steps=20", keeps_folder=True) == trial("--lr=0.2", "--steps=20") == second
+    shutil.rmtree(folder)
+    assert begins_with(place, folder, "--anew") == (second if socket.gethostname() == "e" else "")
 
 
 def test_without_a_base_an_emptied_folder_on_the_same_host_may_extend_its_only_job(tmp_path):
