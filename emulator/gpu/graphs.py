@@ -19,7 +19,7 @@ class CUDAGraph:
 
     machine: ClassVar[Machine]
 
-    def __init__(self, keep_graph: bool = False) -> None:
+    def __init__(self, keep_graph: bool = False, num_rng_states: int = 8) -> None:
         self._capture: Capture | None = None
 
     def capture_begin(self, pool: tuple[int, int] | None = None, *args: Any, **options: Any) -> None:
