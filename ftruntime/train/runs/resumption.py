@@ -30,6 +30,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from ftruntime.checkpoints import BadCheckpoint, choice, folder_of
+from ftruntime.checkpoints._earlier_runs import keep_base
 from ftruntime.checkpoints.catalogue import RECORDED, check_format, damage, recorded, step_in
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.jobs import are_separate, chosen, given_jobs, last_written, next_run_number
@@ -601,7 +602,8 @@ class Resumption:
         try:
             if not self._has_tensors_of(run):
                 refuse_other_model(self._trainee, path, NEW_JOB)
-            load_state(trainee, path, me.position, me.ranks, all_buffers=True, held=held, defers=defers)
+            with self._script.naming_objects(run.script or {}):
+                load_state(trainee, path, me.position, me.ranks, all_buffers=True, held=held, defers=defers)
         except BadCheckpoint as error:
             if not needed:
                 return False
@@ -745,10 +747,20 @@ class Resumption:
         self.description = packed(described)
         return described
 
+    def _keep_base(self, run: Run) -> None:
+        """Let no rotation delete the early end from which ``run`` branches, or trains with other settings."""
+        step, _, path = self.newest_saved()
+        earlier, is_alone = self._source or self._previous, not launched()
+        if earlier is not None and path is not None:
+            is_branch = not self.continues or (is_alone and earlier.job_id != self.job_id)
+            keep_base(path.parent, step, earlier, None if is_branch else run, is_alone)
+
     def record(self, described: Run) -> tuple[str, Run] | None:
         """Save the job's settings beside its checkpoints. Return their digest and them if the storage may
         still lack them."""
         me, config, program = self._me, described.config, described.program
+        if me.position == 0 and not self._found.running:
+            self._keep_base(described)
         keeps = self._found.running and self._found.run is not None and self._found.run.script is not None
         if me.position or me.checkpoints is None:
             return None

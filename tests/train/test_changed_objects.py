@@ -1,0 +1,152 @@
+"""A stored job may gain or lose its scaler. Any other object that comes or goes ends it at once."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+import transformers
+
+from fthsdp import ConfigError
+from fthsdp.huggingface import fault_tolerant
+from ftruntime.checkpoints.catalogue import recorded
+from tests.processes import ROOT, Processes
+
+from .alone import await_storage
+from .scripts import network, train
+
+pytestmark = pytest.mark.slow
+WITHOUT_SCALERS = "5e69d88e"  # the last such release
+SCRIPT = """
+import json, sys, torch, fthsdp
+from pathlib import Path
+torch.manual_seed(0)
+model, state = torch.nn.Linear(4, 1), {"counts": {"updates": 0}}
+if "average" in sys.argv:
+    state["average"] = torch.optim.swa_utils.AveragedModel(model)
+if "best" in sys.argv:
+    state["best"] = {}
+optimizer = torch.optim.AdamW(model.parameters())
+scheduler, scaler = torch.optim.lr_scheduler.StepLR(optimizer, 3), torch.amp.GradScaler("cpu", 256.0)
+more = {"scaler": scaler} if "scaler" in sys.argv else {}
+more["after_update"] = lambda update: state["counts"].update(updates=state["counts"]["updates"] + 1)
+loader, trained = torch.utils.data.DataLoader(torch.randn(99, 4)), 0
+print("starts", fthsdp.__file__, flush=True)
+job = fthsdp.Trainer(model, optimizer, loader, scheduler=scheduler, state=state, **more)
+for step in job.steps(int(sys.argv[1])):
+    trained += not step.warm_up
+    for x in step:
+        with torch.autocast("cpu", torch.float16):
+            loss = model(x).float().square().mean()
+        step.backward(loss)
+found = trained, state["counts"]["updates"], scheduler.last_epoch, scaler.state_dict()["_growth_tracker"]
+Path("result").write_text(json.dumps(found))
+"""
+
+
+@pytest.fixture(autouse=True)
+def in_scratch_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "excepthook", sys.excepthook)
+    Path("train.py").write_text(SCRIPT)
+
+
+def launch(*arguments, status=0, **variables):
+    Path("output.txt").unlink(missing_ok=True)
+    with Processes(Path.cwd()) as job:
+        job.fthsdp("launch", "--replicas=1", "--", "train.py", *arguments, **variables)
+        assert job.statuses() == [status] and job.output.count("starts /") == 1, job.output
+    return job.output, json.loads(Path("result").read_text())
+
+
+def test_a_float16_job_of_an_earlier_release_gains_keeps_and_loses_a_scaler(tmp_path):
+    command = ["git", "archive", "--prefix=released/", WITHOUT_SCALERS, "fthsdp", "ftruntime"]
+    if (archive := subprocess.run(command, cwd=ROOT, capture_output=True, check=False)).returncode:
+        pytest.skip(f"needs a clone that has the commit {WITHOUT_SCALERS}")
+    subprocess.run(["tar", "-x"], input=archive.stdout, check=True)
+    assert f"starts {tmp_path}/released" in launch(2, PYTHONPATH=f"{tmp_path}/released")[0]
+    assert launch(4, "scaler")[1] == [2, 4, 4, 2]
+    assert launch(6, "scaler")[1] == [2, 6, 6, 4]
+    assert launch(8)[1] == [2, 8, 8, 0]
+
+
+def test_a_launch_with_another_object_names_it_and_is_not_restarted():
+    launch(2)
+    for name in ("average", "best"):
+        assert f"[StepLR, counts], and the script [StepLR, {name}, counts]" in launch(4, name, status=1)[0]
+    assert launch(4)[1] == [2, 4, 4, 0]
+
+
+def train_with(names, until):
+    model = network()
+    optimizer = torch.optim.AdamW(model.parameters())
+    state = {"best": {"loss": until}, "average": {"weight": torch.zeros(2)}}
+    own = {"scaler": torch.amp.GradScaler("cpu", 256.0)} if "scaler" in names else {}
+    if "StepLR" in names:
+        own["scheduler"] = torch.optim.lr_scheduler.StepLR(optimizer, 3)
+    state = {name: one for name, one in state.items() if name in names}
+    train(model, optimizer, until, state=state, save_every=9, **own)
+    await_storage()
+    return model.state_dict()
+
+
+def branch(monkeypatch, before, after):
+    train_with(before, 2)
+    monkeypatch.setenv("FTHSDP_BEGIN_WITH", str(recorded(next(Path().glob("checkpoints-*")))[0]))
+    try:
+        return train_with(after, 5)
+    finally:
+        monkeypatch.delenv("FTHSDP_BEGIN_WITH")
+
+
+@pytest.mark.parametrize(("before", "after"), [("", "scaler"), ("scaler", "")])
+def test_a_branch_with_or_without_a_scaler_trains_the_same_model(monkeypatch, before, after):
+    weights = branch(monkeypatch, f"StepLR best {before}", f"StepLR best {after}")
+    torch.testing.assert_close(weights, train_with("StepLR best", 5))
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [("StepLR", "scaler"), ("scaler", "best"), ("", "average"), ("average", "")]
+)
+def test_a_branch_with_other_objects_is_refused_for_good(monkeypatch, before, after):
+    with pytest.raises(ConfigError) as refusal:
+        branch(monkeypatch, before, after)
+    assert f"[{before}], and the script [{after}]".replace("scaler", "") in str(refusal.value)
+    assert refusal.value.is_final
+
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).square().mean()}
+
+
+def hugging_face(folder, optimizer, has_scaler, stop=0):
+    class Stops(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **more):
+            control.should_training_stop |= state.global_step == stop
+            updates.append(state.global_step)
+
+    transformers.set_seed(0)
+    updates, data, state = [], [{"x": x} for x in torch.randn(64, 4)], {"EMA": {"decay": 0.5}}
+    args = transformers.TrainingArguments(
+        folder, max_steps=8, optim=optimizer, learning_rate=0.1, use_cpu=True
+    )
+    kind = fault_tolerant(transformers.Trainer, state=state)
+    trainer = kind(Model(4, 1), args, train_dataset=data, callbacks=[Stops()])
+    if has_scaler:  # as fp16=True does on a GPU
+        trainer.accelerator.scaler = torch.amp.GradScaler("cpu", 256.0)
+    trainer.train(resume_from_checkpoint=True)
+    await_storage()
+    assert state == {"EMA": {"decay": 0.5}} and (trainer.job.trainee.scaler is not None) == has_scaler
+    return updates, trainer.model.weight
+
+
+@pytest.mark.parametrize("optimizer", ["adamw_torch", "adamw_torch_fused"])
+def test_a_hugging_face_job_gains_and_loses_its_scaler(optimizer):
+    assert hugging_face("out", optimizer, False, stop=2)[0] == [1, 2, 3]
+    assert hugging_face("out", optimizer, True, stop=5)[0] == [4, 5, 6]
+    updates, weight = hugging_face("out", optimizer, False)
+    assert updates == [7, 8]
+    torch.testing.assert_close(weight, hugging_face("whole", optimizer, False)[1])
