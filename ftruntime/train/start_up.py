@@ -23,6 +23,7 @@ from torch import nn
 from ftruntime.checkpoints import folder_of
 from ftruntime.checkpoints._room import copies_needed
 from ftruntime.checkpoints.deadline import JOIN_S, within
+from ftruntime.checkpoints.object_path import is_url
 from ftruntime.checkpoints.runs import INITIAL, Run
 from ftruntime.data.order import Striping
 from ftruntime.driver.device.gradient_blocks import takes_scales
@@ -41,6 +42,7 @@ from ftruntime.seams import Ranges
 from .admission.first_data import check_first_data
 from .admission.self_test import SelfTest
 from .arguments import Arguments, check_agrees
+from .checkpoints._shared_folder import refuse_unshared
 from .checkpoints.dcp_storage import TorchShelf
 from .checkpoints.initial_state import adopt_initial_state, is_stored, keep_initial_state
 from .checkpoints.linking import link_unchanged
@@ -385,6 +387,12 @@ class StartUp:
 
         resumption = self._resumption
         head = resumption.found.head
+        config = self.config
+        saves_steps = bool(config.save_last or config.checkpoint_every or config.minutes_between_saves)
+        # A restart must not wait for this, and a spare without the mount fails only its replica's saves.
+        is_restart = resumption.job_is_running or resumption.folder_must_exist
+        if me.checkpoints is not None and saves_steps and not (is_restart or is_url(me.checkpoints)):
+            refuse_unshared(me.checkpoints, me.position)
 
         def named() -> TorchShelf | None:
             is_named = resumption.stateless or "initial_digest" in settings
@@ -404,6 +412,7 @@ class StartUp:
                 must_seal=self._script.standalone is not None,
                 resumed_at=saved_step(head) if head else 0,
                 continues=me.begin_with if resumption.continues and head is None else None,
+                saves_steps=saves_steps,
             )
 
         shelf = named()

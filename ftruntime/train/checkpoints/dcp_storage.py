@@ -60,6 +60,7 @@ from ftruntime.train.state.state_tensor import Part
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.state.training_state import used_bytes
 
+from ._shared_folder import await_all_files
 from .frozen_files import FrozenFile, FrozenTensor, SharingWriter
 from .indexes import write_alone, write_index
 from .reader import CheckpointReader
@@ -97,6 +98,7 @@ class TorchShelf:
     must_seal: whether a save fails without its seal, because no store outlives the job and lists it
     resumed_at: the job's newest saved step when this process started
     continues: the job's own checkpoint, of an earlier run, with which this run begins
+    saves_steps: whether the job asks for any checkpoint. Otherwise its hosts need not share ``folder``
     """
 
     def __init__(
@@ -112,6 +114,7 @@ class TorchShelf:
         must_seal: bool = False,
         resumed_at: int = 0,
         continues: Path | None = None,
+        saves_steps: bool = True,
     ) -> None:
         self.folder = folder
         self.unstored_run: tuple[str, Run] | None = None  # settings that ``folder`` may lack, by digest
@@ -123,6 +126,7 @@ class TorchShelf:
         self._must_seal = must_seal
         self._resumed_at = resumed_at
         self._continues = continues
+        self._saves_steps = saves_steps
         self._indexes = indexes_for(ranks)
         self._expected: Written | None = None
         self._names = Names(trainee)
@@ -179,6 +183,8 @@ class TorchShelf:
         draft = draft_of(final, self._writer)
         try:
             self._save(draft, state, f"{self.folder.name}/{name}")
+            if self._ranks > 1 and not self._uploads and (self._saves_steps or name != INITIAL):
+                self._check_whole(draft)
         except OSError as error:
             if self._position == 0:  # every rank has finished with it
                 with contextlib.suppress(OSError):  # it is then deleted with the checkpoints of its time
@@ -189,6 +195,16 @@ class TorchShelf:
             raise
         # A rank that returned earlier might exit, and its launcher would then end rank 0.
         self._agree("" if self._position else self._publish(draft, final))
+
+    def _check_whole(self, draft: Path) -> None:
+        """Raise OSError at all ranks if one has written to its own disk, as a spare without the mount."""
+        try:
+            self._agree("" if self._position else await_all_files(draft, self._indexes or self._ranks))
+        except OSError:
+            with contextlib.suppress(OSError):  # no rotation would reach that disk
+                if not holds(draft, sums_of(0)):
+                    delete(draft)
+            raise
 
     def _publish(self, draft: Path, final: Path) -> str:
         """Seal and publish ``draft``, and return the error's text, or ""."""
