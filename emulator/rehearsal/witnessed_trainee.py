@@ -74,6 +74,14 @@ class WitnessedTrainee:
     def state(self) -> list[Any]:
         return list(map(self._for_driver, self._trainee.state()))
 
+    def stored_bytes(self) -> int:
+        return self._trainee.stored_bytes() if self.place is self._trainee.place else 0
+
+    def copy_for_save(self, copy_views: Callable[[Sequence[Any]], Any], after: Any) -> Any:
+        if self.stored_bytes():
+            return self._trainee.copy_for_save(copy_views, after)
+        return copy_views(self.state())
+
     def names(self) -> list[str]:
         return self._trainee.names()
 

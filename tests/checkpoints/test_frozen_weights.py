@@ -1,5 +1,6 @@
 """Frozen and tied weights are stored once and not copied again, and every checkpoint is still right."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -19,6 +20,7 @@ from ftruntime.driver.device.rank_state import Uncommitted
 from ftruntime.train.checkpoints import dcp_storage
 from ftruntime.train.checkpoints.reader import CheckpointReader
 from ftruntime.train.state import frozen_state
+from tests.processes import Processes
 
 from .frozen import FrozenJob, adapted, disk_bytes
 
@@ -170,3 +172,26 @@ def test_sharded_and_replicated_jobs_share_their_files_and_continue_with_one_ran
         for place in ("sharded", "replicated"):
             copies = disk_bytes(tmp_path / place) / adapted().embedding.weight.nbytes
             assert 1 < copies / (1 if runner else 2) < 1.3, "one for each layout"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [1, 2], ids=["plain", "FSDP2"])
+def test_frozen_weights_stay_on_a_gpu_and_one_changed_element_is_found(tmp_path, ranks):
+    script = Path(__file__).with_name("paused_script.py")
+    with Processes(tmp_path) as job:
+        job.fthsdp(
+            "run",
+            "--mock-gpu",
+            f"h100:{ranks}",
+            "--ranks",
+            ranks,
+            "--compute-mib",
+            16,
+            "--",
+            script,
+            tmp_path,
+        )
+        assert job.statuses() == [0], job.output
+    found = json.loads((tmp_path / "0.json").read_text())
+    assert 0 < found["save"] < found["pause"] < 0.1
+    assert "0.3.weight" in found["refusal"] and found["is_restored"]
