@@ -89,7 +89,7 @@ def _trust(checkpoint: Path) -> int:
 
 
 def trains_alike(one: Run, other: Run) -> bool:
-    """Whether two starts have the same training settings. Arguments, code and the first values of the
+    """Whether two starts have the same training settings. Arguments and the first values of the
     script's own state do not count, since they may hold a deadline or the time."""
     return not differing(_training_settings(one), _training_settings(other))
 
@@ -99,10 +99,9 @@ def _training_settings(run: Run) -> dict[str, str]:
     schedulers = script.get("the scheduler", "").split()
     names = (name for name in script if "." not in name or name.partition(".")[0] in schedulers)
     batch = config.replicas * config.samples_per_step, config.batch, config.divisor, config.lr_scaling
-    files = (run.program or Program()).files
     return {
         **{name: script[name] for name in names if name not in _SIZES},
-        **{name: digest for name, digest in files.items() if not name.endswith(".py")},  # config files
+        **(run.program or Program()).files,  # the code, which has the loss, and config files
         "the batch": repr(batch),
         "the schedule": repr(any(name.startswith("lr at step") for name in script)),
         "the scaler": repr(any(name.endswith("._growth_tracker") for name in script)),
