@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import takewhile
 from random import Random
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import asdict, replace
 
@@ -31,6 +31,8 @@ from .survey import survey
 CALM_STEPS = 2  # that a kind's run commits before its failure
 STALL_STEPS = 7  # that it commits afterwards, unless it waits for the recovery
 JOIN_STEPS = 2  # until a replica that has its state trains
+LATE = 0.97  # of a step or a wait. A failure so late stalls the job longest, since nothing hides its wait.
+LONGEST_HANG: Final = "never_joins"
 NAMES = {
     "hang": "a hang",
     "pause": "a paused process",
@@ -73,7 +75,9 @@ def failure_kinds(job: PlannedJob) -> list[FailureKind]:
     for weight, faults in _single_failures(job):
         if weight:
             weights[name_of(faults)] = weights.get(name_of(faults), 0.0) + weight
-            examples.setdefault(name_of(faults), faults)
+            examples[name_of(faults)] = tuple(
+                replace(fault, variant=LONGEST_HANG) if isinstance(fault, Hang) else fault for fault in faults
+            )
     kinds = []
     for name in sorted(weights, key=lambda name: -weights[name]):
         share = weights[name] / sum(weights.values())
@@ -179,7 +183,9 @@ def _coincidences(job: PlannedJob, kinds: list[FailureKind]) -> Iterator[Failure
     wait_s = 2 * settings_of(job, 0).job_config().timeouts.chunk
     silent = (1 - job.failures.bursts) * (hang_share(job) + lost_host_share(job))
     if total - job.min_replicas >= 2 and (expected := overlaps(job, 2, wait_s, silent)) > UNLIKELY:
-        hangs = tuple((Hang(rank=(n, 0), at=n * wait_s / 2, cause="hang"),) for n in range(2))
+        hangs = tuple(
+            (Hang(rank=(n, 0), variant=LONGEST_HANG, at=n * LATE * wait_s, cause="hang"),) for n in range(2)
+        )
         yield FailureKind("two hangs in a row", 0.0, expected, hangs)
     fatal = sum(kind.share for kind in kinds if isinstance(kind.failures[0][-1], Crash | Hang))
     down_s = away_seconds(job) + fetch_seconds(job) + JOIN_STEPS * job.model.step_seconds

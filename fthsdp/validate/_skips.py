@@ -29,6 +29,7 @@ from .job import PlannedJob
 from .sizes import fetch_seconds
 
 JOIN_STEPS = 6  # in which a process that has its state is admitted, and trains a usual step again
+FETCHES = 3  # A replica on a slow link needs up to this multiple of the time that its state travels.
 LEAD_STEPS = 2  # between a skip and the next failure
 SHORT_INTERVAL = 10  # With checkpoints this many steps apart, keeping their phase costs next to nothing.
 
@@ -41,7 +42,8 @@ def restart_seconds(job: PlannedJob) -> float:
 def recovery_seconds(job: PlannedJob, faults: Iterable[AnyFault]) -> float:
     """Return a generous estimate of the time from ``faults`` until the job trains steadily again."""
     stretch = 2 if job.runtime.batch == "constant" else 1
-    seconds = restart_seconds(job) + fetch_seconds(job) + JOIN_STEPS * stretch * job.model.step_seconds
+    fetch_s = FETCHES * fetch_seconds(job)
+    seconds = restart_seconds(job) + fetch_s + JOIN_STEPS * stretch * job.model.step_seconds
     for fault in faults:
         if isinstance(fault, Hang):
             seconds += job.runtime.timeouts.get("round", Timeouts().round)

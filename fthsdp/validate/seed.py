@@ -21,7 +21,7 @@ from emulator.runs.run import RunError, run
 from faultinject.spares import Interruption
 from ftruntime.protocol.errors import ConfigError
 
-from ._failure_kinds import CALM_STEPS, StruckJob, kinds_drawn
+from ._failure_kinds import CALM_STEPS, LATE, StruckJob, kinds_drawn
 from ._skips import Skips, recovery_seconds
 from .emulated import as_emulated, settings_of, steps_of
 from .history import TRAINING, History, Watcher
@@ -30,7 +30,6 @@ from .lanes import Lanes, lanes
 
 GO_ON = "go-on"
 START_STEPS = 3  # the longest start without a failure
-LATE = 0.97  # of a step. A failure so late stalls the job longest, since no computation hides the wait.
 AWAY = "replicas away"  # loss from steps that fewer than all replicas trained
 SHRUNK = "replicas shrunk"  # loss from replicas that lacked GPUs
 
