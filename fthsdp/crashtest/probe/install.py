@@ -21,10 +21,23 @@ from .torchft import TorchftProbe
 from .training import TrainingProbe, wrap
 
 ALL_VALUES = 1 << 62  # bytes up to which a mock GPU computes a tensor
+IDLE_POLL_S = 4e-3  # The ranks share their cores, so a waiting one must leave them to the others.
 
 
 def prepare() -> None:
-    """Do nothing. The process that forks the ranks only imports the probes; each fork installs its own."""
+    """Install the mock GPUs once for all ranks that this process forks. Each installs its own probes."""
+    # A new interpreter has yet to import the script's libraries, which see no GPU then in any other run.
+    has_libraries = "ftruntime.train.trainer" in sys.modules
+    if has_libraries and (settings := probe_settings()) is not None and settings.mock_gpu:
+        guarded(_mock_gpus)(settings.mock_gpu)
+
+
+def _mock_gpus(gpus: str) -> Any:
+    from emulator import gpu
+    from emulator.gpu.models import VISIBLE_DEVICES
+
+    os.environ.pop(VISIBLE_DEVICES, None)  # it names this machine's own GPUs, also in a fork
+    return gpu.installed() or gpu.install(gpus, compute_bytes=ALL_VALUES, eager=True)
 
 
 def enter(is_fork: bool) -> None:
@@ -44,10 +57,9 @@ def install() -> Injector | None:
         return None
     recorder = Recorder(settings)
     if settings.mock_gpu:
-        from emulator import gpu
         from emulator.gpu.own_errors import own_error
 
-        machine = gpu.installed() or gpu.install(settings.mock_gpu, compute_bytes=ALL_VALUES, eager=True)
+        machine = _mock_gpus(settings.mock_gpu)
         atexit.register(lambda: record_failure(own_error(machine, getattr(sys, "last_value", None))))
         machine.on_race = lambda race: recorder.write(Raced(text=str(race)))
         machine.on_skip = lambda name: recorder.leave_out(
@@ -101,5 +113,7 @@ def _sum_on_mock_gpus() -> None:
         os.environ.setdefault("FTHSDP_SUMS", "nccl")
         return
     from emulator.rehearsal.mock_ftar import MockPlatform
+    from ftruntime.ftar.waiting import Pace
 
+    Pace.idle_s = IDLE_POLL_S
     backends.platform = MockPlatform(machine)
