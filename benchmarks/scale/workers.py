@@ -30,6 +30,7 @@ from emulator.workers.windows import Windows
 from faultinject import Schedule, loads
 
 CRASH = '{"schema": 1, "faults": [{"kind": "crash", "rank": [3, 17], "step": 2, "phase": "ftar"}]}'
+ON_GPUS: dict[str, Any] = {"catch_up": "zeros", "overrides": {"served_rounds": 1, "ftar": {"sums": "ftar"}}}
 
 
 class Commits:
@@ -80,13 +81,18 @@ def main() -> None:
     parser.add_argument("--ranks-per-replica", type=int, default=8192)
     parser.add_argument("--steps", type=int, default=4)
     parser.add_argument("--no-crash", action="store_true", help="only the run without faults")
+    parser.add_argument("--only-crash", action="store_true", help="only the run with a crash in step 3")
+    parser.add_argument(
+        "--gpu", action="store_true", help="a GPU job's settings, with which no ring is copied"
+    )
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     shape = {"replicas": options.replicas, "ranks_per_replica": options.ranks_per_replica}
+    more = ON_GPUS if options.gpu else {}
     found = []
-    for faults in ["", *([] if options.no_crash else [CRASH])]:
+    for faults in [""] * (not options.only_crash) + [CRASH] * (not options.no_crash):
         for workers in options.workers:
-            settings = RunSettings(**shape, steps=options.steps, workers=workers).check()
+            settings = RunSettings(**shape, steps=options.steps, workers=workers, **more).check()
             schedule = loads(faults, settings.shape()) if faults else Schedule()
             # A process of its own, as it would be: the heap that a job leaves makes the next one slower.
             with ProcessPoolExecutor(1, get_context("spawn")) as fresh:
