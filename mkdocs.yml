@@ -101,6 +101,7 @@ nav:
       - benchmarks/crashtest/README.md
       - benchmarks/crashtest/mutants.md
       - benchmarks/forecasts/gpu_loss.md
+      - benchmarks/forecasts/example_jobs.md
       - benchmarks/frameworks/stock.md
       - benchmarks/ftar/README.md
       - benchmarks/rehearsal/README.md

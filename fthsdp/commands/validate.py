@@ -46,7 +46,8 @@ def validate(
 
     First arithmetic: memory, network, catch-up, consensus store, time-outs. If the job does not fit, you get
     the nearest setting that does. Then the real protocol runs under the job's own failures for hours of
-    virtual time, once for each seed, and every run is checked against the invariants.
+    virtual time, once for each seed, without the steady steps between them. Each kind of failure also gets a
+    short run of its own. Every run is checked against the invariants.
 
     In OUT: report.html, which works offline; summary.json, the same figures; and seed-0, the run
     directory of the first seed ("fthsdp replay OUT/seed-0").

@@ -1,4 +1,4 @@
-"""Each job file of the examples, as it is. That takes long, so only ``.ci/full forecasts`` collects this."""
+"""Each job file of the examples, as it is. That takes minutes, so only ``.ci/full forecasts`` runs it."""
 
 from pathlib import Path
 
