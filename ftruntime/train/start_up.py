@@ -391,8 +391,9 @@ class StartUp:
         saves_steps = bool(config.save_last or config.checkpoint_every or config.minutes_between_saves)
         # A restart must not wait for this, and a spare without the mount fails only its replica's saves.
         is_restart = resumption.job_is_running or resumption.folder_must_exist
+        is_late = False
         if me.checkpoints is not None and saves_steps and not (is_restart or is_url(me.checkpoints)):
-            refuse_unshared(me.checkpoints, me.position)
+            is_late = refuse_unshared(me.checkpoints, me.position)
 
         def named() -> TorchShelf | None:
             is_named = resumption.stateless or "initial_digest" in settings
@@ -413,6 +414,7 @@ class StartUp:
                 resumed_at=saved_step(head) if head else 0,
                 continues=me.begin_with if resumption.continues and head is None else None,
                 saves_steps=saves_steps,
+                is_late=is_late,
             )
 
         shelf = named()

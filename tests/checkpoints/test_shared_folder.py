@@ -18,10 +18,11 @@ from ftruntime.train.checkpoints import _shared_folder
 from tests.train.scripts import loader, loss_of, network
 
 habit, stat = sys.argv[1], os.stat
+hidden = ["sums-1", *["probe-"] * (habit == "late")]
 
 def late_stat(path, **more):
     found = stat(path, **more)
-    if "probe-" in str(path) and time.time() < found.st_mtime + 20:
+    if any(name in str(path) for name in hidden) and time.time() < found.st_mtime + 20:
         raise FileNotFoundError(errno.ENOENT, "cached", path)
     return found
 
@@ -29,8 +30,9 @@ def full(event, arguments):
     if event == "open" and "probe-" in str(arguments[0]):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-if habit == "late":
-    os.stat = late_stat
+if "late" in habit:
+    os.stat, listdir = late_stat, os.listdir
+    os.listdir = lambda *folder: [name for name in listdir(*folder) if name != "sums-1.json"]
 else:
     _shared_folder.LATE_S = 1.0
 if habit == "full":
@@ -55,11 +57,13 @@ def on_two_hosts(folder, habit, is_shared):
         (folder / "1" / "disk").symlink_to(disk)
     sizes = {"WORLD_SIZE": "2", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
     meeting = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "GLOO_SOCKET_IFNAME": "lo"}
-    limits = {"FTHSDP_HANG_SECONDS": "0"} if habit == "unmounted" else {}
-    with Processes(folder, FTHSDP_CHECKPOINTS="disk", **sizes, **meeting, **limits) as job:
+    with Processes(folder, FTHSDP_CHECKPOINTS="disk", **sizes, **meeting) as job:
         for rank in "01":
             job.working_directory = folder / rank
             job.start(sys.executable, "../train.py", habit, RANK=rank)
+        if habit == "unmounted":  # it would retry its last save for ten minutes
+            job.until_printed("even after")
+            job.close()
         statuses = job.statuses()
     assert not any(disk.glob("probe-*")) and not any(map(damage, recorded(disk)))
     return statuses, job.output, list(map(step_in, recorded(disk)))
@@ -72,7 +76,7 @@ def test_hosts_with_disks_of_their_own_are_refused_before_the_first_step(tmp_pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("habit", ["usual", "late", "full", "no saves"])
+@pytest.mark.parametrize("habit", ["late", "late shards", "full", "no saves"])
 def test_an_honest_job_trains_and_waits_only_for_a_late_file(tmp_path, habit):
     statuses, output, saved = on_two_hosts(tmp_path, habit, is_shared=habit != "no saves")
     assert (statuses, saved) == ([0, 0], [] if habit == "no saves" else [3]), output
@@ -81,8 +85,8 @@ def test_an_honest_job_trains_and_waits_only_for_a_late_file(tmp_path, habit):
 
 @pytest.mark.slow
 def test_a_save_fails_if_a_host_has_lost_its_mount_since_the_start(tmp_path):
-    statuses, output, saved = on_two_hosts(tmp_path, "unmounted", is_shared=True)
-    assert statuses[0] and not saved and "all hosts must share" in output, output
+    _, output, saved = on_two_hosts(tmp_path, "unmounted", is_shared=True)
+    assert not saved and "all hosts must share" in output, output
     assert "step 3 is saved" not in output
 
 
@@ -108,5 +112,5 @@ def test_a_save_waits_for_a_late_file_but_not_for_a_cached_listing(tmp_path, mon
     monkeypatch.setattr(os, "listdir", lambda folder: [])
     monkeypatch.setattr("time.sleep", lambda seconds: (tmp_path / sums_of(1)).touch())
     for waits in (True, False):
-        assert not _shared_folder.await_all_files(tmp_path, 2)
+        assert not _shared_folder.lack_of_files(tmp_path, 2, 0, None)
         assert ("waiting up to 90 s" in capsys.readouterr().err) == waits

@@ -9,11 +9,13 @@ import time
 from pathlib import Path
 from typing import Final
 
+import torch.distributed as dist
+
 from ftruntime.checkpoints.catalogue import sums_of
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.observe import say
 from ftruntime.train.membership.failure_report import MisfitError
-from ftruntime.train.model.replica_collectives import first_given, largest, of_first_rank
+from ftruntime.train.model.replica_collectives import distinct, first_given, largest, of_first_rank
 
 LATE_S: Final = 90.0  # by default, NFS and mounted buckets cache a folder's entries for up to 60 s
 FIRST_POLL_S: Final = 0.25
@@ -23,16 +25,18 @@ REMEDY: Final = (
 )
 
 
-def refuse_unshared(place: Path, position: int) -> None:
+def refuse_unshared(place: Path, position: int) -> bool:
     """Raise MisfitError if a host never sees a file that rank 0 creates in ``place``. Any error of the
-    storage proves nothing, and is left to the saves. All ranks of the replica must call it."""
+    storage proves nothing, and is left to the saves. Return whether the file has shown late. All ranks of the
+    replica must call it."""
     looks = position > 0 and os.environ.get("LOCAL_RANK", "0") == "0"
     if not largest(looks) or not (name := of_first_rank("" if position else _new_probe(place))):
-        return
-    wait = _Wait()
+        return False
+    wait, is_late = _Wait(), False
     try:
         # The ranks meet after each look, since the script's process group may have a short timeout.
         while blind := first_given(str(place) if (looks := looks and _is_absent(place / name)) else ""):
+            is_late = True
             problem = f"rank {blind.first} does not see what rank 0 writes in {blind.value}"
             if not of_first_rank(position == 0 and wait.sleep(problem)):
                 raise MisfitError(
@@ -42,25 +46,42 @@ def refuse_unshared(place: Path, position: int) -> None:
         if position == 0:
             with contextlib.suppress(OSError):
                 within(JOIN_S, (place / name).unlink)
+    return is_late
 
 
-def await_all_files(draft: Path, writers: int) -> str:
-    """Return "" once this host sees the last file of all ``writers`` in ``draft``, or else what it lacks."""
-    wait = _Wait()
-    try:
-        while sums_of(0) in (names := set(os.listdir(draft))) or not _is_absent(draft / sums_of(0)):
-            # NFS may serve a listing from its cache, but asks the server for a name that it does not know.
-            unlisted = (rank for rank in range(writers) if sums_of(rank) not in names)
-            if (rank := next((one for one in unlisted if not (draft / sums_of(one)).exists()), None)) is None:
-                break
-            problem = f"rank 0 does not see what rank {rank} has written in {draft.parent}"
-            if not wait.sleep(problem):
-                return f"{problem}, even after {LATE_S:g} s: {REMEDY}"
-    except FileNotFoundError:  # rotation has deleted the draft, which its publication handles
+def lack_of_files(draft: Path, writers: int, position: int, group: dist.ProcessGroup | None) -> str:
+    """Return why ``draft`` lacks the files of one of its ``writers``, or "". All ranks must call it."""
+    if first_given("" if position else _unseen(draft, writers), group) is None:
+        return ""
+    # After SIGTERM there is no time to wait for late files, and an older one proves as much.
+    stamps = distinct(_stamp_of_settings(draft.parent), group)
+    if len(stamps) == 1 and stamps[0].value:
+        return ""
+    wait, problem = _Wait(), ""
+    while position == 0 and (problem := _unseen(draft, writers)) and wait.sleep(problem):
         pass
-    except OSError as error:
-        return str(error)
+    found = first_given(problem, group)
+    return "" if found is None else f"{found.value}, even after {LATE_S:g} s: {REMEDY}"
+
+
+def _unseen(draft: Path, writers: int) -> str:
+    """Name a writer whose last file this host does not see. A draft that cannot be listed, or that rotation
+    has deleted, is left to its publication."""
+    with contextlib.suppress(OSError):
+        names = set(os.listdir(draft))
+        for rank in range(writers):
+            # NFS may serve a listing from its cache, but asks the server for a name that it does not know.
+            if sums_of(rank) not in names and not (draft / sums_of(rank)).exists():
+                return f"rank 0 does not see what rank {rank} has written in {draft.parent}" if rank else ""
     return ""
+
+
+def _stamp_of_settings(folder: Path) -> int:
+    """Return when the run's first settings were written, or 0. Unlike the mtime, no copy has that time."""
+    try:
+        return min((file.stat().st_ctime_ns for file in folder.glob("settings-*.json")), default=0)
+    except OSError:
+        return 0
 
 
 class _Wait:

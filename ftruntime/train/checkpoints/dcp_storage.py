@@ -60,7 +60,7 @@ from ftruntime.train.state.state_tensor import Part
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.state.training_state import used_bytes
 
-from ._shared_folder import await_all_files
+from ._shared_folder import lack_of_files
 from .frozen_files import FrozenFile, FrozenTensor, SharingWriter
 from .indexes import write_alone, write_index
 from .reader import CheckpointReader
@@ -99,6 +99,7 @@ class TorchShelf:
     resumed_at: the job's newest saved step when this process started
     continues: the job's own checkpoint, of an earlier run, with which this run begins
     saves_steps: whether the job asks for any checkpoint. Otherwise its hosts need not share ``folder``
+    is_late:   whether they are known to share it, and to see new files late. No save then waits for those
     """
 
     def __init__(
@@ -115,6 +116,7 @@ class TorchShelf:
         resumed_at: int = 0,
         continues: Path | None = None,
         saves_steps: bool = True,
+        is_late: bool = False,
     ) -> None:
         self.folder = folder
         self.unstored_run: tuple[str, Run] | None = None  # settings that ``folder`` may lack, by digest
@@ -127,6 +129,7 @@ class TorchShelf:
         self._resumed_at = resumed_at
         self._continues = continues
         self._saves_steps = saves_steps
+        self._checks_files = ranks > 1 and not (self._uploads or is_late)
         self._indexes = indexes_for(ranks)
         self._expected: Written | None = None
         self._names = Names(trainee)
@@ -183,7 +186,7 @@ class TorchShelf:
         draft = draft_of(final, self._writer)
         try:
             self._save(draft, state, f"{self.folder.name}/{name}")
-            if self._ranks > 1 and not self._uploads and (self._saves_steps or name != INITIAL):
+            if self._checks_files and (self._saves_steps or name != INITIAL):
                 self._check_whole(draft)
         except OSError as error:
             if self._position == 0:  # every rank has finished with it
@@ -198,13 +201,11 @@ class TorchShelf:
 
     def _check_whole(self, draft: Path) -> None:
         """Raise OSError at all ranks if one has written to its own disk, as a spare without the mount."""
-        try:
-            self._agree("" if self._position else await_all_files(draft, self._indexes or self._ranks))
-        except OSError:
+        if problem := lack_of_files(draft, self._indexes or self._ranks, self._position, self.group):
             with contextlib.suppress(OSError):  # no rotation would reach that disk
                 if not holds(draft, sums_of(0)):
                     delete(draft)
-            raise
+            raise OSError(problem)
 
     def _publish(self, draft: Path, final: Path) -> str:
         """Seal and publish ``draft``, and return the error's text, or ""."""
