@@ -194,7 +194,7 @@ def run_job(options: Options, start_rank: StartRank | None = None) -> int:
         signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(1))
     try:
         job = LaunchedJob(options, start_rank)
-        if (line := click.get_current_context(silent=True)) and line.command is launch:
+        if (line := click.get_current_context(silent=True)) and isinstance(line.command, LaunchCommand):
             if line.get_parameter_source("replicas") is ParameterSource.DEFAULT:
                 say(_DEFAULT_SIZE)  # only now, so that bad input still gets one line
         return 0 if job.run() else STEPS_LOST if job.loses_steps else 1

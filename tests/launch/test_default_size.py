@@ -3,6 +3,7 @@
 import pytest
 from click.testing import CliRunner
 
+from fthsdp.commands.hosts import launch
 from ftruntime.launch import command
 
 
@@ -34,5 +35,5 @@ def test_only_the_default_of_two_replicas_warns(options, script, replicas, warni
     monkeypatch.setattr(command, "say", said.append)
     monkeypatch.setenv(command.NOTICE, "30")  # a torchrun line would leave it set
     (tmp_path / "train.py").write_text(script)
-    CliRunner().invoke(command.launch, [*options.split(), str(tmp_path / "train.py")], catch_exceptions=False)
+    CliRunner().invoke(launch, [*options.split(), str(tmp_path / "train.py")], catch_exceptions=False)
     assert (launched[-1], sum("--replicas 1" in line for line in said)) == (replicas, warnings)
