@@ -85,6 +85,16 @@ def test_an_unseeded_script_draws_as_with_the_seed_0_and_a_negative_seed_counts(
     assert fine_tune(None) == fine_tune(0) != fine_tune(-1)
 
 
+def test_the_seed_0_counts_in_a_branch_of_a_job_that_has_ignored_its_seed(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:  # as release 0.8 did
+        patch.setattr("ftruntime.train.runs._seed_choice.script_seed", lambda program: None)
+        patch.setenv("FTHSDP_CHECKPOINTS", str(tmp_path))
+        fine_tune(1)
+    unbroken = fine_tune(0, until=4)
+    monkeypatch.setenv("FTHSDP_BEGIN_WITH", str(next(tmp_path.glob("*/step-2-*"))))
+    assert fine_tune(1, until=4) == unbroken != fine_tune(0, until=4)
+
+
 def launch(folder, train, ranks=1, replicas=1, **options):
     def main():
         sys.argv[1:] = []
@@ -125,6 +135,11 @@ def test_with_seed_plus_rank_the_job_takes_that_of_replica_0_even_if_it_is_late(
 
     expected = launch(tmp_path / "equal", lambda: fine_tune(7, config={"min_replicas": 2}), 2, 2)
     assert launch(tmp_path / "own", plus_rank, 2, 2) == expected
+
+
+@pytest.mark.slow
+def test_each_phase_of_a_loop_over_seeds_has_its_own(tmp_path):
+    assert launch(tmp_path, lambda: [fine_tune(seed) for seed in (1, 2)])[1] == fine_tune(2)
 
 
 @pytest.mark.slow

@@ -2,7 +2,8 @@
 
     the start                                         its seeds
     ------------------------------------------------  ---------------------------------------------
-    continues its job, or begins a later phase        the job's
+    continues its job                                 the job's
+    begins a later phase                              the job's, or another that was chosen by hand
     begins a job                                      the script's
     begins a job again that has saved nothing         the job's, or the script's after an edit
     begins with another job's checkpoint              that job's
@@ -35,6 +36,7 @@ from ftruntime.train.membership.standalone import launched
 from .resumption import Resumption
 
 FIRST_REPLICA_S: Final = 30.0  # the longest wait for the seed of replica 0
+OTHER_ZERO: Final = SYSTEM_SEED  # the seed 0 of a branch whose parent has ignored another seed
 
 
 def script_seed(program: Program) -> int | None:
@@ -56,21 +58,35 @@ def choose_seeds(me: Environment, resumption: Resumption, own: Program, is_later
         if script_seed(own) and not me.replica and (run is None or has_other_seed(own, run)):
             say(f"FTHSDP_CHECKPOINTS is not set, so the seed {own.seed} changes neither order nor dropout")
         return JobSeeds() if run is None else JobSeeds.of(run.config)
-    if run is not None and (resumption.continues or is_later_phase):
+    if run is not None and resumption.continues:
         seeds = JobSeeds.of(run.config)
     else:
-        seeds = _proposed(own, run, me.begin_with)
+        seeds = _of_phase(own, run) if run and is_later_phase else _proposed(own, run, me.begin_with)
         if me.checkpoints is not None and me.replicas > 1:
             seeds = _agreed(me, me.checkpoints, resumption.job_id, config, seeds)
-        if seeds.order != seeds.draws and not me.replica:
+        if seeds.order != seeds.draws and not (me.replica or is_later_phase):
             say(
-                f"the seed {seeds.draws} changes this branch's augmentation, dropout and noise, but not its "
+                f"the seed {own.seed} changes this branch's augmentation, dropout and noise, but not its "
                 "order of samples: for another order, give the loader a generator="
             )
-    if script_seed(own) not in (None, seeds.draws) and not me.replica:
-        if run is None or has_other_seed(own, run):
-            inform(f"the job keeps the random numbers of its first start, so the seed {own.seed} is not used")
+    is_unused = script_seed(own) not in (None, 0 if seeds.draws == OTHER_ZERO else seeds.draws)
+    if is_unused and not me.replica and (run is None or has_other_seed(own, run)):
+        # A job without a saved step looks new to its user.
+        log = say if own.seed < CHOSEN_SEED and not resumption.newest_saved()[0] else inform
+        log(f"the job keeps the seed of its first start: to use the seed {own.seed}, give another --folder")
     return seeds
+
+
+def _ignores_its_seed(run: Run) -> bool:
+    """Whether ``run`` is of a job that began with a seed before release 0.9."""
+    return not JobSeeds.of(run.config).draws and bool(script_seed(run.program or Program()))
+
+
+def _of_phase(own: Program, run: Run) -> JobSeeds:
+    """Return the seeds for the phase after ``run``, which may be the next trial of a loop over seeds."""
+    if has_other_seed(own, run) and own.seed < CHOSEN_SEED and not _ignores_its_seed(run):
+        return JobSeeds(own.seed, own.seed)
+    return JobSeeds.of(run.config)
 
 
 def _proposed(own: Program, run: Run | None, base: Path | None) -> JobSeeds:
@@ -84,7 +100,8 @@ def _proposed(own: Program, run: Run | None, base: Path | None) -> JobSeeds:
     if not (has_other_seed(own, run) and (is_edited or seed < CHOSEN_SEED)):
         return kept
     is_of_a_replica = any(one.seed == seed for one in noted_weights(base.parent).values())
-    return kept if is_of_a_replica else kept._replace(draws=seed)
+    draws = OTHER_ZERO if not seed and _ignores_its_seed(run) else seed
+    return kept if is_of_a_replica else kept._replace(draws=draws)
 
 
 def _agreed(me: Environment, checkpoints: Path, job_id: str, config: JobConfig, own: JobSeeds) -> JobSeeds:
