@@ -337,6 +337,8 @@ class RankProcess:
         if leader is not None and under_torchrun():  # our launcher says it in its own last lines
             if versions := mixed_versions(head, leader.session.client.members.records):
                 say(versions)
+        if head.until != head.goal and self.entry.finished_job is not None:
+            self.entry.finished_job.stopped(head.end.step)
         is_unsaved = self.config.save_last and saved_step(head) < head.end.step
         if head.stored(head.end.lineage) and RankProcess.is_main(self):
             self.keep_last_checkpoint()

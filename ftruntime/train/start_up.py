@@ -63,7 +63,7 @@ from .membership.script_inputs import ScriptInputs
 from .membership.standalone import Standalone
 from .model.layout import ReplicaLayout
 from .model.replica_collectives import at_first_rank, distinct, largest
-from .runs._finished_job import FinishedJob
+from .runs._finished_job import FinishedJob, warn_of_ended_phase
 from .runs._seed_choice import choose_seeds
 from .runs.phases import Phase
 from .runs.resumption import Resumption
@@ -323,7 +323,10 @@ class StartUp:
             self._me = me = script.standalone.begin(values, program.own if program else None, is_testable)
             self.phase = Phase(me)
         self._resumption = Resumption(me, trainee, chosen, config, program, self.phase)
-        if self.phase.end is not None:
+        if (end := self.phase.end) is not None:
+            if me.checkpoints is not None and me.replica == me.position == 0:
+                own = self._resumption.as_requested()
+                warn_of_ended_phase(me.checkpoints / end.run / end.checkpoint, own, chosen.scheduler_names)
             return config
         of_ranks = distinct(chosen.scheduler_names) if self._resumption.predecessor else []
         schedulers = {name for held in of_ranks for name in held.value}

@@ -12,23 +12,25 @@ from torch.utils.data import DataLoader
 
 from fthsdp import ConfigError, Trainer
 from ftruntime.launch.job import LaunchedJob, Options
-from tests.forked_jobs import Forked
+from tests.forked_jobs import Forked, run_job
 
 WARNING = "no step is trained"
 
 
-def train(until=3, rate=0.1, seed=1, period=0, foreach=None, breaks=False, **options):
+def train(until=3, rate=0.1, seed=1, period=0, foreach=None, breaks=False, stops=False, **options):
     torch.manual_seed(seed)
     model = torch.nn.Linear(1, 1, bias=False)
     torch.nn.init.ones_(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), rate, foreach=foreach)
     scheduler = CosineAnnealingLR(optimizer, period) if period else None
     job = Trainer(model, optimizer, DataLoader(torch.ones(8, 1), 2), scheduler=scheduler, **options)
-    for step in job.steps(99 if breaks else until):
+    for step in job.steps(99 if breaks or stops else until):
         if breaks and step.number >= until:
             break
         for x in step:
             step.backward(model(x).square().mean())
+        if stops and step.number + 1 >= until:
+            job.stop()
     return model.weight.item()
 
 
@@ -64,6 +66,20 @@ def test_other_rates_are_refused(first, change, finish):
 def test_other_differences_get_one_warning(change, finish, capfd):
     assert finish() == train(**change)
     assert capfd.readouterr().err.count(WARNING) == bool(change)
+
+
+@pytest.mark.parametrize(("rate", "warnings"), [(0.1, 0), (0.2, 1)])
+def test_a_job_that_stops_itself_again_is_told_if_it_differs(rate, warnings, finish, capfd):
+    finish(stops=True)
+    train(stops=True, rate=rate)
+    assert capfd.readouterr().err.count("the earlier launch's") == warnings
+
+
+@pytest.mark.slow
+def test_another_rate_for_an_ended_phase_gets_a_warning(tmp_path):
+    for rate, warnings in ((0.1, 0), (0.2, 1)):
+        run_job(lambda rate=rate: (train(rate=rate), train()), 1, tmp_path, replicas=1)
+        assert (tmp_path / "output").read_text().count("lr from 0.1 to 0.2") == warnings
 
 
 @pytest.mark.slow

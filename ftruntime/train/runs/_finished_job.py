@@ -88,6 +88,18 @@ def trained_by(checkpoint: Path, step: int) -> Run | None:
     return run_of(next((path for path in reversed(originals) if step_in(path) == step), checkpoint))
 
 
+def warn_of_ended_phase(checkpoint: Path, own: Run, schedulers: Collection[str]) -> None:
+    """Warn if the phase that has ended in ``checkpoint`` had other rates. That is not refused, because a
+    script may change one rate for all its phases while a later one trains."""
+    with contextlib.suppress(OSError, BadCheckpoint):  # loading it reports that
+        earlier = request(lambda: run_of(checkpoint))
+        if earlier and (changes := rate_changes(earlier, own, schedulers)):
+            say(
+                f"this phase has ended, so changing {listed(changes)} trains nothing, and its model is the "
+                "earlier launch's: for a new experiment, give another --folder"
+            )
+
+
 class FinishedJob:
     """Checks a start against the job that ``resumption`` has found. A replica's ranks use it together."""
 
@@ -135,20 +147,26 @@ class FinishedJob:
         if self._step and step <= self._step and self._me.replica == self._me.position == 0:
             self._warn(self._earlier())
 
+    def stopped(self, step: int) -> None:
+        """Warn if ``job.stop()`` has ended the job again in its first step. One rank may call it alone."""
+        is_first_step = self._step and step == self._step + 1 and self._resumption.continues
+        if is_first_step and self._me.replica == self._me.position == 0:
+            self._warn(self._earlier(), "the job stops after one step, so the model is nearly")
+
     def _earlier(self) -> Run | None:
         with contextlib.suppress(OSError, BadCheckpoint):
             if (path := self._checkpoint) and (run := request(lambda: trained_by(path, self._step))):
                 return run
         return self._resumption.predecessor
 
-    def _warn(self, earlier: Run | None) -> None:
+    def _warn(self, earlier: Run | None, what: str = "no step is trained, and the model is") -> None:
         if (
             earlier
             and self._me.replica == self._me.position == 0
             and (found := differences(earlier, self._own))
         ):
             say(
-                f"no step is trained, and the model is the earlier launch's of step {self._step}, although "
+                f"{what} the earlier launch's of step {self._step}, although "
                 f"{'; '.join(found)}: {self._remedy()}"
             )
         self._step = 0  # so that it is said once
