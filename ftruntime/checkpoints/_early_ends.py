@@ -66,11 +66,13 @@ class EarlyEnds:
                 self.delete(path, f"the job has stopped early {kept} more times (checkpoints_kept is {kept})")
 
     def delete(self, path: Path, reason: str) -> None:
-        """Delete an early end. One that a restart may yet read is only left to the usual rotation."""
+        """Delete an early end. One from which a restart without a launcher may repeat a step is only left to
+        the usual rotation."""
         early_file(path).unlink(missing_ok=True)
         note = job_note(self._folder.parent, self._run.job_id)
         is_repeated = note and note.step and note.step.checkpoint.endswith(f"/{path.name}")
-        if step_in(path) != self._run.config.origin.step and not is_repeated:
+        is_origin = note and note.process and step_in(path) == self._run.config.origin.step
+        if not (is_repeated or is_origin):
             for part in (path, *path.parent.glob(f"{path.name}.*")):  # it may point to an upload or draft
                 if NAME_OR_DRAFT.fullmatch(part.name):
                     _delete_if_own(part, reason)
