@@ -100,6 +100,12 @@ class ScheduledTest:
         self._test.close()
 
 
+def failure_of(report: Report) -> str:
+    """Return the text of ``report`` without its table, which the findings and the summary repeat."""
+    table = set(report.table())
+    return "\n".join(line for line in str(report).splitlines() if line not in table)
+
+
 def summary_of(job: CrashTestJob, report: Report) -> Iterator[str]:
     """Yield lines that say where ``job`` ran, on what each guarantee was checked, and what was left out."""
     if not report.cases:
@@ -113,7 +119,8 @@ def summary_of(job: CrashTestJob, report: Report) -> Iterator[str]:
         yield f"{command} on {'CPUs' if report.on_cpu else gpus}"
         for name, aspects in GUARANTEES.items():
             yield f"  {name:<25}{_verdict(report, name)}"
-            yield from (f"    {aspect:<23}{report.line(aspect)}" for aspect in aspects)
+            if not report.failed:  # or they would push the failure off the screen
+                yield from (f"    {aspect:<23}{report.line(aspect)}" for aspect in aspects)
     yield from (f"  {line}" for line in (*report.gaps(), report.summary()))
 
 

@@ -14,7 +14,7 @@ from faultinject import Schedule, ScheduleError
 from faultinject._schedule_runs import ScheduleRuns, inputs_of, is_bad_input
 from ftruntime.protocol.errors import ConfigError
 
-from ._schedules import ScheduledTest, command_for, summary_of
+from ._schedules import ScheduledTest, command_for, failure_of, summary_of
 from .faults import Case, read_case
 from .job import PATIENCE_S, STEPS, CrashTestJob, words
 from .report import Report
@@ -86,7 +86,8 @@ class CrashTester:
             if check and report.ok:  # otherwise the caller or the failure shows the report
                 self.summary += summary_of(test.job, report)
         if check and not report.ok:
-            pytest.fail(str(report), pytrace=False)
+            is_search = hypothesis.currently_in_test_context()
+            pytest.fail(failure_of(report) if is_search else str(report), pytrace=False)
         return report
 
     def _try_drawn(self, job: CrashTestJob, case: Case, check: bool) -> Report:

@@ -14,6 +14,7 @@ from fthsdp.crashtest.judge import last_error
 from fthsdp.crashtest.run import Run
 
 ROOT = Path(__file__).parents[2]
+LIFE = "int(__import__('os').environ['FTHSDP_LIFE'])"
 
 
 def start(folder, *options, mistake=("", "")):
@@ -38,13 +39,15 @@ def start(folder, *options, mistake=("", "")):
     [
         ((), ("model(x) - x", "model(x[:, :3])"), "(train.py, line 19)"),
         (("-n", "1"), ('"constant"', '"steady"'), "(train.py, line 16)"),
+        pytest.param((), (".mean())", f".mean() * (1 + {LIFE}))"), "replay: ", marks=pytest.mark.nightly),
     ],
-    ids=["an error in torch", "a refusal under xdist"],
+    ids=["an error in torch", "a refusal under xdist", "a wrong recovery"],
 )
-def test_a_mistake_gives_a_short_failure_with_the_scripts_line(tmp_path, options, mistake, said):
+def test_a_mistake_gives_a_short_failure_that_leads_to_it(tmp_path, options, mistake, said):
     output = start(tmp_path, *options, mistake=mistake).communicate()[0]
+    print(output)
     during, _, failure = output.partition("= FAILURES =")
-    assert "running the job" in during and said in failure and failure.count("\n") <= 40, output
+    assert "running the job" in during and said in failure and failure.count("\n") <= 40
 
 
 @pytest.mark.slow
