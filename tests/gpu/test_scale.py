@@ -293,6 +293,16 @@ def test_a_preempted_job_saves_and_is_submitted_again(dry_run):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("point", ["leader.voted", "apply.begin"])
+def test_the_lines_of_recovery_are_those_that_the_verdict_counts(dry_run, point):
+    again = v.Crash(rank=(1, 0), step=3, point=point)  # around the first commit after its return
+    verdicts = dry_run([EXAMPLE], Schedule(job=SMALL, faults=(CRASH, again)))["check"]["guarantees"]
+    output = max(dry_run._folder.glob("*/output.txt"), key=lambda file: file.stat().st_mtime).read_text()
+    assert verdicts["catch-up convergence"]["checked_on"].startswith(f"{output.count('recovery: ')} recover")
+    assert "2 ran the script\n" in output
+
+
+@pytest.mark.slow
 class TestTheExample(ScaleConformance):
     shape = SHAPE
     examples = 2
