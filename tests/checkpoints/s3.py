@@ -39,6 +39,7 @@ class Relay:
         self.port = self._listener.getsockname()[1]
         self._target = port
         self.requests = []  # the first line of each
+        self.before_sending = lambda size_bytes, is_request: None
         self.restore()
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -67,6 +68,7 @@ class Relay:
                     self._trigger, self.down, delivering = None, True, self._deliver
                 if self.down and not delivering and data != b"HTTP/1.1 100 Continue\r\n\r\n":
                     break
+                self.before_sending(len(data), requests)
                 sink.sendall(data)
         for end in (source, sink):
             with contextlib.suppress(OSError):

@@ -21,6 +21,7 @@ import torch
 from click.testing import CliRunner
 
 from emulator.workers.ports import free_port
+from fthsdp import Trainer
 from fthsdp.commands.checkpoints import checkpoints
 from ftruntime.checkpoints import BadCheckpoint, deadline, newest, object_path, request_counts
 from ftruntime.checkpoints.catalogue import POINTER, damage, data_of, delete, files_of, read_seal
@@ -38,6 +39,7 @@ from ftruntime.train.state.trainee import TorchTrainee
 from tests.driver.launched import Launched
 from tests.launch.job_lives import play
 from tests.launch.operated import finish_extend_and_go_back
+from tests.train.restarted import Played, build
 from tests.train.test_shelf import flat, trained
 
 from .frozen import FrozenJob
@@ -406,3 +408,47 @@ def test_a_chain_of_early_ends_stays_bounded_in_a_bucket(place, tmp_path, monkey
 @pytest.mark.timeout(900)
 def test_pods_keep_a_finished_model_in_a_bucket_and_go_back_once(place, tmp_path):
     finish_extend_and_go_back(tmp_path, place)
+
+
+@pytest.mark.parametrize("ranks", [1, 2], ids=["plain", "FSDP2"])
+def test_new_pods_upload_nothing_can_go_back_to_their_copy_and_leave_none_behind(place, tmp_path, ranks):
+    job = Played(tmp_path, "pods", ranks, place)
+    for pod in ("pod 1", "pod 2"):
+        assert (job.of(pod, "read"), job.of(pod, "written")) == ({1}, {0})
+    assert job.of("back", "step", written=0) == {2}
+    assert len({file.parent for file in place.glob("*/initial*/*.distcp")}) == 1
+
+
+@pytest.mark.parametrize("copy", ["whole", "in parts", "refused", "empty"])
+def test_the_server_copies_a_branchs_initial_state_or_else_it_is_uploaded(
+    place, requests, tmp_path, monkeypatch, copy
+):
+    def start(name, until):
+        monkeypatch.setenv("FTHSDP_CHECKPOINTS", str(place / name))
+        model, optimizer, _ = build(0)
+        job = Trainer(model, optimizer, torch.utils.data.DataLoader(torch.ones(8, 512)))
+        state = b"".join(job.trainee.state())
+        uploaded = sum(len(given.get("Body", b"")) for _, given in requests)
+        for step in job.steps(until):
+            for x in step:
+                step.backward(model(x).sum())
+        return job.trainee, state, round(uploaded / len(state), 1)
+
+    def refuse(source, url):
+        raise PermissionError(url)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "excepthook", sys.excepthook)  # a Trainer's would outlive the server
+    start("first", 1)
+    monkeypatch.setenv("FTHSDP_BEGIN_WITH", str(base := newest(place / "first")))
+    if copy == "in parts":  # as S3 demands beyond 5 GB
+        monkeypatch.setattr("s3fs.core.MANAGED_COPY_THRESHOLD", 1 << 20)
+    if broken := {"refused": refuse, "empty": lambda source, url: location(url).write_bytes(b"")}.get(copy):
+        monkeypatch.setattr(object_path.ObjectPath, "copy_to", broken)
+    requests.clear()
+    trainee, state, uploaded = start("second", 2)
+    assert uploaded == bool(broken) and ("upload_part_copy" in dict(requests)) == (copy == "in parts")
+    delete(files_of(base))
+    (file,) = place.glob("second/*/initial*/*.distcp")
+    assert not damage(file.parent.with_name("initial"))
+    assert TorchShelf(file.parents[1], trainee, 0, 1, "0-0").read("initial", len(state)).tobytes() == state

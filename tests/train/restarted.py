@@ -179,11 +179,12 @@ def replicas(start, **habits):
 
 def pods(start):
     plain_loop()
-    for number in range(4):
+    start = partial(start, replicas=2 // start.keywords["ranks"], checkpoints_kept=1)
+    for number in range(3):
         shutil.rmtree("run", ignore_errors=True)
-        start(f"pod {number}", 2 + 2 * number, replicas=1 + (number == 2), checkpoints_kept=1)
+        start(f"pod {number}", 1 + number)
     tell.main(["run", "go-back", "0"], standalone_mode=False)
-    start("back", 10, checkpoints_kept=1)
+    start("back", 4)
 
 
 HISTORIES = {
