@@ -3,14 +3,13 @@
     python -m benchmarks.comparison.real_bytes --torchft-python PATH --write
     python -m benchmarks.comparison.real_bytes --only alone --megabytes 60
 
-It needs two idle cores for about ten minutes. ``--write`` replaces the tables of the parts that it has run.
+It needs two idle cores for about 20 minutes, and SeaweedFS for the part ``storage``. ``--write`` replaces the
+tables of the parts that it has run.
 """
 
 from __future__ import annotations
 
 import argparse
-import contextlib
-import json
 import os
 import signal
 import sys
@@ -21,64 +20,16 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
-from typing import Any
 
-from benchmarks.comparison import cases
+from benchmarks.comparison import cases, real_bytes_storage
+from benchmarks.comparison.real_bytes_run import RANK, USUAL_STEPS, Cost, Row, medians, running
 from benchmarks.pages import machine, markdown, seconds_text, versions, write_measured
 from benchmarks.training import lora_costs
 from tests.conformance.compared_jobs import Ours, Shape, lighthouse
-from tests.processes import Processes
 
-RANK = Path(__file__).resolve().with_name("real_bytes_rank.py")
-PARTS = ("alone", "replicas", "kills", "lora")
+PARTS = ("alone", "replicas", "kills", "lora", "storage", "pauses", "recoveries")
+RECOVERIES = 10
 COMPARED = ["state", "what", "fthsdp", "compared with", "ratio", "ratio of CPU time"]
-USUAL_STEPS = 6
-Event = dict[str, Any]
-Cost = dict[str, float]
-Row = Sequence[str]
-
-
-class Run(Processes):
-    """Processes of ``real_bytes_rank.py``, and their events."""
-
-    def events(self, what: str, **fields: object) -> list[Event]:
-        with (self.folder / "events.jsonl").open("a+") as file:
-            file.seek(0)
-            found = [json.loads(line) for line in file if line.endswith("\n")]
-        return [event for event in found if (fields | {"what": what}).items() <= event.items()]
-
-    def to_the_end(self, loop: str, megabytes: int) -> None:
-        """Run one process. It continues from the checkpoint of the one before, if there is any."""
-        for path in self.folder.glob("checkpoints-*/*/step-*"):
-            self.variables["FTHSDP_BEGIN_WITH"] = str(path)
-        self.start(sys.executable, RANK, loop, megabytes)
-        assert self.statuses() == [0], self.diagnosis()
-
-    def first_update(self, replica: int = 0) -> Cost:
-        built = self.events("built", replica=replica)[-1]
-        return between(built, self.events("update", pid=built["pid"])[0])
-
-    def step(self) -> Cost:
-        steps = [between(*pair) for pair in pairwise(self.events("update", replica=0)[-USUAL_STEPS:])]
-        return medians(steps)
-
-    def until_both_train(self, steps: int) -> None:
-        goal = len(self.events("update", replica=1, members=2)) + steps
-        self.runs_until(lambda: len(self.events("update", replica=1, members=2)) >= goal)
-
-
-@contextlib.contextmanager
-def running() -> Iterator[Run]:
-    with tempfile.TemporaryDirectory() as folder, Run(Path(folder), GLOO_SOCKET_IFNAME="lo") as run:
-        yield run
-
-
-def between(first: Event, last: Event) -> Cost:
-    return {key: last[key] - first[key] for key in ("wall", "cpu", "read", "written")}
-
-
-def medians(costs: Sequence[Cost]) -> Cost:
-    return {key: median(cost[key] for cost in costs) for key in costs[0]}
 
 
 def compared(megabytes: int, what: str, ours: Cost, peer: str, theirs: Cost) -> Row:
@@ -153,6 +104,14 @@ def recovery(megabytes: int, loop: str, python: str = "") -> dict[str, Cost]:
         return {"step": step, "recovery": run.first_update(1), "the survivor's stall": stall}
 
 
+def torchft_recovery(megabytes: int, python: str) -> dict[str, Cost]:
+    try:
+        return recovery(megabytes, "torchft", python) if python else {}
+    except AssertionError as output:  # of a wait that has timed out
+        print(output, file=sys.stderr)
+        return {}
+
+
 def replicas(megabytes: int, plain: dict[str, Cost], torchft: str) -> Iterator[Row]:
     ours = recovery(megabytes, "sharded")
     with running() as run:
@@ -163,15 +122,27 @@ def replicas(megabytes: int, plain: dict[str, Cost], torchft: str) -> Iterator[R
     yield compared(megabytes, "recovery", ours["recovery"], "`dcp.load`", plain["resume"])
     if torchft:
         ours = recovery(megabytes, "trainer")
-        theirs = {}
-        try:
-            theirs = recovery(megabytes, "torchft", torchft)
-        except AssertionError as output:  # of a wait that has timed out
-            print(output, file=sys.stderr)
+        theirs = torchft_recovery(megabytes, torchft)
         for name, cost in ours.items():
             what = f"{name}, without FSDP"
             lone = [f"{megabytes} MB", what, seconds_text(cost["wall"]), "torchft timed out", "", ""]
             yield compared(megabytes, what, cost, "torchft", theirs[name]) if theirs else lone
+
+
+def recoveries(name: str, python: str, megabytes: int) -> Row:
+    """Kill one of two replicas again and again, each time after two common steps."""
+    costs = []
+    with running(python) as run:
+        run.launch(2, "trainer", megabytes)
+        for _ in range(RECOVERIES):
+            run.until_both_train(2)
+            earlier = run.events("built", replica=1)
+            os.kill(earlier[-1]["pid"], signal.SIGKILL)
+            run.until_restarted(1, len(earlier))
+            costs.append(run.first_update(1))
+            print(f"{name}: {costs[-1]}", file=sys.stderr, flush=True)
+    times = [cost["wall"] for cost in costs]
+    return [name, *map(seconds_text, (median(times), min(times), max(times), medians(costs)["cpu"]))]
 
 
 def write_durably(megabytes: int) -> None:
@@ -213,6 +184,15 @@ def main() -> None:
     parser.add_argument("--megabytes", type=int, nargs="+", default=[60, 600], help="multiples of 60")
     parser.add_argument("--runs", type=int, default=3, help="of one process's start and resume")
     parser.add_argument("--kills", type=int, default=30)
+    parser.add_argument("--rates", type=int, nargs="+", default=[125, 25], help="of the storage, in MB/s")
+    parser.add_argument(
+        "--release",
+        nargs=2,
+        action="append",
+        default=[],
+        metavar=("NAME", "PATH"),
+        help="an interpreter with another fthsdp, for the last three parts",
+    )
     parser.add_argument("--write", action="store_true", help="put the tables into real_bytes.md")
     options = parser.parse_args()
     sizes, torchft = options.megabytes, options.torchft_python
@@ -220,6 +200,9 @@ def main() -> None:
         parser.error(f"give at least one kill and multiples of 60 MB, not {options.kills} and {sizes}")
     if options.runs < 1:
         parser.error(f"give at least one run, not {options.runs}")
+    if min(options.rates) < 1:
+        parser.error(f"give rates of at least 1 MB/s, not {options.rates}")
+    systems = {"fthsdp": sys.executable, **dict(options.release)}
     where = f"{machine()}. The load average was {os.getloadavg()[0]:.1f} at the start."
     needs_plain = {"alone", "replicas"} & set(options.only)
     loops = ["plain", "trainer"] if "alone" in options.only else ["plain"]
@@ -236,6 +219,16 @@ def main() -> None:
             table += f"\n\nThe peer is {versions(torchft, 'torchft-nightly')}." if torchft else ""
         elif part == "kills":
             table = markdown(["the store's disk", "kills", "median", "worst"], list(kills(options.kills)))
+        elif part == "storage":
+            torchft_s = torchft_recovery(max(sizes), torchft).get("recovery", {}).get("wall", 0.0)
+            lines = real_bytes_storage.rows(systems, max(sizes), options.rates, torchft_s)
+            table = markdown(real_bytes_storage.HEADINGS, list(lines))
+        elif part == "pauses":
+            pauses = [real_bytes_storage.pause(*system) for system in systems.items()]
+            table = markdown(real_bytes_storage.PAUSE_HEADINGS, pauses)
+        elif part == "recoveries":
+            each = [recoveries(*system, max(sizes)) for system in systems.items()]
+            table = markdown(["system", "median", "best", "worst", "median CPU time"], each)
         else:
             table = markdown(["what", "stock Trainer", "fthsdp", "ratio"], lora_costs.rows())
         print(f"{table}\n{part} took {time.monotonic() - began_s:.0f} s\n", flush=True)

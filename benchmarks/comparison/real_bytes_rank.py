@@ -20,6 +20,7 @@ import torch._dynamo  # or the first optimizer step would import it
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
@@ -62,9 +63,14 @@ def loss(model: nn.Module, inputs: torch.Tensor) -> Any:
 
 def plain(megabytes: int, mesh: Any = None) -> None:
     model, optimizer, loader = build(megabytes, mesh)
+    saved = os.environ.get("SAVED", "saved")
     if resumes := Path("saved").exists():
         weights, moments = get_state_dict(model, optimizer)
-        dcp.load({"model": weights, "optimizer": moments}, checkpoint_id="saved")
+        # By default, s3fs would download parts of the file several times.
+        reader = (
+            FsspecReader(saved, default_cache_type="all") if "://" in saved else dcp.FileSystemReader(saved)
+        )
+        dcp.load({"model": weights, "optimizer": moments}, storage_reader=reader)
         set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=moments)
     for inputs in itertools.islice(loader, 1 if resumes else STEPS):
         loss(model, inputs).backward()
@@ -73,7 +79,8 @@ def plain(megabytes: int, mesh: Any = None) -> None:
         report("update")
     if mesh is None and not resumes:
         weights, moments = get_state_dict(model, optimizer)
-        dcp.save({"model": weights, "optimizer": moments}, checkpoint_id="saved")
+        dcp.save({"model": weights, "optimizer": moments}, checkpoint_id=saved)
+        Path("saved").touch()
 
 
 def hsdp(megabytes: int) -> None:
@@ -86,7 +93,8 @@ def trainer(megabytes: int, is_sharded: bool = False) -> None:
     from fthsdp import Trainer, Update, replica_mesh
 
     is_launched = "FTHSDP_REPLICA" in os.environ
-    resumes = "FTHSDP_BEGIN_WITH" in os.environ
+    is_on_disk = "://" not in os.environ.get("FTHSDP_CHECKPOINTS", "")
+    resumes = not is_launched and "FTHSDP_BEGIN_WITH" in os.environ
     model, optimizer, loader = build(megabytes, replica_mesh() if is_sharded else None)
     job = Trainer(model, optimizer, loader, save_every=10**6, save_last=not resumes)
     trained: int | None = None
@@ -95,7 +103,7 @@ def trainer(megabytes: int, is_sharded: bool = False) -> None:
         last: Update | None = job.last_update
         if last is not None and trained is not None and step.number > trained:
             report("update", members=last.replicas)
-            while not any(Path().glob("**/initial")):  # that save belongs to no usual step
+            while is_on_disk and not any(Path().glob("**/initial")):  # that save belongs to no usual step
                 time.sleep(0.05)
         trained = None if step.warm_up else step.number
         for inputs in step:
@@ -161,6 +169,8 @@ def torchft(megabytes: int) -> None:
 
 
 if __name__ == "__main__":
+    if "://" in os.environ.get("SAVED", "") + os.environ.get("FTHSDP_CHECKPOINTS", ""):
+        import s3fs  # noqa: F401  (no time includes imports)
     loops = {loop.__name__: loop for loop in (plain, hsdp, trainer, sharded, memory, torchft)}
     loops[sys.argv[1]](int(sys.argv[2]))
     os._exit(0)  # Python takes a second to unload torch

@@ -1,6 +1,6 @@
 """Counts the steps that real jobs lose at SIGKILL and SIGTERM if saves are slow, compared with a plain loop.
 
-python -m benchmarks.training.slow_saves [--at-once 26] [--write]
+python -m benchmarks.training.slow_saves [--at-once 26] [--only safe] [--write]
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.pages import write_measured
+from benchmarks.pages import markdown, write_measured
 from ftruntime.limits import NOTICE_S
 from tests.processes import Processes
 
@@ -48,6 +48,7 @@ ROWS = [
     ),
     Row(60.0, 40, "SIGKILL", 40, 90.0),
 ]
+EQUAL_TIMES = [Row(60.0, 40, "SIGKILL", 0, seconds) for seconds in (110.0, 170.0, 230.0)]
 
 
 def steps_in(folder: Path) -> list[int]:
@@ -65,8 +66,8 @@ def at_step(command: list[str], folder: Path, step: int) -> Iterator[subprocess.
         yield job
 
 
-def trial(row: Row, system: str) -> str:
-    """Return how many steps the job has to repeat, of those that it had finished at the signal."""
+def trial(row: Row, system: str) -> tuple[int, int]:
+    """Return how many steps the job keeps, and how many it had finished at the signal."""
     launcher = "-m fthsdp launch --replicas 1 --".split() if system == "fthsdp" else []
     command = [sys.executable, *launcher, str(SCRIPT), system, str(row.save_s), str(row.every)]
     with tempfile.TemporaryDirectory() as name:
@@ -84,24 +85,46 @@ def trial(row: Row, system: str) -> str:
         else:
             kept = max((int(file.parent.name[5:]) for file in folder.glob("step-*/.metadata")), default=0)
     print(f"{system}, {row}: trained {trained}, kept {kept}", file=sys.stderr, flush=True)
-    return f"{max(0, trained - kept)} of {trained}"
+    return kept, trained
+
+
+def trials(rows: list[Row], at_once: int) -> Iterator[tuple[Row, list[tuple[int, int]]]]:
+    with ThreadPoolExecutor(at_once) as pool:
+        results = [[pool.submit(trial, row, system) for system in ("fthsdp", "plain")] for row in rows]
+    return zip(rows, ([one.result() for one in pair] for pair in results), strict=True)
+
+
+def lost(at_once: int) -> str:
+    table = HEADER
+    for row, pair in trials(ROWS, at_once):
+        when = f"{row.delay_s:g} s after step {row.step}" if row.delay_s else f"step {row.step}"
+        counts = (f"{max(0, trained - kept)} of {trained}" for kept, trained in pair)
+        cells = (f"{row.save_s:g} s", str(row.every), row.signal, when, *counts)
+        table += f"| {' | '.join(cells)} |\n"
+    return table
+
+
+def safe(at_once: int) -> str:
+    lines = [
+        [f"{row.delay_s:g} s", *(str(kept) for kept, _ in pair), *(str(done - kept) for kept, done in pair)]
+        for row, pair in trials(EQUAL_TIMES, at_once)
+    ]
+    return markdown(
+        ["SIGKILL after", "fthsdp: safe", "plain loop: safe", "fthsdp: lost", "plain loop: lost"], lines
+    )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--at-once", type=int, default=8, help="how many jobs run at a time")
-    parser.add_argument("--write", action="store_true", help="put the table into slow_saves.md")
+    parser.add_argument("--only", choices=["lost", "safe"], help="measure one of the two tables")
+    parser.add_argument("--write", action="store_true", help="put the tables into slow_saves.md")
     options = parser.parse_args()
-    with ThreadPoolExecutor(options.at_once) as pool:
-        results = [[pool.submit(trial, row, system) for system in ("fthsdp", "plain")] for row in ROWS]
-    table = HEADER
-    for row, pair in zip(ROWS, results, strict=True):
-        when = f"{row.delay_s:g} s after step {row.step}" if row.delay_s else f"step {row.step}"
-        cells = (f"{row.save_s:g} s", str(row.every), row.signal, when, *(one.result() for one in pair))
-        table += f"| {' | '.join(cells)} |\n"
-    print(table)
-    if options.write:
-        write_measured(Path(__file__).with_suffix(".md"), table)
+    for part, marker in ((lost, "measured"), (safe, "measured safe")):
+        if options.only in (None, part.__name__):
+            print(table := part(options.at_once))
+            if options.write:
+                write_measured(Path(__file__).with_suffix(".md"), table, marker)
 
 
 if __name__ == "__main__":
