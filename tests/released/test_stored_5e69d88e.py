@@ -1,5 +1,5 @@
-"""The files and jobs that only release 5e69d88e has stored, which ``store_5e69d88e.py`` describes.
-``test_stored_e153df53.py`` tests the rest of its data."""
+"""The files and jobs that the releases since 5e69d88e store, which ``store_5e69d88e.py`` describes.
+``test_stored_e153df53.py`` tests the rest of their data."""
 
 import json
 import shutil
@@ -34,6 +34,7 @@ from tests.released.test_stored_e153df53 import (
 )
 
 RELEASE = "5e69d88e"
+RELEASES = (RELEASE, "843abcd9")
 REPLICAS = RANKS = 2  # of the job "weighted"
 STORED_STEP = REPORTED[RELEASE]["weighted"]["step"]
 NOTES = {
@@ -46,9 +47,9 @@ NOTES = {
 }
 
 
-@pytest.fixture(scope="module")
-def stored(tmp_path_factory):
-    return unpack(RELEASE, tmp_path_factory.mktemp("stored"))
+@pytest.fixture(scope="module", params=RELEASES)
+def stored(request, tmp_path_factory):
+    return unpack(request.param, tmp_path_factory.mktemp("stored"))
 
 
 @pytest.mark.parametrize("pattern", NOTES)
@@ -73,13 +74,14 @@ def test_a_stored_stream_keeps_its_seeds_and_the_states_of_its_generators(stored
 
 @pytest.mark.slow
 @pytest.mark.parametrize("disk", ["kept", "empty"])
-def test_a_relaunched_job_keeps_its_failures_ledgers_and_protected_checkpoint(request, disk):
-    folder = unpack_where_stored(RELEASE, request) / "relaunched"
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_relaunched_job_keeps_its_failures_ledgers_and_protected_checkpoint(request, release, disk):
+    folder = unpack_where_stored(release, request) / "relaunched"
     ledgers = read_ledgers(folder / "run/lives").after
     if disk == "empty":
         shutil.rmtree(folder / "run")
-    assert_continues(RELEASE, folder, store.finish)
-    assert_contains(status(folder)["failures"], REPORTED[RELEASE]["relaunched"]["status"]["failures"])
+    assert_continues(release, folder, store.finish)
+    assert_contains(status(folder)["failures"], REPORTED[release]["relaunched"]["status"]["failures"])
     assert ledgers and ledgers.items() <= read_ledgers(folder / "run/lives").after.items()
     steps = sorted(int(checkpoint.name.split("-")[1]) for checkpoint in folder.glob("saved/*/step-*"))
     assert steps == [store.KEPT_STEP, 5, 8, 12]  # without its file keep-NAME, only the last three would stay

@@ -20,7 +20,7 @@ from ftruntime.checkpoints.runs import read_run, write_run
 from ftruntime.protocol.proof import Result
 from tests.checkpoints.s3 import needs_s3
 from tests.released import store_4d971896 as added
-from tests.released import store_5e69d88e
+from tests.released import store_5e69d88e, store_843abcd9
 from tests.released import training_e153df53 as script
 from tests.released.store_2782de28 import updates
 from tests.released.store_e153df53 import (
@@ -35,7 +35,11 @@ from tests.released.store_e153df53 import (
 from tests.released.test_stored import said
 from tests.released.test_stored_4eab3f2 import HERE, read_json
 
-ROOTS = {"4d971896": added.STORED_ROOT, "5e69d88e": store_5e69d88e.STORED_ROOT}
+ROOTS = {
+    "4d971896": added.STORED_ROOT,
+    "5e69d88e": store_5e69d88e.STORED_ROOT,
+    "843abcd9": store_843abcd9.STORED_ROOT,
+}
 REPORTED = {release: read_json(HERE / f"stored-{release}.json") for release in ("e153df53", *ROOTS)}
 SWEEPS = ("sweep", "penalties")
 STREAMS = 8  # of a job that began with one replica
@@ -71,7 +75,8 @@ def stored(release, tmp_path_factory):
 
 
 def plain_loop(kind, penalty):
-    model = script.Model((COMMANDS | added.ADDED | store_5e69d88e.COMMANDS)[kind][-1])
+    commands = COMMANDS | added.ADDED | store_5e69d88e.COMMANDS | store_843abcd9.COMMANDS
+    model = script.Model(commands[kind][-1])
     optimizer, scheduler = script.optimizer_and_scheduler(model)
     two_epochs = torch.stack([script.sample(index) for index in range(script.ROWS)] * 2)
     replicas = 2 if kind == "unlisted" else 1
@@ -157,7 +162,7 @@ def test_job_notes_are_read_with_all_their_values_and_keep_a_format_from_3_on(re
         then, now = read_json(file), read_json(tmp_path / file.name)
         assert_contains(now["value"], then["value"])
         assert now["format"] == max(3, then["format"])
-    formats = {"e153df53": {2}, "4d971896": {3}, "5e69d88e": {3, 4, 5}}
+    formats = {"e153df53": {2}, "4d971896": {3}, "5e69d88e": {3, 4, 5}, "843abcd9": {3, 4, 5}}
     assert {read_json(file)["format"] for file in files} == formats[release]
 
 

@@ -26,6 +26,7 @@ SURFACES = {
         ("e153df53", "surface-e153df53.json"),
         ("4d971896", "surface-4d971896.json"),
         ("5e69d88e", "surface-5e69d88e.json"),
+        ("843abcd9", "surface-843abcd9.json"),
     )
 }
 RELEASED = SURFACES["033fc3d"]
