@@ -21,7 +21,6 @@ from .torchft import TorchftProbe
 from .training import TrainingProbe, wrap
 
 ALL_VALUES = 1 << 62  # bytes up to which a mock GPU computes a tensor
-IDLE_POLL_S = 4e-3  # The ranks share their cores, so a waiting one must leave them to the others.
 
 
 def prepare() -> None:
@@ -113,7 +112,5 @@ def _sum_on_mock_gpus() -> None:
         os.environ.setdefault("FTHSDP_SUMS", "nccl")
         return
     from emulator.rehearsal.mock_ftar import MockPlatform
-    from ftruntime.ftar.waiting import Pace
 
-    Pace.idle_s = IDLE_POLL_S
     backends.platform = MockPlatform(machine)
