@@ -59,7 +59,9 @@ def test_the_compiled_core_leaves_the_same_traces(tmp_path, monkeypatch):
     origins = _python("-c", program, core=core).stdout.split()
     assert len(origins) == 3 and all(Path(origin).is_relative_to(core) for origin in origins), origins
     injected = 0
-    for number, job in enumerate(JOBS):
+    (tmp_path / "earlier.json").write_text('{"revision": 3}')  # whose leader is a subclass
+    earlier = (*JOBS[0], "--checkpoint-every", "5", "--config", str(tmp_path / "earlier.json"))
+    for number, job in enumerate([*JOBS, earlier]):
         compiled, python = (_emulate(job, tmp_path / f"{number}{c and 'c'}", c) for c in (str(core), ""))
         assert compiled == python, job
         injected += python[2]
