@@ -69,7 +69,8 @@ class Launcher:
         self._living: set[Life] = set()  # that were started, and of which not all processes are gone yet
         self._registered: dict[Life, Incarnation] = {}
         self._ending: dict[Life, tuple[str, bool]] = {}  # why, and whether it is to start again
-        self.supervisor = Supervisor(range(replicas), BACKOFF, Limits())
+        # Stored runs must replay, and in them a replica whose first five starts fail is given up.
+        self.supervisor = Supervisor(range(replicas), BACKOFF, Limits(retries_starts=False))
         self._tells_all = hub.settings.restart_rules > 1
         self._frozen: dict[Life, set[Position]] = {}  # the lives that are being polled
         self._starved_until: dict[Life, float] = {}

@@ -47,6 +47,16 @@ def test_a_stored_run_of_an_earlier_release_is_never_given_up(tmp_path):
     assert not crash_loop(1, 7, restart_rules=make_settings({}, tmp_path / "settings.json").restart_rules)
 
 
+def test_a_replica_that_never_starts_is_given_up_as_in_stored_runs():
+    settings = RunSettings(
+        replicas=2, ranks_per_replica=1, steps=30, restart_seconds=30.0, restart_backoff=False
+    )
+    faults = tuple(Crash(at=float(second), replica=1) for second in range(1, 400, 2))
+    job = Emulation(settings, Schedule(job=settings.shape(), faults=faults), [].append, corpus=Names())
+    job.run()
+    assert job.step_reached == 30 and "given up after 5" in job.hub.launcher.supervisor[1].verdict.reason
+
+
 @pytest.mark.parametrize(("tries", "labels"), [(4, (STUCK,)), (5, ()), (6, (ENDLESS,))])
 def test_a_drawn_crash_loop_finds_a_retry_too_few_or_too_many(monkeypatch, tries, labels):
     monkeypatch.setattr("ftruntime.launch.rules.supervisor.TRIES", tries)
