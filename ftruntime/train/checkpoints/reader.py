@@ -65,9 +65,8 @@ class CheckpointReader:
             self._format = (
                 msgspec.json.decode(number, type=Format) if is_numbered else format_of(self._folder)
             )
-        self.is_original = (
-            self._first.checkpoint == f"{path.parent.name}/{path.name}"
-        )  # never before format 6
+        # No checkpoint from before format 6 counts as one.
+        self.is_original = self._first.checkpoint == f"{path.parent.name}/{path.name}"
         written_as = self._first.checkpoint.partition("/")[2]
         if is_listed and written_as not in ("", path.name):
             raise BadCheckpoint(f"{path} holds the files of checkpoint {written_as}")

@@ -188,7 +188,9 @@ def _variables_of(frame: FrameType) -> dict[str, Any]:
     # stay if anybody but the frame, this variable and the call below holds it.
     is_copy = sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED
     if is_copy and sys.getrefcount(names) <= 3:
-        names.clear()
+        code = frame.f_code
+        for name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):
+            names.pop(name, None)  # others, which ``exec`` has added, exist nowhere else
         # This writes nothing back. It marks the copy as unused, or any trace function would fill it again.
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
     return found

@@ -113,9 +113,7 @@ class Resumption:
         self._script = script
         self._previous: Run | None = None  # the run in the same folder that this one is or continues
         self._abandoned: Run | None = None  # a stopped run that has saved nothing, and that this one replaces
-        self._source: Run | None = (
-            None  # the run from whose checkpoint this one begins, perhaps another job's
-        )
+        self._source: Run | None = None  # the run of any job from whose checkpoint this one begins
         self._source_path: Path | None = None
         self._number = 0
         self._began_with = "" if me.begin_with is None or self._is_own(me.begin_with) else me.begin_with.name
