@@ -48,7 +48,7 @@ ROWS = [
     ),
     Row(60.0, 40, "SIGKILL", 40, 90.0),
 ]
-EQUAL_TIMES = [Row(60.0, 40, "SIGKILL", 0, seconds) for seconds in (110.0, 170.0, 230.0)]
+EQUAL_TIMES = [Row(60.0, 40, "SIGKILL", 0, seconds) for seconds in (110.0, 170.0)]
 
 
 def steps_in(folder: Path) -> list[int]:
