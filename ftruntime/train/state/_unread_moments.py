@@ -30,7 +30,8 @@ class UnreadMoments:
         self._read: Callable[[], object] | None = read
         self._lock = threading.Lock()
 
-    @torch.compiler.assume_constant_result  # torch.compile then calls it, and does not trace it
+    # torch.compile then calls it, and does not trace it.
+    @torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
     def load(self) -> None:
         with self._lock:
             if self._read is None:
