@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -155,7 +156,7 @@ class FinishedJob:
 
     def _earlier(self) -> Run | None:
         with contextlib.suppress(OSError, BadCheckpoint):
-            if (path := self._checkpoint) and (run := request(lambda: trained_by(path, self._step))):
+            if (path := self._checkpoint) and (run := request(partial(trained_by, path, self._step))):
                 return run
         return self._resumption.predecessor
 
