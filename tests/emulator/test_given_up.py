@@ -13,7 +13,7 @@ from emulator.config.settings_file import make_settings
 from emulator.emulation import Emulation
 from faultinject import Schedule
 from faultinject.fuzz import draw_case
-from faultinject.vocabulary import Crash
+from faultinject.vocabulary import Crash, Partition
 from fthsdp.selftest.fuzz.run import ENDLESS, STUCK, Names, judge
 
 
@@ -48,10 +48,9 @@ def test_a_stored_run_of_an_earlier_release_is_never_given_up(tmp_path):
 
 
 def test_a_replica_that_never_starts_is_given_up_as_in_stored_runs():
-    settings = RunSettings(
-        replicas=2, ranks_per_replica=1, steps=30, restart_seconds=30.0, restart_backoff=False
-    )
-    faults = tuple(Crash(at=float(second), replica=1) for second in range(1, 400, 2))
+    settings = RunSettings(replicas=2, ranks_per_replica=1, steps=30, restart_seconds=30.0)
+    crashes = (Crash(at=float(second), replica=1) for second in range(1, 400, 2))
+    faults = (Partition(at=0.0, duration=400.0, groups=((0, "store"), (1,))), *crashes)
     job = Emulation(settings, Schedule(job=settings.shape(), faults=faults), [].append, corpus=Names())
     job.run()
     assert job.step_reached == 30 and "given up after 5" in job.hub.launcher.supervisor[1].verdict.reason
