@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,6 +26,7 @@ from ..gpu.cuda_module import replace
 from ..gpu.machine import Machine
 
 DCP: Final = "torch.distributed.checkpoint"
+_NVRX_SAVES: Final = "nvidia_resiliency_ext.checkpointing.async_ckpt.core"
 MEGATRON: Final = "megatron.core.dist_checkpointing"
 CHECKPOINTS: Final = "FTHSDP_CHECKPOINTS"
 FOLDER_EVENTS: Final = frozenset({"os.rename", "os.listdir", "os.scandir", "shutil.rmtree"})
@@ -63,7 +65,11 @@ class SkippedSaves:
             given = signature.bind(*args, **options).arguments
             self._skip("Megatron's dist_checkpointing.save", given["checkpoint_dir"])
             dist.barrier()
-            return module.AsyncRequest(None, (), []) if given.get("async_sharded_save") else None
+            if not given.get("async_sharded_save"):
+                return None
+            # Megatron-Core 0.21 has that name only for typing, and returns NVRx's class.
+            owner = import_module(_NVRX_SAVES) if module.AsyncRequest is Any else module
+            return owner.AsyncRequest(None, (), [])
 
         def unwrapped(value: Any) -> Any:
             mapping = sys.modules[f"{MEGATRON}.mapping"]
