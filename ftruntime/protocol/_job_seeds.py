@@ -12,8 +12,8 @@ from .config import JobConfig
 
 
 class JobSeeds(NamedTuple):
-    """The seeds of a job's ``order`` of samples, and of its other ``draws``. They differ only in a branch.
-    Both are 0 for an unseeded script, and for a job that began before release 0.9."""
+    """The seeds of a job's ``order`` of samples, and of its other ``draws``. Both are 0 for an unseeded
+    script, and for a job that began before release 0.9."""
 
     order: int = 0
     draws: int = 0

@@ -10,6 +10,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from ftruntime.protocol.errors import ConfigError
 
+from .feeds._epoch_steps import steps_per_epoch
 from .feeds.choose import unchecked_feed
 from .feeds.indexed import IndexedFeed
 from .membership.environment import environment
@@ -61,5 +62,5 @@ def job_size(data: Any = None, accumulation: int = 1, mesh: DeviceMesh | None = 
     if not feed.batch:
         raise ConfigError("the data has no batch size: give job_size a DataLoader")
     batch = feed.batch * data_ranks * accumulation
-    steps = -(-feed.epoch_size // batch) * feed.repeats if isinstance(feed, IndexedFeed) else 0
+    steps = steps_per_epoch(feed, batch) if isinstance(feed, IndexedFeed) else 0
     return JobSize(replicas, data_ranks, batch, steps)

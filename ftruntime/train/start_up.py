@@ -337,7 +337,9 @@ class StartUp:
                 say(f"replica {me.replica}: the script draws its data with {draw} {WITHOUT_SEED}")
         # A launched job with source= draws by its id, and may be of a release that has stored no settings.
         if program is not None and (script.standalone or not isinstance(script.form, SourceForm)):
-            choose = partial(choose_seeds, me, self._resumption, program.own, bool(self.phase.earlier))
+            choose = partial(
+                choose_seeds, me, self._resumption, program.own, self._feed, bool(self.phase.earlier)
+            )
             self._seeds = at_first_rank(me.position, choose)
         elif (run := self._resumption.predecessor) is not None:
             self._seeds = JobSeeds.of(run.config)

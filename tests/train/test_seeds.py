@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampler
 
-from fthsdp import Mixture, RandomBatches, Trainer
+from fthsdp import Mixture, RandomBatches, Trainer, job_size
 from ftruntime.checkpoints.runs import read_run
 from tests.forked_jobs import run_job
 
@@ -93,6 +93,40 @@ def test_the_seed_0_counts_in_a_branch_of_a_job_that_has_ignored_its_seed(tmp_pa
     unbroken = fine_tune(0, until=4)
     monkeypatch.setenv("FTHSDP_BEGIN_WITH", str(next(tmp_path.glob("*/step-2-*"))))
     assert fine_tune(1, until=4) == unbroken != fine_tune(0, until=4)
+
+
+class Packer(Shuffler):
+    """Packs shuffled samples into batches of 100 tokens. A sample's index is its length."""
+
+    def __iter__(self):
+        batch = []
+        for index in super().__iter__():
+            if sum(batch) + index > 100:
+                yield batch
+                batch = []
+            batch.append(index)
+        yield batch
+
+
+def packed_epoch(seed):
+    """Return the steps that job_size counts, and the batches of one epoch."""
+    torch.manual_seed(seed)
+    model, data, batches = torch.nn.Linear(1, 1), DataLoader(Images(), batch_sampler=Packer()), {}
+    counted = job_size(data).steps_per_epoch
+    for step in Trainer(model, torch.optim.SGD(model.parameters(), 0.1), data, epochs=1).steps():
+        for index, x in step:
+            batches[step.number] = index.tolist()
+            step.backward(model(x).square().mean())
+    return counted, batches
+
+
+def test_each_seed_packs_its_own_batches_and_as_many_as_job_size_has_counted(monkeypatch, capfd):
+    epochs = [packed_epoch(seed) for seed in (1, 2, 3)]
+    assert all(counted == len(batches) for counted, batches in epochs)
+    assert len(set(map(str, epochs))) == 3 and "seed" not in capfd.readouterr().err
+    monkeypatch.setattr("ftruntime.train.feeds._epoch_steps.MOST_SEEDS", 1)
+    steps = next(len(batches) for counted, batches in map(packed_epoch, (1, 2, 3)) if counted != len(batches))
+    assert f"the first epoch has {steps}: for an exact count" in capfd.readouterr().err
 
 
 def launch(folder, train, ranks=1, replicas=1, **options):

@@ -29,6 +29,8 @@ from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.description import Program
 from ftruntime.train.checkpoints.initial_state import POLL_S, mark_start
+from ftruntime.train.feeds._epoch_steps import order_seed
+from ftruntime.train.feeds.feed import Feed
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.script_inputs import CHOSEN_SEED, SYSTEM_SEED
 from ftruntime.train.membership.standalone import launched
@@ -49,7 +51,9 @@ def has_other_seed(own: Program, run: Run) -> bool:
     return script_seed(own) not in (None, JobSeeds.of(run.config).draws or None, (run.program or own).seed)
 
 
-def choose_seeds(me: Environment, resumption: Resumption, own: Program, is_later_phase: bool) -> JobSeeds:
+def choose_seeds(
+    me: Environment, resumption: Resumption, own: Program, feed: Feed, is_later_phase: bool
+) -> JobSeeds:
     """Return the job's seeds. Only rank 0 of a replica calls it. Raises ConfigError."""
     run, config = resumption.predecessor, resumption.config
     if run is None and (resumption.found.head is not None or config.origin.ledger):
@@ -62,9 +66,12 @@ def choose_seeds(me: Environment, resumption: Resumption, own: Program, is_later
         seeds = JobSeeds.of(run.config)
     else:
         seeds = _of_phase(own, run) if run and is_later_phase else _proposed(own, run, me.begin_with)
+        parent = JobSeeds.of(run.config) if run and me.begin_with and not is_later_phase else None
+        if parent is None:
+            seeds = seeds._replace(order=order_seed(feed, seeds.order))
         if me.checkpoints is not None and me.replicas > 1:
             seeds = _agreed(me, me.checkpoints, resumption.job_id, config, seeds)
-        if seeds.order != seeds.draws and not (me.replica or is_later_phase):
+        if parent not in (None, seeds) and not me.replica:
             say(
                 f"the seed {own.seed} changes this branch's augmentation, dropout and noise, but not its "
                 "order of samples: for another order, give the loader a generator="
