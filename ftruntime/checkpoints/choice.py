@@ -221,7 +221,7 @@ class Start(NamedTuple):
     job_id:      the id in the launcher's folder
     owns_place:  whether the checkpoints lie inside that folder, and so move with it
     given:       the jobs in the path of ``--begin-with``, with only the checkpoints below that path
-    has_base:    whether that path lies in the place, also if ``given`` is not read yet
+    has_base:    whether the launch has that flag, also if ``given`` is not read yet
     """
 
     note: JobNote = JobNote()

@@ -73,7 +73,7 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
         own = choose(start, jobs).own
         seal_unlisted(checkpoints, [job.id for job in jobs if job.note.host and job not in own])
         start, jobs = launch_facts(folder, checkpoints)
-    start = start._replace(has_base=_is_inside(given, checkpoints))
+    start = start._replace(has_base=given is not None)
     own = choose(start, jobs).own
     other_ids = {job.id for job in jobs if job not in own}  # their notes from release 0.6 may equal ours
     flag = BeginWith(folder, checkpoints, given)
@@ -123,17 +123,12 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
     return choice.checkpoint and str(location(choice.checkpoint).resolve())
 
 
-def _is_inside(given: Path | None, checkpoints: Path) -> bool:
-    return given is not None and checkpoints.resolve() in given.resolve().parents
-
-
 def loses_nothing(folder: Path, checkpoints: Path, begin_with: str) -> bool:
     """Return whether the job in ``folder`` can start from ``begin_with`` without passing over a newer
     checkpoint of its own."""
     try:
         start, jobs = launch_facts(folder, checkpoints)
-        given = read_launch(folder).given
-        start = start._replace(has_base=_is_inside(location(given) if given else None, checkpoints))
+        start = start._replace(has_base=bool(read_launch(folder).given))
         last = choose(start, jobs).checkpoint
     except (BadCheckpoint, ConfigError, OSError):
         return False

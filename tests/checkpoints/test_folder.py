@@ -87,12 +87,14 @@ def test_jobs_that_differ_only_in_a_variable_take_only_their_own_checkpoints(tmp
 
 
 @pytest.mark.parametrize("hosts", ["abcde", "aaaaa"])
-@pytest.mark.parametrize("of_base", ["base", "run"])
+@pytest.mark.parametrize("of_base", ["base", "run", "outside"])
 def test_each_trial_from_one_base_is_a_job_of_its_own(tmp_path, monkeypatch, hosts, of_base):
     place, folder, hosts = tmp_path / "shared", tmp_path / "run", iter(hosts)
     monkeypatch.setattr("socket.gethostname", lambda: "a")
     monkeypatch.setattr("ftruntime.checkpoints.jobs.is_restorable", bool)
-    base = saved_in(place, tmp_path / of_base, 2, "--pretrain")
+    base = saved_in(
+        tmp_path / "other" if of_base == "outside" else place, tmp_path / of_base, 2, "--pretrain"
+    )
 
     def trial(*command, keeps_folder=False):
         if not keeps_folder:
@@ -110,12 +112,11 @@ def test_each_trial_from_one_base_is_a_job_of_its_own(tmp_path, monkeypatch, hos
     assert begins_with(place, folder, "--anew") == (second if socket.gethostname() == "e" else "")
 
 
-@pytest.mark.parametrize("base", [None, "outside"])
-def test_an_emptied_folder_on_the_same_host_may_extend_its_only_job(tmp_path, base):
+def test_an_emptied_folder_on_the_same_host_may_extend_its_only_job(tmp_path):
     saved = saved_in(tmp_path / "shared", tmp_path / "run", 4, "--steps=4")
     shutil.rmtree(tmp_path / "run")
     place = choose_checkpoints(tmp_path / "run", str(tmp_path / "shared"), ["--steps=8"])
-    assert first_checkpoint(tmp_path / "run", place, base and tmp_path / base) == saved
+    assert first_checkpoint(tmp_path / "run", place, None) == saved
 
 
 def test_a_job_takes_no_checkpoint_of_another_in_the_same_place(tmp_path):
