@@ -8,16 +8,19 @@ begun (README.md). All functions raise OSError, BadCheckpoint and ConfigError.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from ftruntime.protocol.description import LAYOUT, Program, differing
+from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import CANDIDATE, MILESTONE, SKIPPING
 from ftruntime.protocol.ids import Step
 
-from ._kept import early_ends_in, early_file, keep_file
+from ._kept import early_ends_in, early_file, keep_file, protect
 from .catalogue import is_valid, recorded, step_in
 from .jobs import job_note, other_ids
+from .notes import read_note, write_note
 from .phase_ends import earlier_ends, own_end
 from .rotation import NAME_OR_DRAFT, _delete_if_own
 from .runs import Run
@@ -55,6 +58,7 @@ class EarlyEnds:
 
     def rotate(self, listed: Collection[str]) -> None:
         """Delete all but the newest ``checkpoints_kept``, except those that the head has ``listed``."""
+        self._keep_before_lasting_change()
         kept = self._run.config.checkpoints_kept
         if not (older := [path for path in self.paths[:-kept] if path.name not in listed]):
             return
@@ -64,6 +68,21 @@ class EarlyEnds:
         for path in older:
             if sum(step_in(one) > step_in(path) and _trust(one) >= _trust(path) for one in saved) >= kept:
                 self.delete(path, f"the job has stopped early {kept} more times (checkpoints_kept is {kept})")
+
+    def _keep_before_lasting_change(self) -> None:
+        """Keep an end for ever if an argument has changed after it, and then held for two ends. That may be
+        the weight of a loss, which the Trainer does not see. A deadline changes every time."""
+        if self.paths and step_in(self.paths[-1]) == self._last_steps[self._folder]:
+            program = self._run.program or Program()
+            words = program.arguments.split()
+            inputs = {str(place): word for place, word in enumerate([str(len(words)), *words])}
+            with suppress(OSError):  # a full disk must not prevent the deletions
+                if not _inputs_of(self.paths[-1]):
+                    write_note(early_file(self.paths[-1]), inputs | program.variables)
+        if len(self.paths) >= 3:
+            before, after, last = map(_inputs_of, self.paths[-3:])
+            if set(differing(before, after)) - set(differing(after, last)):
+                protect(self.paths.pop(-3))
 
     def delete(self, path: Path, reason: str) -> None:
         """Delete an early end. One from which a restart without a launcher may repeat a step is only left to
@@ -76,6 +95,14 @@ class EarlyEnds:
             for part in (path, *path.parent.glob(f"{path.name}.*")):  # it may point to an upload or draft
                 if NAME_OR_DRAFT.fullmatch(part.name):
                     _delete_if_own(part, reason)
+
+
+def _inputs_of(end: Path) -> dict[str, str]:
+    """Return the digests of the arguments and environment variables with which ``end`` was trained."""
+    try:
+        return read_note(early_file(end), dict[str, str]) or {}
+    except ConfigError:  # the mark is still empty
+        return {}
 
 
 def _may_go(path: Path) -> bool:

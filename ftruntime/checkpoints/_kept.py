@@ -1,4 +1,4 @@
-"""Marks the checkpoints that no rotation may delete. All marks are empty files.
+"""Marks the checkpoints that no rotation may delete. An empty file is enough for a mark.
 
     ROOT/keep-NAME        a job has finished with checkpoint NAME, or somebody has chosen it
     ROOT/early-end-NAME   the script has ended its job early there; this mark expires (``_early_ends.py``)
@@ -40,7 +40,7 @@ def is_kept(path: Path) -> bool:
 
 def protect(checkpoint: Path, is_early: bool = False) -> None:
     """Mark ``checkpoint`` for ever, or as an early end."""
-    if not keep_file(checkpoint).exists():
+    if not (is_kept(checkpoint) if is_early else keep_file(checkpoint).exists()):
         durable(early_file(checkpoint) if is_early else keep_file(checkpoint))
         if not is_early and early_file(checkpoint).exists():
             early_file(checkpoint).unlink(missing_ok=True)
