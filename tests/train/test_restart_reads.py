@@ -96,6 +96,7 @@ USES = {
     "index": lambda entry: entry["exp_avg"],
     "get": lambda entry: entry.get("exp_avg"),
     "values": lambda entry: list(entry.values())[1],
+    "reversed": lambda entry: entry[list(reversed(entry))[1]],
     "unpacking": lambda entry: {**entry}["exp_avg"],
     "union": lambda entry: ({} | entry)["exp_avg"],
     "rebuilding": lambda entry: type(entry)(entry.items())["exp_avg"],

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict, UserDict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import torch
@@ -75,6 +75,9 @@ class LazyEntry(UserDict[Any, Any], dict[Any, Any]):  # type: ignore[misc]
 
     def __len__(self) -> int:
         return len(self.entry)
+
+    def __reversed__(self) -> Iterator[Any]:
+        return reversed(self.entry)
 
     def __reduce_ex__(self, protocol: object) -> Any:
         # torch.load(weights_only=True) accepts this class, and refuses a call of dict.
