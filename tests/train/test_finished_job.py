@@ -3,6 +3,7 @@
 import atexit
 import shutil
 import sys
+import time
 from functools import partial
 
 import pytest
@@ -17,12 +18,15 @@ from tests.forked_jobs import Forked, run_job
 WARNING = "no step is trained"
 
 
-def train(until=3, rate=0.1, seed=1, period=0, foreach=None, breaks=False, stops=False, **options):
+def train(until=3, rate=0.1, seed=1, period=0, foreach=None, breaks=False, stops=False, own=None, **options):
     torch.manual_seed(seed)
     model = torch.nn.Linear(1, 1, bias=False)
     torch.nn.init.ones_(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), rate, foreach=foreach)
     scheduler = CosineAnnealingLR(optimizer, period) if period else None
+    objects = [one for one in (model, optimizer, scheduler) if one is not None]
+    for one, state in zip(objects, own or (), strict=False):
+        one.load_state_dict(state)
     job = Trainer(model, optimizer, DataLoader(torch.ones(8, 1), 2), scheduler=scheduler, **options)
     for step in job.steps(99 if breaks or stops else until):
         if breaks and step.number >= until:
@@ -31,6 +35,8 @@ def train(until=3, rate=0.1, seed=1, period=0, foreach=None, breaks=False, stops
             step.backward(model(x).square().mean())
         if stops and step.number + 1 >= until:
             job.stop()
+    if own is not None:
+        own[:] = [one.state_dict() for one in objects]
     return model.weight.item()
 
 
@@ -66,6 +72,20 @@ def test_other_rates_are_refused(first, change, finish):
 def test_other_differences_get_one_warning(change, finish, capfd):
     assert finish() == train(**change)
     assert capfd.readouterr().err.count(WARNING) == bool(change)
+
+
+def test_a_schedule_that_reads_the_clock_may_be_repeated(finish):
+    def rate(step):
+        return 0.1 / (1 + time.perf_counter() - began_s)
+
+    began_s = time.perf_counter()
+    assert finish(lr=rate) == train(lr=rate)
+
+
+@pytest.mark.parametrize(("schedule", "seed"), [({"period": 5}, 2), ({"lr": lambda step: 0.2}, 1)])
+def test_a_script_that_loads_its_own_checkpoint_may_be_repeated(schedule, seed, finish):
+    own = []
+    assert finish(own=own, **schedule) == train(own=own, seed=seed, **schedule)
 
 
 @pytest.mark.parametrize(("rate", "warnings"), [(0.1, 0), (0.2, 1)])

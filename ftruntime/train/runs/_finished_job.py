@@ -22,7 +22,7 @@ from ftruntime.checkpoints.runs import INITIAL, Run, run_of
 from ftruntime.failure_record import _JOB_FINISHED, FailureRecord, write_failure
 from ftruntime.observe import say, say_error
 from ftruntime.protocol.config import JobConfig
-from ftruntime.protocol.description import LAYOUT, differing
+from ftruntime.protocol.description import LAYOUT, Program, differing
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import exhausted
 from ftruntime.protocol.setting import Scope
@@ -34,7 +34,7 @@ from ftruntime.train.model.replica_collectives import at_first_rank
 from ._seed_choice import has_other_seed
 from .changes import Change, config_changes, listed, script_changes
 from .resumption import Resumption
-from .script_settings import CLASSES, OPTIMIZER, RATE_AT
+from .script_settings import _UNSTEADY, CLASSES, OPTIMIZER, RATE_AT
 
 # These follow from the host, and a job may be exported on another kind.
 KERNEL_OPTIONS: Final = tuple(OPTIMIZER + key for key in ("foreach", "fused", "capturable"))
@@ -49,11 +49,14 @@ def rate_changes(earlier: Run, own: Run, schedulers: Collection[str] = ()) -> li
     old, new = ({f"{RATE_AT}0": "the optimizer's"} | (run.script or {}) for run in (earlier, own))
     kinds = (OPTIMIZER, RATE_AT, CLASSES, *(f"{name}." for name in schedulers))
     changes = [one for one in script_changes(old, new) if one.name.startswith(kinds)]
-    if (
-        own.program
-        and earlier.program
-        and "torch" in differing(own.program.versions, earlier.program.versions)
-    ):
+    ours, theirs = own.program or Program(), earlier.program or Program()
+    # The first command gives other values too, if it reads the clock or loads a checkpoint of its own.
+    has_loaded = ours.seed == theirs.seed and ours.weights != theirs.weights
+    has_loaded |= any(one.name.endswith(".last_epoch") for one in changes)
+    is_repeated = not (ours.edits(theirs) or differing(ours.variables, theirs.variables))
+    if is_repeated and (has_loaded or _UNSTEADY in old | new):
+        return [one for one in changes if one.name in (CLASSES, f"{OPTIMIZER}initial_lr")]
+    if "torch" in differing(ours.versions, theirs.versions):
         changes = [one for one in changes if "._" not in one.name]  # a scheduler's private state
     return [one for one in changes if one.name not in KERNEL_OPTIONS]
 

@@ -32,6 +32,7 @@ OPTIMIZER: Final = "the optimizer's "
 RATE_AT: Final = "lr at step "
 FACTOR: Final = ", as a factor"  # ends the name of a rate that a scheduler's function gives
 CLASSES: Final = "the scheduler"
+_UNSTEADY: Final = "the schedule's repeatability"  # noted only if it has none, as when it reads the clock
 KEYS_OF: Final = "the keys of "
 SAMPLED_STEPS: Final = (0, *(10**power for power in range(1, 7)))  # at which a function of the step is noted
 # Options that a scheduler may set. Any option with "lr" in its name is one, too.
@@ -60,7 +61,9 @@ class ScriptSettings:
         # The steps of the checkpoint's schedulers, if others replace them.
         self._reached: list[int | None] = []
         given = {name: shown(value) for name, value in more.items()} | _structure(trainee)
-        self.values = of_replica(given | _sampled_rates(trainee, schedule) | _in_state(trainee))
+        if (rates := _sampled_rates(trainee, schedule)) != _sampled_rates(trainee, schedule):
+            given[_UNSTEADY] = "none"
+        self.values = of_replica(given | rates | _in_state(trainee))
 
     def before_edit(self, trained: bool) -> dict[str, str]:
         """Return the hyperparameters of an earlier run that did not record them, inferred from its loaded
