@@ -330,7 +330,7 @@ class StartUp:
             return config
         of_ranks = distinct(chosen.scheduler_names) if self._resumption.predecessor else []
         schedulers = {name for held in of_ranks for name in held.value}
-        self._finished_job = FinishedJob(me, self._resumption, schedulers)
+        self._finished_job = FinishedJob(me, trainee, self._resumption, schedulers)
         if draw and self._resumption.earlier_data_digest in (None, ANY_DATA):
             same_data = False
             if me.position == 0:

@@ -141,3 +141,22 @@ def test_a_refused_launch_changes_nothing_that_is_stored(replicas, tmp_path, cap
         assert launch(rate=0.2) == (None, 0)
     assert launch(until=4, rate=0.2) == (pytest.approx(0.6 * first), 0)
     assert launch(until=4, rate=0.2) == (pytest.approx(0.6 * first), 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_an_extended_job_restarts_although_its_script_changes_weights_before_the_loop(ranks, tmp_path):
+    def main(until, rate):
+        model = torch.nn.Linear(1, 1, bias=False)
+        torch.nn.init.ones_(model.weight)
+        job = Trainer(model, torch.optim.SGD(model.parameters(), rate), DataLoader(torch.ones(8, 1), 2))
+        model.weight.data.clamp_(min=0.9)
+        for step in job.steps(until):
+            for x in step:
+                step.backward(model(x).square().mean())
+        if job.is_main:
+            (tmp_path / "model").write_text(str(model.weight.item()))
+
+    for until, rate, weight in ((1, 0.1, 0.8), (2, 0.2, 0.9 * 0.6), (3, 0.2, 0.9 * 0.6**2)):
+        run_job(partial(main, until, rate), ranks, tmp_path, replicas=1)
+        assert float((tmp_path / "model").read_text()) == pytest.approx(weight)

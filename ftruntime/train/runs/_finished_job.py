@@ -9,7 +9,7 @@ Only the loop knows ``until``. So a start that may yet be refused puts off its w
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -26,10 +26,13 @@ from ftruntime.protocol.description import LAYOUT, Program, differing
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import exhausted
 from ftruntime.protocol.setting import Scope
+from ftruntime.train.checkpoints.restore import copy_of, load_tensors
+from ftruntime.train.configure import state_digest
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.failure_report import BAD_INPUT, MisfitError
 from ftruntime.train.membership.standalone import launched
 from ftruntime.train.model.replica_collectives import at_first_rank
+from ftruntime.train.state.trainee import TorchTrainee
 
 from ._seed_choice import has_other_seed
 from .changes import Change, config_changes, listed, script_changes
@@ -107,8 +110,11 @@ def warn_of_ended_phase(checkpoint: Path, own: Run, schedulers: Collection[str])
 class FinishedJob:
     """Checks a start against the job that ``resumption`` has found. A replica's ranks use it together."""
 
-    def __init__(self, me: Environment, resumption: Resumption, schedulers: Collection[str]) -> None:
+    def __init__(
+        self, me: Environment, trainee: TorchTrainee, resumption: Resumption, schedulers: Collection[str]
+    ) -> None:
         self._me = me
+        self._trainee = trainee
         self._resumption = resumption
         self._schedulers = schedulers
         self._own = resumption.as_requested()
@@ -140,11 +146,26 @@ class FinishedJob:
                 raise MisfitError(why)
             self._warn(earlier)
         try:
-            while self._put_off:
-                self._put_off.pop(0)()
-        except ConfigError as error:  # in the loop it would be final, and the storage may come back
+            with self._in_initial_state(config):
+                while self._put_off:
+                    self._put_off.pop(0)()
+        except (ConfigError, BadCheckpoint) as error:  # in the loop it would be final, and storage may return
             say_error(str(error))
             raise SystemExit(BAD_INPUT) from None
+
+    @contextlib.contextmanager
+    def _in_initial_state(self, config: JobConfig) -> Iterator[None]:
+        """Undo for this block what the script has written through ``.data`` since it made the Trainer.
+        Restarts refuse a stored initial state that does not have the run's digest."""
+        trainee, loaded = self._trainee, self._resumption.loaded
+        if not self.may_refuse or loaded is None or state_digest(trainee) in config.initial_digest:
+            yield
+            return
+        changed = copy_of(trainee)
+        load_tensors(trainee, loaded.path, self._me.position, self._me.ranks)
+        yield
+        trainee.place.load(trainee.state(), changed)
+        trainee.installed()
 
     def left_loop(self, step: int) -> None:
         """Warn if the script ends by ``break``, and has trained nothing. One rank may call it alone."""
