@@ -49,6 +49,7 @@ from .checkpoints.linking import link_unchanged
 from .configure import job_config
 from .execution import Execution
 from .feeds import Feed
+from .feeds._epoch_steps import order_seed
 from .feeds.feed import FeedState
 from .feeds.indexed import IndexedFeed
 from .feeds.iterated import IteratedFeed
@@ -337,8 +338,9 @@ class StartUp:
                 say(f"replica {me.replica}: the script draws its data with {draw} {WITHOUT_SEED}")
         # A launched job with source= draws by its id, and may be of a release that has stored no settings.
         if program is not None and (script.standalone or not isinstance(script.form, SourceForm)):
+            of_order = partial(order_seed, self._feed)
             choose = partial(
-                choose_seeds, me, self._resumption, program.own, self._feed, bool(self.phase.earlier)
+                choose_seeds, me, self._resumption, program.own, of_order, bool(self.phase.earlier)
             )
             self._seeds = at_first_rank(me.position, choose)
         elif (run := self._resumption.predecessor) is not None:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import time
 import zlib
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -29,8 +30,6 @@ from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.description import Program
 from ftruntime.train.checkpoints.initial_state import POLL_S, mark_start
-from ftruntime.train.feeds._epoch_steps import order_seed
-from ftruntime.train.feeds.feed import Feed
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.script_inputs import CHOSEN_SEED, SYSTEM_SEED
 from ftruntime.train.membership.standalone import launched
@@ -52,7 +51,11 @@ def has_other_seed(own: Program, run: Run) -> bool:
 
 
 def choose_seeds(
-    me: Environment, resumption: Resumption, own: Program, feed: Feed, is_later_phase: bool
+    me: Environment,
+    resumption: Resumption,
+    own: Program,
+    order_seed: Callable[[int], int],
+    is_later_phase: bool,
 ) -> JobSeeds:
     """Return the job's seeds. Only rank 0 of a replica calls it. Raises ConfigError."""
     run, config = resumption.predecessor, resumption.config
@@ -68,7 +71,7 @@ def choose_seeds(
         seeds = _of_phase(own, run) if run and is_later_phase else _proposed(own, run, me.begin_with)
         parent = JobSeeds.of(run.config) if run and me.begin_with and not is_later_phase else None
         if parent is None:
-            seeds = seeds._replace(order=order_seed(feed, seeds.order))
+            seeds = seeds._replace(order=order_seed(seeds.order))
         if me.checkpoints is not None and me.replicas > 1:
             seeds = _agreed(me, me.checkpoints, resumption.job_id, config, seeds)
         if parent not in (None, seeds) and not me.replica:
