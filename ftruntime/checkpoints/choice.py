@@ -221,7 +221,7 @@ class Start(NamedTuple):
     job_id:      the id in the launcher's folder
     owns_place:  whether the checkpoints lie inside that folder, and so move with it
     given:       the jobs in the path of ``--begin-with``, with only the checkpoints below that path
-    has_base:    whether the launch has that flag, also if ``given`` is not read yet
+    is_trial:    whether other arguments begin another job on the same host too
     """
 
     note: JobNote = JobNote()
@@ -229,7 +229,7 @@ class Start(NamedTuple):
     owns_place: bool = False
     given: Sequence[StoredJob] = ()
     export: Export | None = None
-    has_base: bool = False
+    is_trial: bool = False
 
 
 class Action(enum.Enum):
@@ -313,7 +313,7 @@ def _launched(start: Start, jobs: Sequence[StoredJob]) -> Choice:
         return _continued(with_linked(own))
     alike = [home.note for home in homes if is_alike(home.note)]
     candidates = [with_linked(_launched_as(note, jobs)) for note in alike]
-    if not (candidates or start.has_base):  # its arguments may only raise ``until``, or hold the time
+    if not (candidates or start.is_trial):  # its arguments may only raise ``until``, or hold the time
         at_home = (_launched_as(home.note, jobs) for home in homes if here.has_home_of(home.note))
         saved = list(filter(_newest, map(with_linked, at_home)))
         candidates = saved if len(saved) == 1 else []

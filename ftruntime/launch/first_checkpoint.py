@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint
-from ftruntime.checkpoints._kept import protect
+from ftruntime.checkpoints._kept import keep_file, protect
 from ftruntime.checkpoints.catalogue import below
-from ftruntime.checkpoints.choice import Action, choose
+from ftruntime.checkpoints.choice import Action, Start, StoredJob, choose
 from ftruntime.checkpoints.inventory import _remember_note, launch_facts, note_launch, read_launch
 from ftruntime.checkpoints.jobs import chosen, given_jobs, job_notes, note_job
 from ftruntime.checkpoints.object_path import is_url, location
@@ -73,7 +73,7 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
         own = choose(start, jobs).own
         seal_unlisted(checkpoints, [job.id for job in jobs if job.note.host and job not in own])
         start, jobs = launch_facts(folder, checkpoints)
-    start = start._replace(has_base=given is not None)
+    start = start._replace(is_trial=_is_trial(start, jobs, given, checkpoints))
     own = choose(start, jobs).own
     other_ids = {job.id for job in jobs if job not in own}  # their notes from release 0.6 may equal ours
     flag = BeginWith(folder, checkpoints, given)
@@ -123,12 +123,24 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
     return choice.checkpoint and str(location(choice.checkpoint).resolve())
 
 
+def _is_trial(start: Start, jobs: Sequence[StoredJob], given: Path | None, checkpoints: Path) -> bool:
+    """Whether ``--begin-with`` makes a launch with other arguments another job, as it would be in a new pod.
+    A base from elsewhere has never displaced an unfinished job, whose arguments may hold a deadline."""
+    if given is None:
+        return False
+    if checkpoints.resolve() in given.resolve().parents:
+        return True
+    last = choose(start, jobs).checkpoint
+    return bool(last) and keep_file(location(last)).exists()
+
+
 def loses_nothing(folder: Path, checkpoints: Path, begin_with: str) -> bool:
     """Return whether the job in ``folder`` can start from ``begin_with`` without passing over a newer
     checkpoint of its own."""
     try:
         start, jobs = launch_facts(folder, checkpoints)
-        start = start._replace(has_base=bool(read_launch(folder).given))
+        given = read_launch(folder).given
+        start = start._replace(is_trial=bool(given) and _is_trial(start, jobs, location(given), checkpoints))
         last = choose(start, jobs).checkpoint
     except (BadCheckpoint, ConfigError, OSError):
         return False

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from ftruntime.checkpoints import BadCheckpoint, Manifest
+from ftruntime.checkpoints._kept import protect
 from ftruntime.checkpoints.catalogue import RECORDED, durable
 from ftruntime.checkpoints.inventory import checkpoints_of, choose_checkpoints, job_id_of
 from ftruntime.checkpoints.jobs import are_separate
@@ -104,6 +105,8 @@ def test_each_trial_from_one_base_is_a_job_of_its_own(tmp_path, monkeypatch, hos
 
     assert trial("--lr=0.1") == base
     first = saved_in(place, folder, 9, "--lr=0.1")
+    if of_base == "outside":
+        protect(tmp_path / first)  # as a finished job does
     assert trial("--lr=0.2") == base
     second = saved_in(place, folder, 4, "--lr=0.2")
     assert (trial("--lr=0.1"), trial("--lr=0.2")) == (first, second), "the whole sweep was preempted"
@@ -112,11 +115,12 @@ def test_each_trial_from_one_base_is_a_job_of_its_own(tmp_path, monkeypatch, hos
     assert begins_with(place, folder, "--anew") == (second if socket.gethostname() == "e" else "")
 
 
-def test_an_emptied_folder_on_the_same_host_may_extend_its_only_job(tmp_path):
+@pytest.mark.parametrize("base", [None, "outside"])
+def test_an_emptied_folder_on_the_same_host_may_extend_its_only_job(tmp_path, base):
     saved = saved_in(tmp_path / "shared", tmp_path / "run", 4, "--steps=4")
     shutil.rmtree(tmp_path / "run")
     place = choose_checkpoints(tmp_path / "run", str(tmp_path / "shared"), ["--steps=8"])
-    assert first_checkpoint(tmp_path / "run", place, None) == saved
+    assert first_checkpoint(tmp_path / "run", place, base and tmp_path / base) == saved
 
 
 def test_a_job_takes_no_checkpoint_of_another_in_the_same_place(tmp_path):
