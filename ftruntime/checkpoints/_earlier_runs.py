@@ -30,7 +30,7 @@ from ftruntime.protocol.ledger import exhausted
 from ftruntime.protocol.milestones import name_of
 from ftruntime.protocol.setting import Scope
 
-from ._early_ends import EarlyEnds, trains_alike
+from ._early_ends import EarlyEnds, last_steps_before, trains_alike
 from ._kept import MARKS_FINISH, adopt_run, early_ends_in, early_file, keep_file, protect
 from .catalogue import (
     NAME,
@@ -68,12 +68,8 @@ def earlier_checkpoints(folder: Path) -> list[Path]:
     runs = runs_in(folder.parent, {})
     if (run := runs.get(folder)) is None or not run.key:
         return []
-    found: list[Path] = []
-    last_step, phase = run.config.origin.step, earlier_ends(folder)
-    for other, earlier in runs.items():
-        if earlier.key == run.key and earlier.number < run.number and earlier_ends(other) == phase:
-            found += [path for path in recorded(other) if step_in(path) <= last_step]
-            last_step = min(last_step, earlier.config.origin.step)
+    last_steps = last_steps_before(folder, run, runs)
+    found = (path for at, last in last_steps.items() for path in recorded(at) if step_in(path) <= last)
     return sorted(found, key=step_in)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from itertools import groupby
 from pathlib import Path
 from typing import Final
 
@@ -39,14 +40,9 @@ class EarlyEnds:
     def __init__(self, folder: Path, step: Step, runs: Mapping[Path, Run]) -> None:
         self._folder = folder
         self._run = run = runs[folder]
-        self._last_steps = {folder: step}
         ids = [run.job_id, *other_ids(folder.parent, run.job_id)] if run.job_id else []
-        step, phase = run.config.origin.step, earlier_ends(folder)
-        for other, earlier in runs.items():
-            is_earlier = earlier.job_id in ids and earlier.key == run.key and earlier.number < run.number
-            if is_earlier and earlier_ends(other) == phase:
-                self._last_steps[other] = step
-                step = min(step, earlier.config.origin.step)
+        own = {other: one for other, one in runs.items() if one.job_id in ids}
+        self._last_steps = {folder: step} | last_steps_before(folder, run, own)
         ends = (
             path
             for at, last in self._last_steps.items()
@@ -95,6 +91,20 @@ class EarlyEnds:
             for part in (path, *path.parent.glob(f"{path.name}.*")):  # it may point to an upload or draft
                 if NAME_OR_DRAFT.fullmatch(part.name):
                     _delete_if_own(part, reason)
+
+
+def last_steps_before(folder: Path, run: Run, runs: Mapping[Path, Run]) -> dict[Path, Step]:
+    """Return up to which step each earlier one of ``runs`` leads to ``run``, which is in ``folder``."""
+    phase = earlier_ends(folder)
+    earlier = (at for at, one in runs.items() if one.key == run.key and one.number < run.number)
+    found: dict[Path, Step] = {}
+    step = run.config.origin.step
+    # A run that has saved nothing shares its number with the next, whose steps it must not cut off.
+    for _, group in groupby(earlier, lambda at: runs[at].number):
+        folders = [at for at in group if earlier_ends(at) == phase]
+        found |= dict.fromkeys(folders, step)
+        step = min([step, *(runs[at].config.origin.step for at in folders)])
+    return found
 
 
 def _inputs_of(end: Path) -> dict[str, str]:

@@ -8,7 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from ftruntime.checkpoints._early_ends import last_steps_before
 from ftruntime.checkpoints.catalogue import recorded, step_in
+from ftruntime.checkpoints.runs import Run
+from ftruntime.protocol.config import JobConfig, Origin
 from tests.processes import Processes
 from tests.stores.disk import small_disk
 from tests.train.alone import await_storage
@@ -115,3 +118,13 @@ def test_an_argument_that_lasts_keeps_the_end_before_it_and_a_deadline_keeps_non
             job.fthsdp("launch", "--replicas=1", "--checkpoints=place", "--", "train.py", *arguments)
             assert job.statuses() == [0], job.output
     assert steps() == [4, 8, 10], job.output
+
+
+@pytest.mark.parametrize("tied", [("unsaved", "saved"), ("saved", "unsaved")])
+def test_a_pod_that_has_saved_nothing_hides_no_step_of_the_next_one(tmp_path, tied):
+    def run(number, step):
+        return Run(JobConfig(origin=Origin(step)), number=number)
+
+    runs = {tmp_path / name: run(1, 30) for name in tied} | {tmp_path / "first": run(0, 0)}
+    found = last_steps_before(tmp_path, run(2, 35), runs)
+    assert (found[tmp_path / "first"], found[tmp_path / "saved"]) == (30, 35)
