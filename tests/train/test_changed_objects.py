@@ -28,6 +28,8 @@ if "average" in sys.argv:
     state["average"] = torch.optim.swa_utils.AveragedModel(model)
 if "best" in sys.argv:
     state["best"] = {}
+if "tokens" in sys.argv:
+    state = {"tokens": {"seen": 0}}
 optimizer = torch.optim.AdamW(model.parameters())
 scheduler, scaler = torch.optim.lr_scheduler.StepLR(optimizer, 3), torch.amp.GradScaler("cpu", 256.0)
 more = {"scaler": scaler} if "scaler" in sys.argv else {}
@@ -76,6 +78,7 @@ def test_a_launch_with_another_object_names_it_and_is_not_restarted():
     launch(2)
     for name in ("average", "best"):
         assert f"[StepLR, counts], and the script [StepLR, {name}, counts]" in launch(4, name, status=1)[0]
+    assert "[StepLR, counts], and the script [StepLR, tokens]" in launch(4, "tokens", status=1)[0]
     assert launch(4)[1] == [2, 4, 4, 0]
 
 
@@ -83,6 +86,7 @@ def train_with(names, until):
     model = network()
     optimizer = torch.optim.AdamW(model.parameters())
     state = {"best": {"loss": until}, "average": {"weight": torch.zeros(2)}}
+    state |= {"lowest": {"loss": until}, "counts": {"tokens": 0}}
     own = {"scaler": torch.amp.GradScaler("cpu", 256.0)} if "scaler" in names else {}
     if "StepLR" in names:
         own["scheduler"] = torch.optim.lr_scheduler.StepLR(optimizer, 3)
@@ -108,13 +112,25 @@ def test_a_branch_with_or_without_a_scaler_trains_the_same_model(monkeypatch, be
 
 
 @pytest.mark.parametrize(
-    ("before", "after"), [("StepLR", "scaler"), ("scaler", "best"), ("", "average"), ("average", "")]
+    ("before", "after"),
+    [
+        ("StepLR", "scaler"),
+        ("scaler", "best"),
+        ("", "average"),
+        ("average", ""),
+        ("best", "counts"),
+        ("StepLR", "best"),
+    ],
 )
 def test_a_branch_with_other_objects_is_refused_for_good(monkeypatch, before, after):
     with pytest.raises(ConfigError) as refusal:
         branch(monkeypatch, before, after)
     assert f"[{before}], and the script [{after}]".replace("scaler", "") in str(refusal.value)
     assert refusal.value.is_final
+
+
+def test_a_branch_may_rename_an_object(monkeypatch):
+    torch.testing.assert_close(branch(monkeypatch, "best", "lowest"), train_with("best", 5))
 
 
 class Model(torch.nn.Linear):

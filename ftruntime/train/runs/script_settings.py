@@ -109,6 +109,8 @@ class ScriptSettings:
         """Raise MisfitError if the block cannot load a run's state because that has other objects. Only the
         run's settings ``before`` know their names."""
         try:
+            if _has_swapped_object(before, self.values):
+                raise OtherObjects(SAME_OBJECTS)
             yield
         except (OtherObjects, BadCheckpoint) as error:
             then, now = _objects_in(before), _objects_in(self.values)
@@ -214,6 +216,21 @@ def _objects_in(settings: Mapping[str, str]) -> set[str]:
     """Return the names of the schedulers and the script's own objects that ``settings`` describe."""
     names = (name.removeprefix(KEYS_OF) for name in settings if "." in name or name.startswith(KEYS_OF))
     return {name.partition(".")[0] for name in names} - set(_scalers_in(settings))
+
+
+def _has_swapped_object(before: Mapping[str, str], now: Mapping[str, str]) -> bool:
+    """Whether an object has given way to one with another name and other keys, which would load its values.
+    An object may be renamed, and a scheduler replaced."""
+
+    def keys_only_in(settings: Mapping[str, str], other: Mapping[str, str]) -> list[set[str]]:
+        return [
+            {key.partition(".")[2] for key in settings if key.startswith(f"{name}.")}
+            | ({CLASSES} if name.partition(" ")[0] in settings.get(CLASSES, "").split() else set())
+            for name in _objects_in(settings) - _objects_in(other)
+        ]
+
+    gone, added = keys_only_in(before, now), keys_only_in(now, before)
+    return bool(gone) and not all(any(new == old or new & old for old in gone) for new in added)
 
 
 def _is_scheduled(key: str) -> bool:
