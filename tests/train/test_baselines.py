@@ -88,7 +88,8 @@ def test_a_matmul_that_misses_the_cpus_breaks_a_tie_unless_all_miss_it():
     assert not overruled_by(wrong, 1, [Peer(0, wrong)], False)
 
 
-def test_a_file_is_an_output_once_a_process_writes_it_and_not_if_it_is_only_read(tmp_path):
+def test_a_file_is_an_output_once_a_process_writes_it_and_not_if_it_is_only_read(tmp_path, monkeypatch):
+    monkeypatch.setattr("ftruntime.train.runs.written_files._written", set())  # earlier tests may fill it
     files = written, renamed, read = [tmp_path / name for name in ("a.json", "b.json", "conf/a.json")]
     read.parent.mkdir()
     read.symlink_to(__file__)
