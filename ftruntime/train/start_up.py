@@ -63,7 +63,7 @@ from .membership.restarts import Request
 from .membership.script_inputs import ScriptInputs
 from .membership.standalone import Standalone
 from .model.layout import ReplicaLayout
-from .model.replica_collectives import at_first_rank, distinct, largest
+from .model.replica_collectives import at_first_rank, largest
 from .runs._finished_job import FinishedJob, warn_of_ended_phase
 from .runs._seed_choice import choose_seeds
 from .runs.phases import Phase
@@ -329,9 +329,7 @@ class StartUp:
                 own = self._resumption.as_requested()
                 warn_of_ended_phase(me.checkpoints / end.run / end.checkpoint, own, chosen.scheduler_names)
             return config
-        of_ranks = distinct(chosen.scheduler_names) if self._resumption.predecessor else []
-        schedulers = {name for held in of_ranks for name in held.value}
-        self._finished_job = FinishedJob(me, trainee, self._resumption, schedulers)
+        self._finished_job = FinishedJob(me, trainee, self._resumption, chosen.scheduler_names)
         if draw and self._resumption.earlier_data_digest in (None, ANY_DATA):
             same_data = False
             if me.position == 0:

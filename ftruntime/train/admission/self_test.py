@@ -36,7 +36,13 @@ from ftruntime.train.loop.body import Body
 from ftruntime.train.loop.sketch import sampled_state
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.life_numbers import read_store
-from ftruntime.train.model.replica_collectives import first_given, gathered, largest, of_first_rank
+from ftruntime.train.model.replica_collectives import (
+    first_given,
+    gathered,
+    largest,
+    largest_each,
+    of_first_rank,
+)
 from ftruntime.train.runs.resumption import QUIET_S, Resumption
 from ftruntime.train.state.trainee import TorchTrainee
 
@@ -79,10 +85,12 @@ class SelfTest:
         self._own = self._read(me.replica)
         # A seeded script has made the initial state itself, which saves reading it.
         if resumption.stateless and self._can_go_on():
-            if largest(self._own.state != self._state()):
+            frozen = trainee.frozen_weights.parts
+            differs, has_frozen = largest_each(self._own.state != self._state(), bool(frozen))
+            if differs:
                 if not resumption.load_initial_state():
                     self._error = "the job's initial state cannot be read"
-            elif largest(bool(trainee.frozen_weights.parts)):
+            elif has_frozen:
                 resumption.load_initial_state()  # compares checksums, so that pauses need not copy them
 
     def watching(self, work: Work) -> Iterator[Work]:

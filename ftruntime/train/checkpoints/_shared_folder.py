@@ -51,7 +51,7 @@ def refuse_unshared(place: Path, position: int) -> bool:
 
 def lack_of_files(draft: Path, writers: int, position: int, group: dist.ProcessGroup | None) -> str:
     """Return why ``draft`` lacks the files of one of its ``writers``, or "". All ranks must call it."""
-    if first_given("" if position else _unseen(draft, writers), group) is None:
+    if not of_first_rank("" if position else _unseen(draft, writers), group):
         return ""
     # After SIGTERM there is no time to wait for late files, and an older one proves as much.
     stamps = distinct(_stamp_of_settings(draft.parent), group)
@@ -60,8 +60,8 @@ def lack_of_files(draft: Path, writers: int, position: int, group: dist.ProcessG
     wait, problem = _Wait(), ""
     while position == 0 and (problem := _unseen(draft, writers)) and wait.sleep(problem):
         pass
-    found = first_given(problem, group)
-    return "" if found is None else f"{found.value}, even after {LATE_S:g} s: {REMEDY}"
+    problem = of_first_rank(problem, group)
+    return problem and f"{problem}, even after {LATE_S:g} s: {REMEDY}"
 
 
 def _unseen(draft: Path, writers: int) -> str:

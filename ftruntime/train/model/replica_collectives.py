@@ -129,9 +129,9 @@ def is_quick_on_host() -> bool:
     return dist.get_world_size() <= FEW_RANKS and _device(None) == "cpu"
 
 
-def of_first_rank(own: T) -> T:
+def of_first_rank(own: T, group: dist.ProcessGroup | None = None) -> T:
     """Return the value that rank 0 passes as ``own``. All ranks must call it."""
-    return _broadcast(own, 0, None) if dist.is_initialized() and dist.get_world_size() > 1 else own
+    return _broadcast(own, 0, group) if dist.is_initialized() and dist.get_world_size() > 1 else own
 
 
 def _uses_tree(group: dist.ProcessGroup | None) -> bool:

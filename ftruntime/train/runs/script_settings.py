@@ -20,7 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.membership.failure_report import MisfitError
-from ftruntime.train.model.replica_collectives import Held, distinct
+from ftruntime.train.model.replica_collectives import Held, distinct, distinct_each
 from ftruntime.train.state._object_pairs import SAME_OBJECTS, SCALER_KEY, OtherObjects
 from ftruntime.train.state.objects import StateObject
 from ftruntime.train.state.optimizers import options, plain_rates, set_options
@@ -51,7 +51,6 @@ class ScriptSettings:
         self._trainee = trainee
         # Those whose rates follow from their number of steps, and can be replayed.
         self._schedulers = [one for one in _schedulers(trainee) if not _needs_metric(one.target)]
-        self.scheduler_names = [one.name for one in _schedulers(trainee)]
         self._sets_rate = schedule is not None or bool(self._schedulers)
         self._options = [options(group) for group in trainee.optimizers.param_groups]
         self._objects = _plain_entries(trainee)
@@ -63,7 +62,10 @@ class ScriptSettings:
         given = {name: shown(value) for name, value in more.items()} | _structure(trainee)
         if (rates := _sampled_rates(trainee, schedule)) != _sampled_rates(trainee, schedule):
             given[_UNSTEADY] = "none"
-        self.values = of_replica(given | rates | _in_state(trainee))
+        own_names = [one.name for one in _schedulers(trainee)]
+        values, names = distinct_each(given | rates | _in_state(trainee), own_names)
+        self.values = merged_settings(values)
+        self.scheduler_names = {name for held in names for name in held.value}
 
     def before_edit(self, trained: bool) -> dict[str, str]:
         """Return the hyperparameters of an earlier run that did not record them, inferred from its loaded
