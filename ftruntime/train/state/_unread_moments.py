@@ -77,7 +77,7 @@ class LazyEntry(UserDict[Any, Any], dict[Any, Any]):  # type: ignore[misc]
         return len(self.entry)
 
     def __reversed__(self) -> Iterator[Any]:
-        return reversed(self.entry)
+        yield from reversed(self.entry)
 
     def __reduce_ex__(self, protocol: object) -> Any:
         # torch.load(weights_only=True) accepts this class, and refuses a call of dict.
