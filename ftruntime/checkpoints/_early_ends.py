@@ -78,7 +78,10 @@ class EarlyEnds:
         if len(self.paths) >= 3:
             before, after, last = map(_inputs_of, self.paths[-3:])
             if set(differing(before, after)) - set(differing(after, last)):
-                protect(self.paths.pop(-3))
+                between = range(step_in(self.paths[-3]), step_in(self.paths[-2]))
+                saved = (path for at in self._last_steps for path in recorded(at) if step_in(path) in between)
+                if not any(keep_file(path).exists() for path in saved):  # or that one is the change's base
+                    protect(self.paths.pop(-3))
 
     def delete(self, path: Path, reason: str) -> None:
         """Delete an early end. One from which a restart without a launcher may repeat a step is only left to

@@ -113,11 +113,11 @@ def test_launches_and_pods_keep_the_end_from_which_other_settings_began(start, t
 def test_an_argument_that_lasts_keeps_the_end_before_it_and_a_deadline_keeps_none(start, tmp_path):
     with Processes(tmp_path) as job:
         for end in (2, 4, 6, 8, 10):
-            Path("given").write_text(json.dumps({"end": end}))
+            Path("given").write_text(json.dumps({"end": end, "kept": 3}))
             arguments = f"--deadline={end}", "--kl-weight", "0.5" if end > 4 else "0.1"
             job.fthsdp("launch", "--replicas=1", "--checkpoints=place", "--", "train.py", *arguments)
             assert job.statuses() == [0], job.output
-    assert steps() == [4, 8, 10], job.output
+    assert steps() == [4, 6, 8, 10], job.output
 
 
 @pytest.mark.parametrize("tied", [("unsaved", "saved"), ("saved", "unsaved")])
