@@ -30,7 +30,7 @@ from ftruntime.protocol.ledger import exhausted
 from ftruntime.protocol.milestones import name_of
 from ftruntime.protocol.setting import Scope
 
-from ._early_ends import EarlyEnds, last_steps_before, trains_alike
+from ._early_ends import EarlyEnds, last_steps_before, recorded_up_to, trains_alike
 from ._kept import MARKS_FINISH, adopt_run, early_ends_in, early_file, keep_file, protect
 from .catalogue import (
     NAME,
@@ -38,7 +38,6 @@ from .catalogue import (
     is_published,
     is_sealed,
     is_valid,
-    recorded,
     remove_if_empty,
     step_in,
 )
@@ -68,9 +67,7 @@ def earlier_checkpoints(folder: Path) -> list[Path]:
     runs = runs_in(folder.parent, {})
     if (run := runs.get(folder)) is None or not run.key:
         return []
-    last_steps = last_steps_before(folder, run, runs)
-    found = (path for at, last in last_steps.items() for path in recorded(at) if step_in(path) <= last)
-    return sorted(found, key=step_in)
+    return sorted(recorded_up_to(last_steps_before(folder, run, runs)), key=step_in)
 
 
 def keep_finished(folder: Path, step: Step, lineage: Lineage, head: Head | None) -> None:

@@ -54,34 +54,37 @@ class EarlyEnds:
 
     def rotate(self, listed: Collection[str]) -> None:
         """Delete all but the newest ``checkpoints_kept``, except those that the head has ``listed``."""
+        if self.paths and step_in(self.paths[-1]) == self._last_steps[self._folder]:
+            self._note_inputs(self.paths[-1])
         self._keep_before_lasting_change()
         kept = self._run.config.checkpoints_kept
         if not (older := [path for path in self.paths[:-kept] if path.name not in listed]):
             return
-        saved = [
-            path for at, last in self._last_steps.items() for path in recorded(at) if step_in(path) <= last
-        ]
+        saved = recorded_up_to(self._last_steps)
         for path in older:
             if sum(step_in(one) > step_in(path) and _trust(one) >= _trust(path) for one in saved) >= kept:
                 self.delete(path, f"the job has stopped early {kept} more times (checkpoints_kept is {kept})")
 
+    def _note_inputs(self, end: Path) -> None:
+        program = self._run.program or Program()
+        words = program.arguments.split()
+        inputs = {str(place): word for place, word in enumerate([str(len(words)), *words])}
+        with suppress(OSError):  # a full disk must not prevent the deletions
+            if not _inputs_of(end):
+                write_note(early_file(end), inputs | program.variables)
+
     def _keep_before_lasting_change(self) -> None:
         """Keep an end for ever if an argument has changed after it, and then held for two ends. That may be
         the weight of a loss, which the Trainer does not see. A deadline changes every time."""
-        if self.paths and step_in(self.paths[-1]) == self._last_steps[self._folder]:
-            program = self._run.program or Program()
-            words = program.arguments.split()
-            inputs = {str(place): word for place, word in enumerate([str(len(words)), *words])}
-            with suppress(OSError):  # a full disk must not prevent the deletions
-                if not _inputs_of(self.paths[-1]):
-                    write_note(early_file(self.paths[-1]), inputs | program.variables)
-        if len(self.paths) >= 3:
-            before, after, last = map(_inputs_of, self.paths[-3:])
-            if set(differing(before, after)) - set(differing(after, last)):
-                between = range(step_in(self.paths[-3]), step_in(self.paths[-2]))
-                saved = (path for at in self._last_steps for path in recorded(at) if step_in(path) in between)
-                if not any(keep_file(path).exists() for path in saved):  # or that one is the change's base
-                    protect(self.paths.pop(-3))
+        if len(self.paths) < 3:
+            return
+        before, after, last = map(_inputs_of, self.paths[-3:])
+        if set(differing(before, after)) <= set(differing(after, last)):
+            return
+        between = range(step_in(self.paths[-3]), step_in(self.paths[-2]))
+        saved = (path for at in self._last_steps for path in recorded(at) if step_in(path) in between)
+        if not any(keep_file(path).exists() for path in saved):  # or that one is the change's base
+            protect(self.paths.pop(-3))
 
     def delete(self, path: Path, reason: str) -> None:
         """Delete an early end. One from which a restart without a launcher may repeat a step is only left to
@@ -108,6 +111,10 @@ def last_steps_before(folder: Path, run: Run, runs: Mapping[Path, Run]) -> dict[
         found |= dict.fromkeys(folders, step)
         step = min([step, *(runs[at].config.origin.step for at in folders)])
     return found
+
+
+def recorded_up_to(last_steps: Mapping[Path, Step]) -> list[Path]:
+    return [path for at, last in last_steps.items() for path in recorded(at) if step_in(path) <= last]
 
 
 def _inputs_of(end: Path) -> dict[str, str]:
