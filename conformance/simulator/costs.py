@@ -147,6 +147,7 @@ NOTES: Final = f"""\
 - If other hosts can take over, a network outage of over {GRACE_S:g} s may lose the unsaved steps. The limit
   is {HOST_GRACE_S:g} s if only one of the replica's hosts is cut off. A job of one replica is not restarted
   for a shorter freeze.
+- Where a shard of an iterable dataset ends, a step waits for a few storage calls, each for at most 2 s.
 - A hang is *outside the measured steps* if it comes during a start, its first step or a pause, or after the
   loop. So is one in the retry after a hang, or at a [line where stalls recur](operate.md#waits-and-hangs)."""
 

@@ -23,6 +23,7 @@ from ftruntime.protocol.ledger import SampleRange
 from ftruntime.train.checkpoints import tensor_files
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 from ftruntime.train.feeds.bookmarks import Bookmark, Bookmarks
+from ftruntime.train.feeds.shard_lengths import ShardLengths
 from ftruntime.train.state.trainee import TorchTrainee
 from tests.checkpoints.chosen import last_saved
 from tests.train.test_shelf import flat, trained
@@ -109,6 +110,29 @@ def test_a_loader_goes_on_without_its_positions_while_their_storage_stalls(tmp_p
     assert marks.newest(16) is None and len(calls) <= 2, "no thread is left behind for each bookmark"
     answers.set()
     assert "".join(capsys.readouterr()).count("has not answered") == 2
+
+
+def test_positions_reach_a_slow_disk_later_and_without_a_warning(tmp_path, monkeypatch, capsys):
+    marks, answers, mkdir = Bookmarks(tmp_path, 4), threading.Event(), Path.mkdir
+    monkeypatch.setattr(Path, "mkdir", lambda path, **options: answers.wait(30) and mkdir(path, **options))
+    monkeypatch.setattr("ftruntime.stalled_disk.WAIT_S", 60)
+    for number in (4, 8):
+        marks.save(Bookmark(number, 0, number, b"", "hash"))
+    assert marks.newest(8) is None
+    answers.set()
+    assert marks._disk._newest_ended.wait(30)
+    assert [marks.newest(number).number for number in (4, 8)] == [4, 8]
+    assert not "".join(capsys.readouterr())
+
+
+def test_an_epoch_ends_while_the_folder_of_its_shards_lengths_stalls(tmp_path, monkeypatch):
+    answers, answered = threading.Event(), []
+    monkeypatch.setattr(Path, "touch", lambda path, **options: answered.append(answers.wait(10)))
+    monkeypatch.setattr("ftruntime.stalled_disk.WAIT_S", 0.05)
+    lengths = ShardLengths(tmp_path, 2, lambda *_: iter(range(1, 8)))
+    assert max(lengths.of_others(shard=0, epoch=0, begins=0, length=5, passes=0)) == 7
+    assert not answered
+    answers.set()
 
 
 def test_a_checkpoint_alone_has_its_settings_and_skips(job, tmp_path):

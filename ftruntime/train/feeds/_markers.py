@@ -12,7 +12,7 @@ from ftruntime.stalled_disk import DiskCalls
 
 class Markers:
     """Keeps markers in folders or in an object store. Training can do without them, so errors are ignored,
-    and an object store that does not answer is awaited only briefly."""
+    and storage that does not answer is awaited only briefly."""
 
     def __init__(self) -> None:
         self._requests = DiskCalls()
@@ -20,25 +20,37 @@ class Markers:
     def create(self, marker: Path) -> bool:
         """Create ``marker``. Returns False only if another process has done so before."""
         try:
-            if (remote := as_object(marker)) is not None:
-                self._requests.unless_stalled(lambda: remote.write_bytes(b"", exclusive=True))
-            else:
-                marker.parent.mkdir(parents=True, exist_ok=True)
-                marker.touch(exist_ok=False)
+            self._requests.unless_stalled(lambda: _create(marker))
         except OSError as error:
             return not isinstance(error, FileExistsError)
         return True
 
     def names(self, folder: Path) -> list[str]:
         with suppress(OSError):
-            if (remote := as_object(folder)) is not None:
-                return sorted(self._requests.unless_stalled(remote.sizes))
-            return [file.name for file in folder.iterdir()]
+            return self._requests.unless_stalled(lambda: _names(folder))
         return []
 
     def delete_all(self, folder: Path) -> None:
-        if (remote := as_object(folder)) is None:
-            shutil.rmtree(folder, ignore_errors=True)
-        elif names := self.names(folder):
-            with suppress(OSError):
-                self._requests.unless_stalled(lambda: remote.unlink_in_bulk(names))
+        with suppress(OSError):
+            self._requests.unless_stalled(lambda: _delete_all(folder))
+
+
+def _create(marker: Path) -> None:
+    if (remote := as_object(marker)) is not None:
+        remote.write_bytes(b"", exclusive=True)
+    else:
+        marker.parent.mkdir(parents=True, exist_ok=True)
+        marker.touch(exist_ok=False)
+
+
+def _names(folder: Path) -> list[str]:
+    if (remote := as_object(folder)) is not None:
+        return sorted(remote.sizes())
+    return [file.name for file in folder.iterdir()]
+
+
+def _delete_all(folder: Path) -> None:
+    if (remote := as_object(folder)) is None:
+        shutil.rmtree(folder, ignore_errors=True)
+    elif names := _names(folder):
+        remote.unlink_in_bulk(names)

@@ -87,7 +87,8 @@ class Bookmarks:
         content = formats.header(number) + msgspec.msgpack.encode(fields)
         content += xxhash.xxh3_64_digest(content)
         if self.folder is not None:
-            self._try(lambda: self._disk.unless_stalled(lambda: self._write(mark.number, content)))
+            write = functools.partial(self._try, lambda: self._write(mark.number, content))
+            self._try(lambda: self._disk.in_background(write))
         if self._bucket is not None and not (self._upload and self._upload.is_alive()):
             put = functools.partial(self._put, self._bucket, mark.number, content)
             self._upload = RankThread(target=self._try, args=(put,), name="ft-bookmark", daemon=True)
