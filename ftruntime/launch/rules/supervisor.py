@@ -2,7 +2,7 @@
 job cannot go on. It is a state machine without I/O.
 
 The real launcher (``launcher.py``) and the emulated one both tell it what happened and carry out its answers,
-so the fuzzer runs the rules that real jobs run.
+so the fuzzer runs the rules that real jobs run, except ``Limits.retries_starts``, which the simulator runs.
 
     state    leaves to  when
     -------  ---------  --------------------------------------------------------------------------
