@@ -90,7 +90,8 @@ class RehearsedExecution(Execution):
         cls.resumes = bool(cls.rehearsal.replicas)
         if cls.rehearsal.folded:  # an index for the whole checkpoint would need the files of all ranks
             vars(dcp_storage).update(ONE_INDEX_RANKS=0, JOINED_ENTRIES=0)
-            # The disk need not have room for the shards of ranks without the script.
+            # Ranks without the script write no shards, so a save neither waits nor needs room for those.
+            vars(dcp_storage).update(lack_of_files=lambda *_: "")
             vars(dcp_storage).update(least_bytes=lambda trainee: sum(map(len, trainee.state())))
         # The checker expects sums that were not rounded on their way.
         used = replace(config, ftar=replace(config.ftar, sums=sums, wire_dtype="same"), stragglers="ignore")
