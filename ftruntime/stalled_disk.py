@@ -42,7 +42,7 @@ class DiskCalls:
         """Queue ``act``, which must handle its own errors. If the disk has been busy for ``WAIT_S``, raise
         TimeoutError without queueing it."""
         if not self._newest_ended.is_set() and time.monotonic() - self._idle_at_s > WAIT_S:
-            raise TimeoutError(f"the storage has not answered within {WAIT_S:.0f} s")
+            raise TimeoutError(f"the storage has not answered all writes within {WAIT_S:.0f} s")
         with suppress(TimeoutError):
             self._queue(act, MOMENT_S)  # without any wait, a fast caller could queue thousands of threads
 
