@@ -82,11 +82,25 @@ def test_a_launch_with_another_object_names_it_and_is_not_restarted():
     assert launch(4)[1] == [2, 4, 4, 0]
 
 
+class Meter:
+    """Saves its value under ``key``, and loads it from ``old_key`` too."""
+
+    def __init__(self, key, old_key):
+        self.key, self.old_key, self.value = key, old_key, 0
+
+    def state_dict(self):
+        return {self.key: self.value}
+
+    def load_state_dict(self, state):
+        self.value = state[self.key if self.key in state else self.old_key]
+
+
 def train_with(names, until):
     model = network()
     optimizer = torch.optim.AdamW(model.parameters())
     state = {"best": {"loss": until}, "average": {"weight": torch.zeros(2)}}
-    state |= {"lowest": {"loss": until}, "counts": {"tokens": 0}}
+    state |= {"lowest": {"loss": until}, "counts": {"tokens": 0}, "empty": {}, "eval.low": {"loss": until}}
+    state |= {"wrapper": Meter("inner", "loss"), "meter": Meter("total", "sum")}
     own = {"scaler": torch.amp.GradScaler("cpu", 256.0)} if "scaler" in names else {}
     if "StepLR" in names:
         own["scheduler"] = torch.optim.lr_scheduler.StepLR(optimizer, 3)
@@ -119,6 +133,7 @@ def test_a_branch_with_or_without_a_scaler_trains_the_same_model(monkeypatch, be
         ("", "average"),
         ("average", ""),
         ("best", "counts"),
+        ("best", "meter"),
         ("StepLR", "best"),
     ],
 )
@@ -129,8 +144,9 @@ def test_a_branch_with_other_objects_is_refused_for_good(monkeypatch, before, af
     assert refusal.value.is_final
 
 
-def test_a_branch_may_rename_an_object(monkeypatch):
-    torch.testing.assert_close(branch(monkeypatch, "best", "lowest"), train_with("best", 5))
+@pytest.mark.parametrize("name", ["lowest", "eval.low", "empty", "wrapper"])
+def test_a_branch_may_rename_an_object(monkeypatch, name):
+    torch.testing.assert_close(branch(monkeypatch, "best", name), train_with("best", 5))
 
 
 class Model(torch.nn.Linear):

@@ -110,21 +110,27 @@ class ScriptSettings:
     def naming_objects(self, before: Mapping[str, str]) -> Iterator[None]:
         """Raise MisfitError if the block cannot load a run's state because that has other objects. Only the
         run's settings ``before`` know their names."""
+        then, now = _objects_in(before), _objects_in(self.values)
         try:
-            if _has_swapped_object(before, self.values):
-                raise OtherObjects(SAME_OBJECTS)
             yield
-        except (OtherObjects, BadCheckpoint) as error:
-            then, now = _objects_in(before), _objects_in(self.values)
+            # Objects load by position, so they may be renamed, and a scheduler may be replaced.
+            if then - now and any(map(self._has_foreign_keys, now - then - self.scheduler_names)):
+                raise OtherObjects(SAME_OBJECTS)
+        except (OtherObjects, BadCheckpoint, KeyError) as error:  # the last is from a ``load_state_dict``
             # Tensors are stored under the names of their objects, so no checkpoint has those of a new one.
             with_tensors = {one.name for one in self._trainee.content.objects if one.parts}
-            is_cause = then != now if isinstance(error, OtherObjects) else with_tensors & (now - then)
+            is_cause = with_tensors & (now - then) if isinstance(error, BadCheckpoint) else then != now
             if before and is_cause:
                 raise MisfitError(
                     f"the checkpoint has the objects [{', '.join(sorted(then))}], and the script "
                     f"[{', '.join(sorted(now))}]: {SAME_OBJECTS}"
                 ) from None
             raise
+
+    def _has_foreign_keys(self, name: str) -> bool:
+        """Whether loading has replaced all keys that the script gave to the object ``name`` with others."""
+        own, loaded = self._objects.get(name), _plain_entries(self._trainee).get(name)
+        return bool(own and loaded and own.keys().isdisjoint(loaded))
 
     def impose(self, changed: Collection[str], step: int) -> None:
         """Overwrite the ``changed`` settings in the loaded state of ``step`` with the script's values.
@@ -218,21 +224,6 @@ def _objects_in(settings: Mapping[str, str]) -> set[str]:
     """Return the names of the schedulers and the script's own objects that ``settings`` describe."""
     names = (name.removeprefix(KEYS_OF) for name in settings if "." in name or name.startswith(KEYS_OF))
     return {name.partition(".")[0] for name in names} - set(_scalers_in(settings))
-
-
-def _has_swapped_object(before: Mapping[str, str], now: Mapping[str, str]) -> bool:
-    """Whether an object has given way to one with another name and other keys, which would load its values.
-    An object may be renamed, and a scheduler replaced."""
-
-    def keys_only_in(settings: Mapping[str, str], other: Mapping[str, str]) -> list[set[str]]:
-        return [
-            {key.partition(".")[2] for key in settings if key.startswith(f"{name}.")}
-            | ({CLASSES} if name.partition(" ")[0] in settings.get(CLASSES, "").split() else set())
-            for name in _objects_in(settings) - _objects_in(other)
-        ]
-
-    gone, added = keys_only_in(before, now), keys_only_in(now, before)
-    return bool(gone) and not all(any(new == old or new & old for old in gone) for new in added)
 
 
 def _is_scheduled(key: str) -> bool:
