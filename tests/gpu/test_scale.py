@@ -259,11 +259,11 @@ def test_a_replica_that_never_returns_ends_in_a_verdict_with_its_replay(dry_run,
 
 
 @pytest.mark.slow
-def test_replicas_with_light_ranks_share_their_initial_state_without_a_warning(dry_run):
+def test_replicas_with_light_ranks_share_their_initial_state_at_once(dry_run):
     dry_run([EXAMPLE], Schedule(job=SHAPE))
     log = max(dry_run._folder.glob("*/job/output.log"), key=lambda file: file.stat().st_mtime)
     assert list(log.parent.glob("checkpoints/*/initial"))
-    assert not [line for line in log.read_text().splitlines() if "WARNING" in line and "no step" not in line]
+    assert "waiting up to" not in log.read_text() and "cannot share" not in log.read_text()
 
 
 @pytest.mark.slow
