@@ -14,6 +14,7 @@ SCRIPT = """
 import errno, os, sys, time, torch
 from pathlib import Path
 from fthsdp import Trainer
+from ftruntime import limits
 from ftruntime.train.checkpoints import _shared_folder
 from tests.train.scripts import loader, loss_of, network
 
@@ -35,6 +36,8 @@ if "late" in habit:
     os.listdir = lambda *folder: [name for name in listdir(*folder) if name != "sums-1.json"]
 else:
     _shared_folder.LATE_S = 1.0
+if habit == "unmounted":  # the last save would be retried for ten minutes
+    limits.HANG_S, os.environ["FTHSDP_HANG_SECONDS"] = 1.0, "0"
 if habit == "full":
     sys.addaudithook(full)
 model, saves = network(), {"save_last": False} if habit == "no saves" else {"save_every": 50}
@@ -61,9 +64,6 @@ def on_two_hosts(folder, habit, is_shared):
         for rank in "01":
             job.working_directory = folder / rank
             job.start(sys.executable, "../train.py", habit, RANK=rank)
-        if habit == "unmounted":  # it would retry its last save for ten minutes
-            job.until_printed("even after")
-            job.close()
         statuses = job.statuses()
     assert not any(disk.glob("probe-*")) and not any(map(damage, recorded(disk)))
     return statuses, job.output, list(map(step_in, recorded(disk)))
@@ -85,8 +85,8 @@ def test_an_honest_job_trains_and_waits_only_for_a_late_file(tmp_path, habit):
 
 @pytest.mark.slow
 def test_a_save_fails_if_a_host_has_lost_its_mount_since_the_start(tmp_path):
-    _, output, saved = on_two_hosts(tmp_path, "unmounted", is_shared=True)
-    assert not saved and "all hosts must share" in output, output
+    statuses, output, saved = on_two_hosts(tmp_path, "unmounted", is_shared=True)
+    assert statuses[0] and not saved and "all hosts must share" in output, output
     assert "step 3 is saved" not in output
 
 

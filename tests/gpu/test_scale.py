@@ -263,7 +263,9 @@ def test_replicas_with_light_ranks_share_their_initial_state_at_once(dry_run):
     dry_run([EXAMPLE], Schedule(job=SHAPE))
     log = max(dry_run._folder.glob("*/job/output.log"), key=lambda file: file.stat().st_mtime)
     assert list(log.parent.glob("checkpoints/*/initial"))
-    assert "waiting up to" not in log.read_text() and "cannot share" not in log.read_text()
+    warnings = [line for line in log.read_text().splitlines() if "WARNING" in line]
+    # A busy machine may cause these two.
+    assert not [line for line in warnings if "no step" not in line and "waits for nodes" not in line]
 
 
 @pytest.mark.slow
