@@ -13,6 +13,7 @@ import tempfile
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import numpy as np
@@ -30,11 +31,13 @@ from ftruntime.checkpoints.object_path import location
 from ftruntime.checkpoints.request_counts import admission_requests, restore_requests, save_requests
 from ftruntime.checkpoints.rotation import refuse_unusable
 from ftruntime.checkpoints.runs import Run
+from ftruntime.driver.checksums import range_check
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Checkpoint, Written
-from ftruntime.train.checkpoints import dcp_storage, tensor_files
+from ftruntime.train.checkpoints import dcp_storage, linking, tensor_files
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
+from ftruntime.train.checkpoints.restore import Loaded
 from ftruntime.train.state.trainee import TorchTrainee
 from tests.driver.launched import Launched
 from tests.launch.job_lives import play
@@ -452,3 +455,17 @@ def test_the_server_copies_a_branchs_initial_state_or_else_it_is_uploaded(
     (file,) = place.glob("second/*/initial*/*.distcp")
     assert not damage(file.parent.with_name("initial"))
     assert TorchShelf(file.parents[1], trainee, 0, 1, "0-0").read("initial", len(state)).tobytes() == state
+
+
+def test_a_repeated_copy_that_fails_leaves_the_published_initial_state_whole(place, monkeypatch):
+    def throttle(source, url):
+        raise OSError("SlowDown")
+
+    monkeypatch.setattr(linking, "LINKED_BYTES", 0)
+    trainee, me = trained(), SimpleNamespace(replica=0, life=0, position=0)
+    TorchShelf(place / "old", trainee, 0, 1, "0-0").write("step-1-0123abcd", state := flat(trainee))
+    loaded, final = Loaded(place / "old" / "step-1-0123abcd", range_check(state)), place / "new" / "initial"
+    assert linking.link_unchanged(trainee, me, loaded, final)
+    monkeypatch.setattr(object_path.ObjectPath, "copy_to", throttle)
+    linking.link_unchanged(trainee, me, loaded, final)
+    assert not damage(final)

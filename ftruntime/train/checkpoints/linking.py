@@ -21,6 +21,7 @@ from ftruntime.checkpoints.catalogue import (
     draft_of,
     durable,
     files_of,
+    is_pointed_to,
     publish,
     read_sums,
     sums_of,
@@ -62,9 +63,15 @@ def link_unchanged(trainee: TorchTrainee, me: Environment, loaded: Loaded | None
             inform(f"replica {me.replica} uploads the run's initial state, since a copy has failed: {error}")
     with contextlib.suppress(OSError, BadCheckpoint):
         has_failed = largest(not is_linked)
-        at_first_rank(me.position, lambda: delete(draft) if has_failed else publish(draft, final))
+        at_first_rank(me.position, lambda: _discard(draft) if has_failed else publish(draft, final))
         return not has_failed
     return False
+
+
+def _discard(draft: Path) -> None:
+    """Delete ``draft``, unless an earlier call has published it. A slow store may have hidden that."""
+    if not is_pointed_to(draft):
+        delete(draft)
 
 
 def _store_of(path: Path) -> str:
