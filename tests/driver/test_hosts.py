@@ -243,6 +243,18 @@ def test_a_host_that_always_fails_is_replaced_even_by_one_that_has_hung(site):
     site.expect("aabb", "ccdd")
 
 
+@pytest.mark.slow
+def test_a_host_that_has_failed_often_is_healthy_again_once_it_is_admitted(site):
+    for _ in range(5):
+        site.fail("b")
+        site.expect("aabb", "ccdd")
+    assert site.tell("admit", "--host", "b").exit_code == 0
+    site.pool._records.note("e", suspect=True)
+    site.join("e")
+    site.fail("b")
+    site.expect("aabb", "ccdd")
+
+
 def test_a_check_runs_before_each_life_and_on_spares_and_a_host_returns_when_it_passes(site, tmp_path):
     broken = tmp_path / "broken"
     broken.touch()

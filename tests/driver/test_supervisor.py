@@ -63,13 +63,36 @@ def test_a_script_that_starts_elsewhere_is_retried_with_a_backoff(failures, has_
 @pytest.mark.parametrize("seconds", [1.0, 100.0])
 @pytest.mark.parametrize("tries", [1, 2, 5])
 def test_a_script_that_fails_everywhere_gets_no_further_start(tries, seconds):
-    made = supervisor(tries)
+    made, end = supervisor(tries), BAD_SCRIPT._replace(node="a" if tries > 1 else "")
     for _ in range(tries):
         made.started(1, 0.0)
-        live(made, 0, BAD_SCRIPT, seconds=seconds)
-        made.failed(1, BAD_SCRIPT, seconds)
+        live(made, 0, end, seconds=seconds)
+        made.failed(1, end, seconds)
         made.gone(1)
     assert made[0].state is made[1].state is ProcessState.AWAY
+
+
+def test_with_one_try_a_replica_gets_another_node_until_the_others_fail_too():
+    made = supervisor(tries=1)
+    made.started(1, 0.0)
+    assert live(made, 0, BAD_SCRIPT).state is ProcessState.RESTING
+    made.started(0, 1.0)
+    for replica in (1, 0):
+        assert made.failed(replica, BAD_SCRIPT, 2.0).state is ProcessState.AWAY
+
+
+def test_an_earlier_failure_of_another_replica_does_not_acquit_a_host_that_always_fails():
+    made = supervisor()
+    live(made, 1, BAD_SCRIPT._replace(node="b"))
+    made.started(1, 0.0)
+    made.registered(1, 1)
+    acquitted = []
+    for _ in range(3):
+        live(made, 0, BAD_SCRIPT)
+        made.blamed(0, ["a"])
+        acquitted.append(len(made.acquit()))
+    assert acquitted == [1, 0, 0]
+    assert len(made.acquit(passed=0, nodes=["a"])) == 2
 
 
 def test_a_replica_that_waits_for_another_gpu_until_the_end_has_not_failed():

@@ -46,7 +46,7 @@ class HostRecord(msgspec.Struct, frozen=True):
 
     node:       the name of the ``fthsdp node`` process that ran on the host when the record last changed
     failed_at:  the Unix time of the last failure, which ``cause`` describes
-    suspect:    whether a rank has hung or computed wrongly there, so that the host is chosen last
+    suspect:    whether it is chosen last, since ranks have hung, computed wrongly or often crashed there
     reason:     why it is excluded
     """
 

@@ -361,7 +361,9 @@ class NodePool:
             )
             if charge.cause in ("crash", "hang"):
                 withdrawals[part.node] = functools.partial(self._withdraw, host, self._records[host].suspect)
-            self._records.failed(host, part.node, reason, suspect=charge.cause != "crash" and not is_proved)
+            is_frequent = (self._records[host].failures + 1) % _SUSPECT_FAILURES == 0  # also after ``admit``
+            is_suspect = (charge.cause != "crash" or is_frequent) and not is_proved
+            self._records.failed(host, part.node, reason, suspect=is_suspect)
             if part.assignment.first or not (self._job.torchrun and self._job.torchrun.master):
                 self._unseat(part)  # but a script may count on rank 0 at --master-addr
             if is_proved:
@@ -467,10 +469,7 @@ class NodePool:
         def offer(node: _Node) -> Host:
             broken = len(lost.intersection(_gpus(node.report.name, self._job.local_ranks))) if lost else 0
             # A suspect that has been seated again is not swapped out for another's failure.
-            record = self._records[node.host]
-            suspect = (
-                record.suspect or record.failures >= _SUSPECT_FAILURES
-            ) and node.report.name not in seated
+            suspect = self._records[node.host].suspect and node.report.name not in seated
             return Host(node.report.name, node.report.place, 2 * broken + suspect)
 
         nodes = list(self._candidates(replica))

@@ -112,10 +112,12 @@ class Verdict(NamedTuple):
 
 
 class Blame(NamedTuple):
-    """Names a ``node`` that is blamed for a ``failure`` until the job shows it to be innocent."""
+    """Names a ``node`` that is blamed for a ``failure`` until the job shows it to be innocent. If the
+    failure ``is_own``, another replica has shown that the script starts, whatever it has met before."""
 
     failure: OpenFailure
     node: str
+    is_own: bool = False
 
 
 class Backoff(NamedTuple):
@@ -583,7 +585,7 @@ class Supervisor:
             return True
         if replica.registered and not end.gpu_error:  # none has got further
             return False
-        few = max(0, self.tries - 2) if end.gpu_error else self.tries - 2
+        few = max(0, self.tries - 2) if end.node else self.tries - 2  # one try must leave room for a spare
         return any(
             other.registered
             or other.policy.immediate <= few
@@ -705,8 +707,10 @@ class Supervisor:
 
     def blamed(self, number: Replica, nodes: Iterable[str]) -> list[Blame]:
         """Record that ``nodes`` are blamed for the replica's last end. Return what may be withdrawn."""
-        failure = self[number].life.failure
-        new = [] if failure is None else [Blame(failure, node) for node in nodes]
+        replica = self[number]
+        failure = replica.life.failure
+        is_own = replica.verdict.state is ProcessState.RESTING and 0 < self.tries <= replica.policy.immediate
+        new = [] if failure is None else [Blame(failure, node, is_own) for node in nodes]
         self.blames += new
         return new
 
@@ -716,7 +720,8 @@ class Supervisor:
         innocent = [
             blame
             for blame in self.blames
-            if blame.failure.is_common or (blame.failure.step == passed and blame.node in nodes)
+            if (blame.failure.is_common and not blame.is_own)
+            or (blame.failure.step == passed and blame.node in nodes)
         ]
         self.blames = [b for b in self.blames if b not in innocent and b.failure in self.progress.open]
         return innocent
