@@ -14,6 +14,7 @@ from ._log_history import Entry, LogHistory
 from ._tracker_errors import TrackerErrors
 
 _TRACKERS: Final = "transformers.integrations"
+_HANDLERS: Final = "transformers.trainer_callback"
 
 
 class Logs:
@@ -43,9 +44,11 @@ class Logs:
         """Hold the trackers' errors in the updates of this block, and raise one that is left at its end."""
         handler, trainee = self._trainer.callback_handler, self._trainer.job.trainee
         call_all = handler.call_event
+        # One of the script's own, as SetFit has, must get each event once and with all callbacks.
+        is_stock = getattr(call_all, "__module__", "") == _HANDLERS and not hasattr(call_all, "__wrapped__")
 
         def call_event(event: str, args: Any, state: Any, control: Any, **more: Any) -> Any:
-            if not trainee.updating:
+            if not (is_stock and trainee.updating):
                 return call_all(event, args, state, control, **more)
             # One by one: a callback behind a failed tracker may change the state that is about to be saved.
             single = copy.copy(handler)

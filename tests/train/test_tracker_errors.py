@@ -1,6 +1,7 @@
 """After a tracker's error, an adapter's job saves its step and then raises that error."""
 
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -60,12 +61,13 @@ def in_scratch_folder(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "excepthook", sys.excepthook)
 
 
-def train(folder, *callbacks, resume=None):
+def train(folder, *callbacks, resume=None, adapt=lambda handler: None):
     transformers.set_seed(0)
     args = transformers.TrainingArguments(folder, max_steps=6, logging_steps=2, report_to=[], use_cpu=True)
     data = [{"x": x} for x in torch.randn(64, 4)]
     kind = fault_tolerant(transformers.Trainer)
     trainer = kind(Model(4, 1), args, train_dataset=data, callbacks=[*callbacks, RaisesEpsilon()])
+    adapt(trainer.callback_handler)
     try:
         trainer.train(resume)
     finally:
@@ -99,6 +101,24 @@ def test_the_scripts_own_callback_can_still_reject_an_update(event, error, saved
     with pytest.raises(error):
         train("out", type("Own", (transformers.TrainerCallback,), {event: fail})())
     assert saved_steps() == saved
+
+
+@pytest.mark.parametrize("is_subclass", [False, True])
+def test_the_scripts_own_call_event_gets_each_event_once(is_subclass):
+    events, stock = [], transformers.trainer_callback.CallbackHandler
+
+    def call_event(handler, event, *arguments, **more):
+        events.append(event)
+        return stock.call_event(handler, event, *arguments, **more)
+
+    def adapt(handler):
+        if is_subclass:
+            handler.__class__ = type("Own", (stock,), {"call_event": call_event})
+        else:
+            handler.call_event = partial(call_event, handler)
+
+    train("out", adapt=adapt)
+    assert events.count("on_step_end") == 6
 
 
 def test_torchtitan_trains_no_step_twice(tmp_path):
