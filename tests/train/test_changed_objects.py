@@ -101,6 +101,7 @@ def train_with(names, until):
     state = {"best": {"loss": until}, "average": {"weight": torch.zeros(2)}}
     state |= {"lowest": {"loss": until}, "counts": {"tokens": 0}, "empty": {}, "eval.low": {"loss": until}}
     state |= {"wrapper": Meter("inner", "loss"), "meter": Meter("total", "sum")}
+    state["amp"] = torch.amp.GradScaler("cpu", enabled="disabled" not in names)
     own = {"scaler": torch.amp.GradScaler("cpu", 256.0)} if "scaler" in names else {}
     if "StepLR" in names:
         own["scheduler"] = torch.optim.lr_scheduler.StepLR(optimizer, 3)
@@ -130,6 +131,7 @@ def test_a_branch_with_or_without_a_scaler_trains_the_same_model(monkeypatch, be
     [
         ("StepLR", "scaler"),
         ("scaler", "best"),
+        ("scaler", "empty"),
         ("", "average"),
         ("average", ""),
         ("best", "counts"),
@@ -147,6 +149,10 @@ def test_a_branch_with_other_objects_is_refused_for_good(monkeypatch, before, af
 @pytest.mark.parametrize("name", ["lowest", "eval.low", "empty", "wrapper"])
 def test_a_branch_may_rename_an_object(monkeypatch, name):
     torch.testing.assert_close(branch(monkeypatch, "best", name), train_with("best", 5))
+
+
+def test_a_branch_may_disable_a_scaler_in_its_state(monkeypatch):
+    torch.testing.assert_close(branch(monkeypatch, "best amp", "best amp disabled"), train_with("best", 5))
 
 
 class Model(torch.nn.Linear):

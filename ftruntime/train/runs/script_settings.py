@@ -116,6 +116,9 @@ class ScriptSettings:
             # Objects load by position, so they may be renamed, and a scheduler may be replaced.
             if then - now and any(map(self._has_foreign_keys, now - then - self.scheduler_names)):
                 raise OtherObjects(SAME_OBJECTS)
+            for name in now - then if _scalers_in(before) else ():
+                if SCALER_KEY in _plain_entries(self._trainee).get(name, ()):  # a new dict in its place
+                    raise OtherObjects(SAME_OBJECTS)
         except (OtherObjects, BadCheckpoint, KeyError) as error:  # the last is from a ``load_state_dict``
             # Tensors are stored under the names of their objects, so no checkpoint has those of a new one.
             with_tensors = {one.name for one in self._trainee.content.objects if one.parts}

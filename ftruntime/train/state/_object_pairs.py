@@ -25,7 +25,7 @@ def paired(objects: Sequence[StateObject], states: Sequence[Any]) -> list[tuple[
     """Return each object with the one of ``states`` that it must load. A GradScaler may have none, or be
     gone, since it finds its scale by itself. Raises OtherObjects."""
     own = {one: unpack(one.values) for one in objects}
-    if list(map(_is_scaler, own.values())) == list(map(_is_scaler, states)):
+    if len(own) == len(states) and all(map(_may_load, own.values(), states)):
         return list(zip(objects, states, strict=True))
     # The Hugging Face adapter moves its scheduler among the named objects if it has a scaler.
     rest = sorted((one for one in objects if not _is_scaler(own[one])), key=lambda one: _has_steps(own[one]))
@@ -44,6 +44,11 @@ def paired(objects: Sequence[StateObject], states: Sequence[Any]) -> list[tuple[
         *zip(rest, stored, strict=True),
         *zip(scalers, filter(_is_scaler, reversed(states)), strict=False),
     ]
+
+
+def _may_load(own: Any, stored: Any) -> bool:
+    """An object without values, such as a disabled GradScaler in state=, may have been a scaler."""
+    return _is_scaler(own) == _is_scaler(stored) or own == {}
 
 
 def _is_scaler(values: Any) -> bool:
