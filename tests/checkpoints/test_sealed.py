@@ -135,6 +135,27 @@ def test_an_epoch_ends_while_the_folder_of_its_shards_lengths_stalls(tmp_path, m
     answers.set()
 
 
+def test_a_rank_reads_no_further_shard_once_a_late_list_of_lengths_has_come(tmp_path, monkeypatch):
+    (tmp_path / "0").mkdir()
+    for shard in range(1, 4):
+        (tmp_path / "0" / f"{shard}-7").touch()
+    answers, iterdir, read = threading.Semaphore(0), Path.iterdir, []
+
+    def count(shard, *_):
+        read.append(shard)
+        answers.release()  # each list comes only after the rank has given up waiting for it
+        assert lengths._markers._requests._newest_ended.wait(30)
+        yield from range(1, 8)
+
+    lengths = ShardLengths(tmp_path, 4, count)
+    monkeypatch.setattr(lengths, "_note", lambda *_: None)
+    monkeypatch.setattr(Path, "iterdir", lambda path: answers.acquire(timeout=30) and iterdir(path))
+    monkeypatch.setattr("ftruntime.stalled_disk.WAIT_S", 0.05)
+    assert max(lengths.of_others(shard=0, epoch=0, begins=0, length=5, passes=0)) == 7
+    answers.release()
+    assert read == [1]
+
+
 def test_a_checkpoint_alone_has_its_settings_and_skips(job, tmp_path):
     path = job.save(40)
     alone = shutil.copytree(path, tmp_path / "elsewhere" / "best")

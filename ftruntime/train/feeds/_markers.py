@@ -16,6 +16,7 @@ class Markers:
 
     def __init__(self) -> None:
         self._requests = DiskCalls()
+        self._listed: dict[Path, list[str]] = {}  # the newest answer, which may have come late
 
     def create(self, marker: Path) -> bool:
         """Create ``marker``. Returns False only if another process has done so before."""
@@ -26,9 +27,14 @@ class Markers:
         return True
 
     def names(self, folder: Path) -> list[str]:
+        """Return the markers in ``folder``, or those of an earlier call if the storage answers late."""
+
+        def list_them() -> None:
+            self._listed = {folder: _names(folder)}
+
         with suppress(OSError):
-            return self._requests.unless_stalled(lambda: _names(folder))
-        return []
+            self._requests.unless_stalled(list_them)
+        return self._listed.get(folder, [])
 
     def delete_all(self, folder: Path) -> None:
         with suppress(OSError):
