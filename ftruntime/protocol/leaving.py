@@ -106,6 +106,11 @@ class Leaving:
             return self._dismiss() if is_stopped else Then.NOTHING
         is_stored = bool(head.stored(head.end.lineage))
         if self.nobody_stays(head, session) and not (ranks.is_committing or saving.is_pending(head, session)):
+            # With save_last=False, an error first passes for a break, and the store may still show the record
+            # which said that this replica saves no more. Its ranks can save once their order is carried out.
+            own = session.client.members.record(session.me)
+            if is_stopped and ranks.is_changing and not is_stored and own is not None and own.unsaved:
+                return Then.NOTHING
             # The plan may name only holders that have died since, so that nobody has the turn to save.
             if is_stopped and not ranks.is_changing and ranks.held.lineage == head.end.lineage:
                 return self._save_alone(head, saving, ranks, out)

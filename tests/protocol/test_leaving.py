@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from ftruntime.protocol import messages as m
 from ftruntime.protocol import store
 from ftruntime.protocol.leader import Leader
@@ -17,6 +19,7 @@ from .builders import (
     catch_up_plan,
     closed,
     committed,
+    head_at,
     head_of,
     job,
     life,
@@ -210,6 +213,25 @@ def test_a_stopped_replica_saves_no_half_applied_update():
     assert not c.asked(m.WriteCheckpoint)
     c.done()
     assert c.asked(m.WriteCheckpoint)[0].name.startswith("step-3-")
+
+
+@pytest.mark.parametrize(("outcome", "step"), [("dropped", 2), ("applied", 3)])
+def test_an_error_that_first_looks_like_a_break_is_saved_after_the_pending_order(outcome, step):
+    """With ``save_last=False``, a loop that an exception has left first publishes that it will not save."""
+    alone = job(replicas=1, min_replicas=1)
+    head = head_at(alone, 2)
+    c = Chair(alone, head)
+    if outcome == "applied":
+        c.yes(head.round)
+    c.see(committed(alone, head) if outcome == "applied" else closed(head))
+    c.leader.session.done = True
+    c._happens(c.leader.pause, True)
+    c.hear(c.leader.session.said)
+    assert c.leader.session.said.unsaved
+    c._happens(c.leader.stopped)
+    assert not c.asked(m.Dismiss)
+    c.done()
+    assert c.asked(m.WriteCheckpoint)[0].name.startswith(f"step-{step}-")
 
 
 def test_a_checkpoint_saved_without_the_store_is_adopted_unless_the_job_has_rolled_back():
