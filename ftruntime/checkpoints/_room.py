@@ -50,8 +50,8 @@ class JobDisk:
 
     def make_room(self, step: int) -> bool:
         """Delete one checkpoint ahead of a save of ``step``, and return whether any could go. It is the next
-        that rotation would delete, or else one that a rollback has given up, or else the early end that
-        the next one would displace."""
+        that rotation would delete, or else one that a rollback has given up, or else an early end that is
+        older than the newest ``checkpoints_kept``."""
         given_up = [path for path in self._saved if not is_valid(path)]
         valid = [path for path in self._saved if path not in given_up and step_in(path) <= step]
         valid = [path for path in valid if not path.name.endswith(SKIPPING)]
@@ -64,7 +64,8 @@ class JobDisk:
                 return True
         if self._folder in self._all_runs:
             ends = EarlyEnds(self._folder, step, self._all_runs)
-            for path in (path for path in ends.paths[: -self._spared] if path not in trusted):
+            kept = max(SPARED, self._all_runs[self._folder].config.checkpoints_kept)
+            for path in (path for path in ends.paths[:-kept] if path not in trusted):
                 ends.delete(path, NO_ROOM)
                 return True
         return False

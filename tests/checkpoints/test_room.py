@@ -44,7 +44,8 @@ def steps_in(folder):
         (3, "usual usual -candidate -candidate", [2, 3, 4]),
         (3, "usual withdrawn withdrawn", [1]),
         (3, "early early usual usual usual", [1, 2, 4, 5]),
-        (3, "kept early early early", [1, 3, 4]),
+        (3, "kept early early early", [1, 2, 3, 4]),
+        (3, "kept early early early early", [1, 3, 4, 5]),
     ],
 )
 def test_a_disk_that_stays_full_loses_only_what_can_be_spared(tmp_path, kept, kinds, left):
