@@ -41,7 +41,8 @@ def test_every_command_of_the_page_runs_here():
 
 @pytest.mark.parametrize("name", ["one_gpu", "OnGpu"])
 def test_on_mock_gpus(name, tmp_path):
-    run(name, sys.executable, {"PYTHONPATH": f"{ROOT}/tests/gpu_host/mock{os.pathsep}{ROOT}"}, tmp_path)
+    path = f"{ROOT}/tests/gpu_host/mock{os.pathsep}{ROOT}"
+    run(name, sys.executable, {"PYTHONPATH": path, "PYTEST_PLUGINS": "intended_race"}, tmp_path)
 
 
 @pytest.mark.parametrize("name", ["TestNccl", "real_gpus"])
