@@ -33,7 +33,7 @@ from ftruntime.protocol.leaving import GROWS
 from ftruntime.stalled_disk import RUN_FOLDER
 from ftruntime.step_count import StepCount
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
-from ftruntime.wire import Loop, PeerIdentity
+from ftruntime.wire import Loop, PeerIdentity, Timer
 
 from ._history import HistoryKeeper
 from ._monitoring import Monitoring, Snapshot
@@ -80,6 +80,7 @@ class _Replica:
         self.running: set[Position] = set()
         self.failed: dict[Position, int] = {}  # statuses of the ranks that failed before the rest were killed
         self.leader: RankEndpoint | None = None
+        self.rest: Timer | None = None  # starts it after its backoff
         self.waiting = ""  # why it cannot start
         self.prompt = ""  # names its rank at a debugger's prompt
         self.is_optional = False  # it waits for hosts that the job can do without
@@ -263,6 +264,12 @@ class Launcher:
 
     def _start_all(self) -> None:
         for replica in self._replicas.values():
+            self._start(replica)
+
+    def _end_rest(self, replica: _Replica) -> None:
+        if replica.rest is not None:
+            replica.rest.cancel()
+            replica.rest = None
             self._start(replica)
 
     def _start(self, replica: _Replica) -> None:
@@ -535,7 +542,7 @@ class Launcher:
         if restarts:
             replica.life += 1
             rest_s = self.supervisor.next_rest_s(number, self._loop.now())
-            self._loop.after(rest_s, lambda: self._start(replica))
+            replica.rest = self._loop.after(rest_s, partial(self._end_rest, replica))
         self._state_changed(replica)
 
     def _charge(self, replica: _Replica, verdict: Verdict) -> tuple[Verdict, Charge]:
@@ -603,6 +610,8 @@ class Launcher:
             self._publish_job()
         self._publish(replica)
         self._changed(replica.number)
+        for number in self.supervisor.last_tries():
+            self._end_rest(self._replicas[number])
 
     def _publish(self, replica: _Replica) -> None:
         """Put the replica's state into the store, where ``fthsdp status`` reads it."""

@@ -33,6 +33,9 @@ FIRST = head_of(CONFIG, train_plan(CONFIG, 1))
 BACKOFF = Backoff(1.0, 1.0, 300.0)
 KILLED, ERROR = LifeEnd("SIGKILL", Ended.KILLED), LifeEnd("exit 1", Ended.ERROR)
 RAISED = ERROR._replace(record=FailureRecord(1, "KeyError", "KeyError"))
+TERMINATED = LifeEnd("SIGTERM", Ended.KILLED, terminated=True)
+UNSTARTED = LifeEnd("it cannot be started", Ended.UNSTARTED)
+START_FAILURES = st.sampled_from([KILLED, ERROR, TERMINATED, UNSTARTED])
 FAILURES = st.sampled_from([KILLED, ERROR, RAISED, LifeEnd("hang", Ended.HUNG)])
 REPLICAS = st.integers(0, 2)
 DOOMS = ("fails to start", "hangs at its start", "fails at a step", "rolls back", "has no hosts")
@@ -228,6 +231,66 @@ class Trainers(RuleBasedStateMachine):
         assert spent or not job.policy.cannot_go_on(job.needed, job.now)
 
 
+class FailingStarts(RuleBasedStateMachine):
+    """One replica joins a job, and all others fail at every start, until a passing cause is gone."""
+
+    @initialize(replicas=st.integers(2, 3), needed=st.integers(1, 2), tries=st.integers(1, 2))
+    def launch(self, replicas, needed, tries):
+        self.job, self.tries = TrainerJob(replicas, needed, Limits(tries)), tries
+        self.job.start(0, joins=True)
+        self.others = self.job.replicas[1:]
+
+    def fail_all(self, job, failure):
+        job.now += 100
+        job.commit()
+        for replica in set(self.others) - set(job.joined):
+            job.policy.started(replica, job.now, missing=(1,) if failure is UNSTARTED else ())
+            job.end(replica, failure)
+            assert not job.policy.last_tries()
+
+    @rule(failure=START_FAILURES)
+    def fail(self, failure):
+        if not self.job.policy.cannot_go_on(self.job.needed, self.job.now):
+            self.fail_all(self.job, failure)
+
+    @rule(failure=START_FAILURES)
+    def only_a_job_that_needs_one_of_them_ends(self, failure):
+        fork = copy.deepcopy(self.job)
+        for _ in range(8):  # 600 s of patience pass in seven of these
+            self.fail_all(fork, failure)
+        assert bool(fork.policy.cannot_go_on(fork.needed, fork.now)) == (fork.needed > 1)
+
+    @rule(has_trained=st.booleans(), is_finished=st.booleans())
+    def the_end_waits_only_for_those_with_tries_left(self, has_trained, is_finished):
+        fork = copy.deepcopy(self.job)
+        if has_trained:
+            for replica in self.others:
+                fork.start(replica, joins=True)
+            fork.commit()
+            for replica in self.others:
+                fork.end(replica, KILLED._replace(lost_host=True))
+        spent = list(self.others) if not has_trained and fork.ends[1] >= self.tries else []
+        if is_finished:  # before the first replica exits, since it may wait for them
+            last = Commit(99, "99", 99, (MemberId(0, 1),))
+            fork.policy.see_head(replace(FIRST, until=99, chain=(FIRST.chain[0], last)), fork.now)
+            assert fork.in_state(ProcessState.AWAY) == spent
+        else:
+            fork.policy.gone(0)
+            assert fork.policy.last_tries() == spent
+
+    @rule()
+    def preemptions_end_no_job_that_has_trained(self):
+        fork = copy.deepcopy(self.job)
+        for replica in self.others:
+            fork.start(replica, joins=True)
+        fork.commit()
+        for replica in self.others:
+            fork.end(replica, TERMINATED)
+        for _ in range(8):
+            self.fail_all(fork, TERMINATED)
+            assert not fork.policy.cannot_go_on(fork.needed, fork.now)
+
+
 class ResumingScript(RuleBasedStateMachine):
     """A script without a Trainer that resumes, with an optimizer that ``counts`` its steps or does not."""
 
@@ -360,13 +423,13 @@ def test_a_finished_job_has_failed_if_its_main_replica_finds_no_hosts_to_export(
     assert (next(verdicts) or next(verdicts)).state is state
 
 
-@pytest.mark.parametrize("machine", [Trainers, ResumingScript, RaisingScript])
+@pytest.mark.parametrize("machine", [Trainers, FailingStarts, ResumingScript, RaisingScript])
 def test_only_and_all_jobs_that_cannot_progress_are_ended(machine):
     run_state_machine_as_test(machine, settings=SEARCH)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("machine", [Trainers, ResumingScript, RaisingScript])
+@pytest.mark.parametrize("machine", [Trainers, FailingStarts, ResumingScript, RaisingScript])
 def test_the_same_in_as_many_histories_as_the_planted_bugs_get(machine):
     run_state_machine_as_test(machine, settings=settings(SEARCH, max_examples=300))
 
@@ -395,6 +458,11 @@ def test_the_same_in_as_many_histories_as_the_planted_bugs_get(machine):
         (Trainers, JobProgress, "failed", "if at_start or", "if True or"),
         (Trainers, JobProgress, "cannot_start", "> self._patience_s", "< 0"),
         (Trainers, JoinDeadlines, "look", "self._looks[replica] += 1", "return ''"),
+        (FailingStarts, Supervisor, "_count_failure", "end.terminated", "False"),
+        (FailingStarts, Supervisor, "_count_failure", " or self[number].policy.proved", ""),
+        (FailingStarts, Supervisor, "_count_failure", "end.how is Ended.UNSTARTED", "False"),
+        (FailingStarts, Supervisor, "last_tries", "if is_last", "if False"),
+        (FailingStarts, Supervisor, "last_tries", " and one.policy.is_out_of_tries", ""),
         (ResumingScript, JoinDeadlines, "look", "self._wants_restarts or", "True or"),
         (ResumingScript, JobProgress, "see_steps", "count.loaded_at", "0"),
         (ResumingScript, JobProgress, "see_steps", "> self._furthest", ">= self._furthest"),

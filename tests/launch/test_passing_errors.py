@@ -55,6 +55,30 @@ for step in job.steps(10_000):
         step.backward(loss_of(model, x, y))
     time.sleep(0.3)
 """
+LASTING_FAILURE = """
+import os, signal, sys, time
+from pathlib import Path
+if os.environ["FTHSDP_REPLICA"] == "1":
+    while not Path("trains").exists():
+        time.sleep(0.1)
+    Path("failed-" + os.environ["FTHSDP_LIFE"]).touch()
+    os.kill(os.getpid(), signal.SIGTERM) if sys.argv[1] == "SIGTERM" else sys.exit("no such mount")
+import torch
+from fthsdp import Trainer
+from tests.train.scripts import loader, loss_of, network
+
+model, config = network(), {"timeouts": {"start_grace": 1}}
+job = Trainer(model, torch.optim.AdamW(model.parameters()), loader(), config=config)
+for step in job.steps(4):
+    if step.number == 3:
+        Path("trains").touch()
+        while not Path("rests").exists():
+            time.sleep(0.1)
+        if sys.argv[2] == "break":
+            break
+    for x, y in step:
+        step.backward(loss_of(model, x, y))
+"""
 
 
 @pytest.mark.parametrize(("hook", "ranks"), [("after_update", 1), ("before_update", 2)])
@@ -81,3 +105,16 @@ def test_a_replica_that_fails_more_starts_than_its_tries_still_joins(tmp_path, r
         else:
             (tmp_path / "passed").touch()
         assert not any(job.statuses()) and "is excluded" not in job.output, job.output
+
+
+@pytest.mark.parametrize(("failure", "end"), [("error", "break"), ("SIGTERM", "until")])
+def test_a_job_that_is_over_waits_out_no_backoff_beyond_the_tries(tmp_path, failure, end):
+    (tmp_path / "train.py").write_text(LASTING_FAILURE)
+    with Processes(tmp_path) as job:
+        job.fthsdp("launch", "--replicas=2", "--tries=1", "--rest=300", "--", "train.py", failure, end)
+        # That backoff is longer than the wait for statuses.
+        job.runs_until(lambda: "replica 1, restart 1: in backoff" in job.output)
+        (tmp_path / "rests").touch()
+        assert job.statuses() == [1] and "has failed at replica 1" in job.output, job.output
+        assert "is saved" in job.output and "timeouts.linger" not in job.output, job.output
+        assert (tmp_path / "failed-1").exists() == (end == "break"), "only a finished job gives it up"

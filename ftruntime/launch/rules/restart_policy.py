@@ -22,10 +22,14 @@ class RestartPolicy:
         self.immediate = 0
         self.proved = False
 
+    @property
+    def is_out_of_tries(self) -> bool:
+        return not self.proved and 0 < self._tries <= self.immediate
+
     def failed(self, reason: str, at_once: bool) -> str:
         """Count a failure. Return why the process must not be restarted again, or "" to restart it."""
         self.immediate = self.immediate + 1 if at_once and not self.proved else 0
-        if not 0 < self._tries <= self.immediate:
+        if not self.is_out_of_tries:
             return ""
         return f"given up after {self.immediate} lives in a row that failed at once; the last: {reason}"
 

@@ -551,7 +551,10 @@ class Supervisor:
         life = self[number].life
         member = MemberId(number, life.incarnation)
         self.progress.ended(member, end.record)
-        if cause not in (Cause.FAILURE, Cause.STALLED):
+        # These may end every start, as earlyoom's SIGTERM does, and the job must not wait for ever.
+        may_last = end.how is Ended.UNSTARTED or (cause is Cause.EXTERNAL and end.terminated)
+        never_ran = not (life.incarnation or self[number].policy.proved or self.is_ending)
+        if cause not in (Cause.FAILURE, Cause.STALLED) and not (may_last and never_ran):
             return ""
         if self.script.count.step:
             why = self.progress.failed_alone(end.reason, now)
@@ -603,12 +606,19 @@ class Supervisor:
         self._deadlines.ended(number)
         return replica.verdict
 
+    def last_tries(self) -> list[Replica]:
+        """Return the replicas that rest beyond their ``tries``, if no other is left. They start at once, or
+        the job would keep its hosts through a backoff of minutes, as after a ``break``."""
+        left = {number: one for number, one in self._replicas.items() if one.state not in FINAL}
+        is_last = all(self.may_start(number) and one.policy.is_out_of_tries for number, one in left.items())
+        return list(left) if is_last else []
+
     def next_rest_s(self, number: Replica, now: float, warm_up_s: float = 0.0) -> float:
         """Return the seconds to wait before restarting replica ``number``, and update its backoff. The delay
         grows after short lives; ``warm_up_s`` is subtracted from the length of the last one."""
         replica = self[number]
         backoff = self._backoff
-        short = replica.age_s(now) < backoff.short_s + warm_up_s or 0 < self.tries <= replica.policy.immediate
+        short = replica.age_s(now) < backoff.short_s + warm_up_s or replica.policy.is_out_of_tries
         exponent = replica.policy.next_backoff_exponent(short)
         if backoff.first_is_free:
             return min(backoff.longest_s, backoff.first_s * 2.0 ** (exponent - 1)) if exponent else 0.0
@@ -709,7 +719,7 @@ class Supervisor:
         """Record that ``nodes`` are blamed for the replica's last end. Return what may be withdrawn."""
         replica = self[number]
         failure = replica.life.failure
-        is_own = replica.verdict.state is ProcessState.RESTING and 0 < self.tries <= replica.policy.immediate
+        is_own = replica.verdict.state is ProcessState.RESTING and replica.policy.is_out_of_tries
         new = [] if failure is None else [Blame(failure, node, is_own) for node in nodes]
         self.blames += new
         return new
