@@ -232,7 +232,7 @@ class Trainers(RuleBasedStateMachine):
 
 
 class FailingStarts(RuleBasedStateMachine):
-    """One replica joins a job, and all others fail at every start, until a passing cause is gone."""
+    """One replica joins a job, and all others fail at every start."""
 
     @initialize(replicas=st.integers(2, 3), needed=st.integers(1, 2), tries=st.integers(1, 2))
     def launch(self, replicas, needed, tries):

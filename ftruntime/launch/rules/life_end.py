@@ -8,7 +8,8 @@ PREEMPTED   it was asked to leave, or has lost a host   ``max_restarts``, only w
 STALLED     it was ended early (``stalls.py``)          nothing
 EXTERNAL    a GPU broke, or a Trainer died of SIGTERM   ``tries`` at its first start, and for the
                                                         GPU ``max_restarts``
-UNREADY     it could not join yet, or not while shrunk  ``max_restarts``
+UNREADY     it could not join yet, or not while shrunk  ``max_restarts``, and ``tries`` if it has
+                                                        never run and cannot be spawned
 FAILURE     anything else, which may be the job's own   ``max_restarts`` and ``tries``
 """
 
