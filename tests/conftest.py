@@ -4,6 +4,7 @@ interpreted."""
 from __future__ import annotations
 
 import atexit
+import contextlib
 import gc
 import os
 import signal
@@ -56,6 +57,8 @@ collect_ignore = ["third_party"]
 # Tests of timeouts that our classes inherit from the conformance suites, which know no mark of ours.
 INHERITED_REAL_TIME = ("test_g8_a_lease_", "test_g8_a_member_may_be_late_", "test_g10_who_does_not_come_")
 
+VARIABLES, FORKS = pytest.StashKey(), pytest.StashKey()
+
 
 def pytest_addoption(parser):
     parser.addoption("--record-cpu", action="store_true", help="update tests/cpu_seconds.json")
@@ -84,6 +87,33 @@ def pytest_configure(config):
         Path(path).resolve().is_relative_to(Path(__file__).resolve().parent / "cuda") for path in config.args
     ):
         _show_gpus()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtestloop(session):
+    """The fork servers get the variables from before any test has changed them."""
+    session.stash[VARIABLES] = dict(os.environ)
+    return (yield)
+
+
+def _forks_of(item):
+    """Return the context in which the commands of a test start, also those of its shared fixtures."""
+    mark = item.get_closest_marker("forks")
+    if mark is None or item.get_closest_marker("new_interpreters"):
+        return contextlib.nullcontext()
+    from tests.forked_commands import ForkedCommands
+
+    stash = item.session.stash
+    if FORKS not in stash:
+        stash[FORKS] = ForkedCommands(stash[VARIABLES])
+        item.config.add_cleanup(stash[FORKS].close)
+    return stash[FORKS].in_place_of_popen(mark.args)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    with _forks_of(item):
+        return (yield)
 
 
 @pytest.fixture(autouse=True)
